@@ -69,7 +69,8 @@ def train(hosts: Sequence[Host], flags: Sequence[str], folder: Path) -> None:
     script = [sys.executable, str(ROOT / "train_resnet.py"), "--model", f"{Path(__file__).resolve()}:net"]
     job = {"WORLD_SIZE": str(len(hosts)), "MASTER_ADDR": hosts[0].address, "MASTER_PORT": str(PORT)}
     with ExitStack() as stack:
-        log, ranks = stack.enter_context((folder / "log").open("w")), []
+        log = stack.enter_context((folder / "log").open("w"))
+        ranks = []
         for rank, host in enumerate(hosts):
             named = ["unshare", "--uts", "sh", "-c", f'hostname w{rank} && exec "$@"', "sh"]
             environment = os.environ | job | {"RANK": str(rank), "HETURUN_INTERFACE": "cable", "OMP_NUM_THREADS": "1"}

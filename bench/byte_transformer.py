@@ -22,13 +22,16 @@ class Transformer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.embed, self.position = nn.Embedding(256, WIDTH), nn.Embedding(CONTEXT, WIDTH)
+        self.embed = nn.Embedding(256, WIDTH)
+        self.position = nn.Embedding(CONTEXT, WIDTH)
         layer = {"dim_feedforward": 4 * WIDTH, "dropout": 0.0, "batch_first": True, "norm_first": True}
         self.layers = nn.ModuleList(nn.TransformerEncoderLayer(WIDTH, 4, **layer) for _ in range(LAYERS))
-        self.norm, self.head = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256)
+        self.norm = nn.LayerNorm(WIDTH)
+        self.head = nn.Linear(WIDTH, 256)
 
     def forward(self, text: Tensor, labels: Tensor) -> dict[str, Tensor]:
-        hidden, mask = self.embed(text) + self.position.weight, nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+        hidden = self.embed(text) + self.position.weight
+        mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
         for layer in self.layers:
             hidden = layer(hidden, mask, is_causal=True)
         return {"loss": nn.functional.cross_entropy(self.head(self.norm(hidden)).flatten(0, 1), labels.flatten())}

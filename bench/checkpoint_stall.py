@@ -29,7 +29,9 @@ from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.zoo.mlp import mlp
 
-BATCH, DEPTH, CLASSES = 32, 6, 10
+BATCH = 32
+DEPTH = 6
+CLASSES = 10
 
 
 class Column(TensorDataset):
@@ -43,14 +45,16 @@ class RandomSplit:
     """Random inputs and labels."""
 
     def __init__(self, size: int, width: int) -> None:
-        self.inputs, self.targets = Column(torch.randn(size, width)), Column(torch.randint(CLASSES, (size,)))
+        self.inputs = Column(torch.randn(size, width))
+        self.targets = Column(torch.randint(CLASSES, (size,)))
         self.size = size
 
 
 def copy_s(trainer: FitLoop) -> tuple[float, int]:
     """Return the median time of copying the weights and the optimiser's state to existing buffers, and their bytes."""
     tensors, _ = trainer.replica_state.state_dict()
-    copies, times = {name: tensor.clone() for name, tensor in tensors.items()}, []
+    copies = {name: tensor.clone() for name, tensor in tensors.items()}
+    times = []
     for _ in range(5):
         started = time.perf_counter()
         for name, tensor in tensors.items():
@@ -61,7 +65,9 @@ def copy_s(trainer: FitLoop) -> tuple[float, int]:
 
 def measure(options: argparse.Namespace, *, in_background: bool) -> str:
     """Train once, and return a row of the table."""
-    stalls, trainers, on_sync_point = list[float](), list[FitLoop](), FitLoop.on_sync_point
+    stalls = list[float]()
+    trainers = list[FitLoop]()
+    on_sync_point = FitLoop.on_sync_point
 
     def timed(trainer: FitLoop, segment: int) -> None:
         started = time.perf_counter()

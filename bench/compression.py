@@ -61,7 +61,8 @@ THEORY: dict[str, Callable[[int, float], float]] = {
 
 def parts_of(network: str) -> tuple[Part, ...]:
     """Return the layout of a network's parameters in one flat vector."""
-    parts, start = [], 0
+    parts = []
+    start = 0
     for name, parameter in build_whole(make_model(network, num_classes=1000), 0).named_parameters():
         parts.append(Part(name, parameter.shape, start))
         start += parameter.numel()
@@ -72,7 +73,9 @@ class CopyBaseline:
     """Times an operation on a vector against a copy of that vector."""
 
     def __init__(self, x: Tensor, rounds: int) -> None:
-        self._x, self._destination, self._rounds = x, x.clone(), rounds
+        self._x = x
+        self._destination = x.clone()
+        self._rounds = rounds
         self.copies: list[float] = []  # seconds
 
     def speed_ratios(self, call: Callable[[], object]) -> list[float]:
@@ -94,7 +97,8 @@ def _seconds(call: Callable[[], object]) -> float:
 def row(spec: str, x: Tensor, parts: Sequence[Part], baseline: CopyBaseline) -> str:
     """Return the table row of one compressor."""
     name, number = read_compressor(spec)
-    compressor, total = make_compressor(spec, Settings()), torch.zeros_like(x)
+    compressor = make_compressor(spec, Settings())
+    total = torch.zeros_like(x)
     coder = PerParameterCodec(compressor, x, parts)
     payload = coder.encode(x)
     size = sum(tensor.nbytes for tensor in payload)

@@ -24,7 +24,8 @@ from pipeline.sync.decentralized.stepsize_tuning import distances, mix_all
 from pipeline.sync.protocol import Part
 from pipeline.train.lr.schedules import make_learning_rate
 
-NODES, DIMENSION = 25, 2000
+NODES = 25
+DIMENSION = 2000
 SAMPLES, FEATURES, PENALTY = 40, 20, 0.05  # samples per node, features, L2 penalty
 NEWTON_STEPS = 20
 ROUNDS = 1000  # without --max-steps
@@ -71,7 +72,8 @@ def non_iid_problem(nodes: int = NODES) -> Regression:
 
     labels = torch.tensor([1.0, -1.0], dtype=torch.float64).repeat(nodes)[:nodes, None, None]
     node_means = normal(nodes, 1, FEATURES) + labels * normal(FEATURES) / FEATURES**0.5
-    rows, x = labels * (normal(nodes, SAMPLES, FEATURES) + node_means), torch.zeros(FEATURES, dtype=torch.float64)
+    rows = labels * (normal(nodes, SAMPLES, FEATURES) + node_means)
+    x = torch.zeros(FEATURES, dtype=torch.float64)
     flat = rows.flatten(0, 1)
     for _ in range(NEWTON_STEPS):
         wrong = torch.sigmoid(-(flat @ x))  # predicted probability of the wrong class
@@ -90,13 +92,16 @@ def regress(settings: Settings, *, nodes: int = NODES) -> list[float]:
 
     With --batch-size 1 each node uses one sample per step, otherwise its full batch.
     """
-    problem, steps = non_iid_problem(nodes), settings.max_steps or ROUNDS
+    problem = non_iid_problem(nodes)
+    steps = settings.max_steps or ROUNDS
     lr = make_learning_rate(settings, updates_per_epoch=steps)
-    x, rng = torch.zeros(nodes, FEATURES, dtype=torch.float64), torch.Generator().manual_seed(0)
+    x = torch.zeros(nodes, FEATURES, dtype=torch.float64)
+    rng = torch.Generator().manual_seed(0)
     syncs = [make_synchroniser(settings) for _ in x]
     for sync, weights in zip(syncs, x, strict=True):
         sync.begin(weights, (Part("x", weights.shape, 0),))
-    alongside, gaps = syncs[0].timing == "alongside", list[float]()
+    alongside = syncs[0].timing == "alongside"
+    gaps = list[float]()
     for step in range(1, steps + 1):
         chosen = torch.randint(SAMPLES, (nodes,), generator=rng) if settings.batch_size == 1 else None
         directions = _combined(syncs, problem.gradients(x, chosen), step)

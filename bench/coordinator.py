@@ -63,13 +63,16 @@ class Measured(NamedTuple):
 def measure_scheduler(stages: int, pipelines: int, rules: Rules, rate: float, decisions: int) -> Measured:
     """Benchmark the scheduler without I/O; `seconds` is its CPU time, and latencies are on the virtual clock."""
     scheduler = GroupScheduler(stages, pipelines, rules)
-    think_s, rng = stages * pipelines / rate, random.Random(0)
+    think_s = stages * pipelines / rate
+    rng = random.Random(0)
     arrivals = [
         (rng.uniform(0.0, think_s), stage, pipeline) for stage in range(stages) for pipeline in range(pipelines)
     ]
     heapq.heapify(arrivals)
     delays = [think_s * rng.uniform(0.8, 1.2) for _ in range(4096)]
-    wake, spent, asked = float("inf"), 0.0, {}
+    wake = float("inf")
+    spent = 0.0
+    asked = {}
     latencies: list[float] = []
     sizes: list[int] = []
     while len(latencies) < decisions:
@@ -78,7 +81,9 @@ def measure_scheduler(stages: int, pipelines: int, rules: Rules, rate: float, de
             event: Ready | Tick = Ready(stage, pipeline, 0)
             asked[stage, pipeline] = now
         else:
-            now, event, wake = wake, Tick(), float("inf")
+            now = wake
+            event = Tick()
+            wake = float("inf")
         begin = time.thread_time()
         commands = scheduler.handle(event, now)
         spent += time.thread_time() - begin
@@ -102,15 +107,21 @@ class SimulatedWorkers:
     def __init__(self, address: str, key: bytes, rules: JobRules, workers: Sequence[tuple[int, int]]) -> None:
         self._context = zmq.Context(io_threads=1)
         self._context.set(zmq.MAX_SOCKETS, len(workers) + 64)
-        server, mine = curve_keys(key, "server").public, curve_keys(key, "client")
-        self._sockets, self._epoll = [], select.epoll()
+        server = curve_keys(key, "server").public
+        mine = curve_keys(key, "client")
+        self._sockets = []
+        self._epoll = select.epoll()
         self._by_fd: dict[int, int] = {}
-        self._steps, self._asked, self._early = [0] * len(workers), 0, list[int]()
+        self._steps = [0] * len(workers)
+        self._asked = 0
+        self._early = list[int]()
         self._asked_at: dict[int, float] = {}  # worker -> send time of its pending request
         for number, (stage, pipeline) in enumerate(workers):
             sock = self._context.socket(zmq.DEALER)
             sock.identity = b"p%d.s%d" % (pipeline, stage)
-            sock.curve_serverkey, sock.curve_publickey, sock.curve_secretkey = server, mine.public, mine.secret
+            sock.curve_serverkey = server
+            sock.curve_publickey = mine.public
+            sock.curve_secretkey = mine.secret
             sock.linger = 0
             sock.connect(f"tcp://{address}")
             self._sockets.append(sock)
@@ -132,7 +143,8 @@ class SimulatedWorkers:
     def receive(self, timeout_s: float) -> list[tuple[int, bytes]]:
         """Return (worker, message) for every message received."""
         found = []
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         ready = [self._by_fd[fd] for fd, _ in self._epoll.poll(0.0 if early else timeout_s, 64)]
         for number in {*early, *ready}:
             sock = self._sockets[number]
@@ -142,7 +154,8 @@ class SimulatedWorkers:
 
     def wait_for_welcome(self) -> None:
         """Wait until the coordinator has welcomed every worker."""
-        missing, deadline = set(range(len(self._sockets))), time.monotonic() + 60
+        missing = set(range(len(self._sockets)))
+        deadline = time.monotonic() + 60
         while missing:
             assert time.monotonic() < deadline, f"{len(missing)} workers were not welcomed in 60 s"
             for number, data in self.receive(0.1):
@@ -155,9 +168,12 @@ class SimulatedWorkers:
         Requests still pending at the end carry over to the next call: their group may need a worker that only asks
         then.
         """
-        clock, rng, asked = time.perf_counter, random.Random(os.getpid()), self._asked_at
+        clock = time.perf_counter
+        rng = random.Random(os.getpid())
+        asked = self._asked_at
         begin = clock()
-        counted, end = begin + min(WARM_UP_S, seconds), begin + min(WARM_UP_S, seconds) + seconds
+        counted = begin + min(WARM_UP_S, seconds)
+        end = begin + min(WARM_UP_S, seconds) + seconds
         free = [number for number in range(len(self._sockets)) if number not in asked]
         due = [(begin + rng.uniform(0.0, think_s), number) for number in free]
         heapq.heapify(due)
@@ -192,7 +208,8 @@ class SimulatedWorkers:
     def close(self) -> None:
         for number in range(len(self._sockets)):
             self._send(number, 1 << 40, Bye())
-        deadline, missing = time.monotonic() + 20, len(self._sockets)
+        deadline = time.monotonic() + 20
+        missing = len(self._sockets)
         while missing and time.monotonic() < deadline:
             missing -= sum(b'"n":%d' % (1 << 40) in data for _, data in self.receive(0.1))
         self._context.destroy(linger=0)
@@ -247,7 +264,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0, help="duration per row (default: 3)")
     parser.add_argument("--drivers", type=int, default=1, help="processes that simulate the workers (default: 1)")
     arguments = parser.parse_args()
-    stages, pipelines = arguments.stages, arguments.pipelines
+    stages = arguments.stages
+    pipelines = arguments.pipelines
     count = stages * pipelines
 
     print(f"{count} workers: {stages} stages of {pipelines} pipelines, groups of at most {arguments.max_group}\n")
@@ -264,7 +282,8 @@ def main() -> None:
     process, address = spawn_coordinator(key, "127.0.0.1")
     os.sched_setaffinity(0, cores[1:] or cores)
     workers = [(stage, pipeline) for pipeline in range(pipelines) for stage in range(stages)]
-    drivers, orders = [], []
+    drivers = []
+    orders = []
     context = multiprocessing.get_context("spawn")
     for number in range(arguments.drivers):
         ours, theirs = context.Pipe()
@@ -279,7 +298,8 @@ def main() -> None:
         for pipe in orders:
             pipe.send((count / rate, arguments.seconds))
         time.sleep(min(WARM_UP_S, arguments.seconds))
-        before, begin = cpu_time_s(process.pid), time.perf_counter()
+        before = cpu_time_s(process.pid)
+        begin = time.perf_counter()
         time.sleep(0.9 * arguments.seconds)
         busy = (cpu_time_s(process.pid) - before) / (time.perf_counter() - begin)
         name = "saturated" if rate == float("inf") else f"{rate:g} asked for"

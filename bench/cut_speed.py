@@ -35,7 +35,8 @@ from pipeline.transport.local import local_transports
 from pipeline.zoo import make_model
 
 SAMPLES, TOKENS = 4, 128  # per micro-batch, per sample
-STAGES, MICROBATCHES = 2, 2
+STAGES = 2
+MICROBATCHES = 2
 SCHEDULE = SCHEDULES["1f1b"]
 sgd = partial(torch.optim.SGD, lr=1e-4, momentum=0.9, fused=True)
 
@@ -56,7 +57,8 @@ def automatic(model: torch.nn.Module, batch: object, boundary: str) -> Variant:
 
 
 def bert() -> tuple[Variant, Variant]:
-    ids, is_next = torch.randint(1000, 30000, (SAMPLES, TOKENS)), torch.randint(2, (SAMPLES,))
+    ids = torch.randint(1000, 30000, (SAMPLES, TOKENS))
+    is_next = torch.randint(2, (SAMPLES,))
     inputs = (ids, torch.zeros_like(ids), torch.ones_like(ids))
     labels = ids.masked_fill(torch.rand(ids.shape) > 0.15, -100)
     keys = ("input_ids", "token_type_ids", "attention_mask", "labels", "next_sentence_label")
@@ -66,7 +68,8 @@ def bert() -> tuple[Variant, Variant]:
 
 
 def resnet() -> tuple[Variant, Variant]:
-    images, labels = torch.randn(SAMPLES, 3, 224, 224), torch.randint(1000, (SAMPLES,))
+    images = torch.randn(SAMPLES, 3, 224, 224)
+    labels = torch.randint(1000, (SAMPLES,))
     by_hand = Variant(make_model("resnet50", num_classes=1000), Classification(), (images,), (labels,), "layer3.0")
     return by_hand, automatic(torchvision.models.resnet50(), (images, labels), "layer3.0")
 
@@ -94,7 +97,8 @@ def timer(variant: Variant) -> Callable[[int], float]:
         executors.append(Executor(stage, transport, position=rank, spec=spec, hooks=hooks, ties=ties))
 
     def train(number: int) -> float:
-        feed, start = range(number * MICROBATCHES, (number + 1) * MICROBATCHES), time.process_time()
+        feed = range(number * MICROBATCHES, (number + 1) * MICROBATCHES)
+        start = time.process_time()
         with ThreadPoolExecutor(STAGES) as pool:
             list(pool.map(lambda rank: executors[rank].run(program(SCHEDULE, spec, rank, feed)), range(STAGES)))
         return time.process_time() - start

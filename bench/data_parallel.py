@@ -32,7 +32,10 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-REPLICAS, BATCH, DEPTH, WARM_UP = 2, 64, 4, 4
+REPLICAS = 2
+BATCH = 64
+DEPTH = 4
+WARM_UP = 4
 SGD = {"learning_rate": 1e-3, "momentum": 0.9}
 TIMEOUT_S = 300
 PEERS = ("ddp", "ddp-tuned")
@@ -53,9 +56,11 @@ def model_and_data(options: argparse.Namespace) -> tuple[Any, Any]:
 
     from pipeline.zoo import make_model
 
-    width, size = options.width, REPLICAS * BATCH * (WARM_UP + options.steps)
+    width = options.width
+    size = REPLICAS * BATCH * (WARM_UP + options.steps)
     generator = torch.Generator().manual_seed(0)
-    x, labels = torch.randn(size, width, generator=generator), torch.randint(width, (size,), generator=generator)
+    x = torch.randn(size, width, generator=generator)
+    labels = torch.randint(width, (size,), generator=generator)
     model = make_model("mlp", inputs=width, width=width, depth=DEPTH, num_classes=width)
     return model, torch.utils.data.TensorDataset(x, labels)
 
@@ -86,7 +91,8 @@ def train_ddp(options: argparse.Namespace) -> list[float]:
     from pipeline.cluster.malloc_tuning import keep_freed_memory
     from pipeline.models.layered import build_blocks
 
-    tuned, rank = options.worker == "ddp-tuned", options.rank
+    tuned = options.worker == "ddp-tuned"
+    rank = options.rank
     if tuned:
         keep_freed_memory()
     store = dist.FileStore("store", REPLICAS)
@@ -116,7 +122,8 @@ class Outcome(NamedTuple):
 
 def throughput(times: Sequence[Sequence[float]]) -> float:
     """Return the samples/s of all replicas, from the steps that each made while all were warm and still training."""
-    begin, end = max(own[WARM_UP] for own in times), min(own[-1] for own in times)
+    begin = max(own[WARM_UP] for own in times)
+    end = min(own[-1] for own in times)
     inside = [[moment for moment in own if begin <= moment <= end] for own in times]
     return sum(BATCH * (len(own) - 1) / (own[-1] - own[0]) for own in inside if len(own) > 1)
 
@@ -173,7 +180,8 @@ def table(outcomes: Mapping[str, Sequence[Outcome]]) -> str:
             for name in bases
         ]
         groups = [each.group for each in own if each.group is not None]
-        rate, group = statistics.median(each.samples_per_s for each in own), ""
+        rate = statistics.median(each.samples_per_s for each in own)
+        group = ""
         if groups:
             group = f"{statistics.mean(groups):.2f}"
         lines.append([variant, f"{rate:.0f}", *(f"{ratio:.2f}" for ratio in ratios), group])

@@ -31,9 +31,14 @@ sys.path.insert(0, str(ROOT))
 import heturun  # noqa: E402
 from pipeline.models.layered import Block, LayeredModel  # noqa: E402
 
-STAGES, WIDTH, HEADS, LENGTH, BYTES = 8, 64, 4, 64, 256
+STAGES = 8
+WIDTH = 64
+HEADS = 4
+LENGTH = 64
+BYTES = 256
 BATCH = 16  # sequences per update
-SCHEDULES, OPTIMIZERS = ("1f1b", "pipedream", "2bw"), ("adamw", "muon")
+SCHEDULES = ("1f1b", "pipedream", "2bw")
+OPTIMIZERS = ("adamw", "muon")
 RESULT = "loss.json"
 LIMIT_S = 1800
 
@@ -43,7 +48,8 @@ class Embeddings(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(BYTES, WIDTH), nn.Embedding(LENGTH, WIDTH)
+        self.tokens = nn.Embedding(BYTES, WIDTH)
+        self.positions = nn.Embedding(LENGTH, WIDTH)
         for table in (self.tokens, self.positions):
             nn.init.normal_(table.weight, std=0.1)
 
@@ -57,7 +63,9 @@ class Layer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm, self.qkv, self.out = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, WIDTH)
+        self.norm = nn.LayerNorm(WIDTH)
+        self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
+        self.out = nn.Linear(WIDTH, WIDTH)
         self.mlp = nn.Sequential(
             nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 2 * WIDTH), nn.ReLU(), nn.Linear(2 * WIDTH, WIDTH)
         )
@@ -74,7 +82,8 @@ class Head(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm, self.linear = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, BYTES)
+        self.norm = nn.LayerNorm(WIDTH)
+        self.linear = nn.Linear(WIDTH, BYTES)
 
     def forward(self, x: Tensor) -> Tensor:
         scores: Tensor = self.linear(self.norm(x))

@@ -24,7 +24,8 @@ class _Compute(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, seconds: float) -> Tensor:
         time.sleep(seconds)
-        ctx.seconds, ctx.shape = seconds, weight.shape
+        ctx.seconds = seconds
+        ctx.shape = weight.shape
         return x.clone()
 
     @staticmethod
@@ -36,7 +37,8 @@ class _Compute(torch.autograd.Function):
 class Layer(nn.Module):
     def __init__(self, weights: int, seconds: float) -> None:
         super().__init__()
-        self.weight, self._seconds = nn.Parameter(torch.zeros(weights)), seconds
+        self.weight = nn.Parameter(torch.zeros(weights))
+        self._seconds = seconds
 
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = _Compute.apply(x, self.weight, self._seconds)  # type: ignore[no-untyped-call]

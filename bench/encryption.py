@@ -62,7 +62,8 @@ def main() -> None:
     if reason := why_not():
         sys.exit(reason)
     with network() as add_host:
-        hosts, pipes = [add_host(options.bandwidth) for _ in range(2)], subprocess.PIPE
+        hosts = [add_host(options.bandwidth) for _ in range(2)]
+        pipes = subprocess.PIPE
         commands = [[sys.executable, *sys.argv, "--replica", str(i), host.address] for i, host in enumerate(hosts)]
         jobs = [
             host.start(argv, stdin=pipes, stdout=pipes, text=True) for host, argv in zip(hosts, commands, strict=True)

@@ -74,7 +74,9 @@ class FaultyJob:
         prefix: Sequence[str] = (),
     ) -> None:
         self._environment = environment
-        self.folder, self.stages, self.pipelines = folder, stages, pipelines
+        self.folder = folder
+        self.stages = stages
+        self.pipelines = pipelines
         self.output = folder / "output.txt"
         self.depths = depths or [stages] * pipelines
         layout = "+".join(map(str, depths)) or write_layout(folder / "layout.py", stages, pipelines, hosts)
@@ -129,18 +131,21 @@ class FaultyJob:
 
     def kill(self, pipeline: int, *, stage: int = 0) -> float:
         """SIGKILL a worker and return the wall-clock time. Like `freeze`, raise `ProcessLookupError` if it is gone."""
-        pid, now = self._live_pid(pipeline, stage), time.time()
+        pid = self._live_pid(pipeline, stage)
+        now = time.time()
         os.kill(pid, signal.SIGKILL)
         return now
 
     def freeze(self, pipeline: int, *, stage: int = 0) -> float:
-        pid, now = self._live_pid(pipeline, stage), time.time()
+        pid = self._live_pid(pipeline, stage)
+        now = time.time()
         self._frozen.add(pid)
         os.kill(pid, signal.SIGSTOP)
         return now
 
     def thaw(self, pipeline: int, *, stage: int = 0) -> float:
-        pid, now = self.pid(pipeline, stage), time.time()
+        pid = self.pid(pipeline, stage)
+        now = time.time()
         self._frozen.discard(pid)
         _signal(pid, signal.SIGCONT)
         return now

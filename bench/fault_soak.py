@@ -55,17 +55,20 @@ SYNCHRONISERS = {
 }
 LAUNCHERS = ("local", "mpi", "ssh")
 SHAPES = ((1, 3), (2, 2), (2, 3))  # stages, pipelines
-STEP_MS, HEARTBEAT_S = 40.0, 2.0
+STEP_MS = 40.0
+HEARTBEAT_S = 2.0
 STEPS = 750  # of an elastic job: 30 s on an idle machine
 FAULTS_PER_JOB = 6
-HANG_TIMEOUT_S, CLEANUP_TIMEOUT_S = 180.0, 20.0
+HANG_TIMEOUT_S = 180.0
+CLEANUP_TIMEOUT_S = 20.0
 HEALTHY_S = 2.0  # a pipeline is healthy if all its stages have made an update within this time
 TORCH_CACHE = f"torchinductor_{getpass.getuser()}"  # a cache that torch makes in the temporary directory and keeps
 KINDS = (
     "worker killed", "coordinator killed", "server killed", "one-way link",
     "worker frozen", "coordinator frozen", "server frozen", "flapping link",
 )  # fmt: skip
-LAUNCHER_KILLED, REPLAN = "heturun killed", "replan"
+LAUNCHER_KILLED = "heturun killed"
+REPLAN = "replan"
 
 
 @dataclass(frozen=True)
@@ -165,12 +168,15 @@ def make_job(case: Case, folder: Path, net: TwoHosts | None) -> FaultyJob:
 
 def run_case(case: Case, max_faults: int, earlier: Counter[str]) -> Outcome:
     """Run one job under faults; `earlier` counts those of the jobs before it."""
-    outcome, shared, journals = Outcome(), shared_memory_names(), remote_journals()
+    outcome = Outcome()
+    shared = shared_memory_names()
+    journals = remote_journals()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-", ignore_cleanup_errors=True)))
         if case.launcher == REPLAN:
             kinds = sorted(Random(case.seed).sample(REPLAN_KINDS, len(REPLAN_KINDS)), key=earlier.__getitem__)
-            kinds, options = kinds[: min(max_faults, FAULTS_PER_JOB)], SYNCHRONISERS[case.sync]
+            kinds = kinds[: min(max_faults, FAULTS_PER_JOB)]
+            options = SYNCHRONISERS[case.sync]
             outcome.wrong = run_replan_faults(folder, options, kinds, Random(case.seed), outcome.faults)
             return outcome
         (folder / "tmp").mkdir()
@@ -200,7 +206,10 @@ class Injector:
     """Injects the faults of one job. An elastic job always keeps a healthy pipeline and a server."""
 
     def __init__(self, job: FaultyJob, case: Case, net: TwoHosts | None) -> None:
-        self._job, self._case, self._net, self._random = job, case, net, Random(case.seed)
+        self._job = job
+        self._case = case
+        self._net = net
+        self._random = Random(case.seed)
         self._quiet_since = 0.0  # when the last fault was over
         self._servers = sorted(job.running("pipeline.replicas.parameter_server.main"))  # those not hit yet
         self._targets: Mapping[str, Callable[[], int]] = {
@@ -319,7 +328,8 @@ def table(results: Sequence[tuple[Case, Outcome]]) -> list[str]:
     lines = ["| fault | times | jobs | failed jobs |", "|---|---|---|---|"]
     for kind in (*KINDS, LAUNCHER_KILLED, *REPLAN_KINDS):
         hit = [outcome for _, outcome in results if outcome.faults[kind]]
-        times, wrong = sum(outcome.faults[kind] for outcome in hit), sum(bool(outcome.wrong) for outcome in hit)
+        times = sum(outcome.faults[kind] for outcome in hit)
+        wrong = sum(bool(outcome.wrong) for outcome in hit)
         lines.append(f"| {kind} | {times} | {len(hit)} | {wrong} |")
     return lines
 
@@ -330,9 +340,11 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", help="run only jobs whose LAUNCHER:SYNCHRONISER contains this text")
     options = parser.parse_args()
-    possible, random = possible_cases(options.only), Random(options.seed)
+    possible = possible_cases(options.only)
+    random = Random(options.seed)
     results: list[tuple[Case, Outcome]] = []
-    started, done = time.monotonic(), Counter[str]()
+    started = time.monotonic()
+    done = Counter[str]()
     while done.total() < options.faults:
         case = next_case(possible, results, random)
         outcome = run_case(case, options.faults - done.total(), done)

@@ -23,7 +23,10 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 MODEL = "distilbert/distilgpt2"
-STEPS, BATCH, LENGTH, PROCESSES = 5, 16, 64, 2
+STEPS = 5
+BATCH = 16
+LENGTH = 64
+PROCESSES = 2
 WAYS = ("ddp", "fsdp", "1x2", "2x1")
 WAY_VARIABLE = "FINETUNE_WAY"  # set in the workers
 TIMEOUT_S = 400

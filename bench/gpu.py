@@ -57,7 +57,8 @@ Tensors = tuple[Tensor, ...]
 Batch = tuple[Tensors, Tensors]  # inputs, targets
 Run = Callable[[int], None]  # batches -> trains on that many
 MICROBATCHES = 4  # per batch, with two stages
-PLAIN, ONE = "plain PyTorch loop", "ours, one stage"
+PLAIN = "plain PyTorch loop"
+ONE = "ours, one stage"
 TWO = {"ours, two stages, 1f1b": "1f1b", "ours, two stages, pipedream": "pipedream"}
 
 PEAK_TFLOPS = {  # dense bf16, from vendor data sheets; the longest matching name wins
@@ -96,7 +97,8 @@ def image_loss(outputs: Tensors, targets: Tensors) -> Tensor:
 
 
 def bert_loss(outputs: Tensors, targets: Tensors) -> Tensor:
-    (scores, sentence), (labels, follows) = outputs, targets
+    (scores, sentence) = outputs
+    (labels, follows) = targets
     masked = F.cross_entropy(scores.float().flatten(0, 1), labels.flatten(), ignore_index=-1)
     return masked + F.cross_entropy(sentence.float(), follows)
 
@@ -193,7 +195,8 @@ def heturun_loop(
     case: Case, device: torch.device, schedule: str, *, stage: int, stages: int, transport: Any, compiled: bool
 ) -> Run:
     """Build a loop from the trainer's stage, executor, data supplies and timer."""
-    model, plan = case.model(), SCHEDULES[schedule]
+    model = case.model()
+    plan = SCHEDULES[schedule]
     counts = case.counts if stages > 1 else (len(model.blocks),)
     parts = MICROBATCHES if plan.splits_batches and stages > 1 else 1
     tied = ties_of(model, counts)

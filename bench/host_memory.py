@@ -47,7 +47,8 @@ def peak_per_worker(variant: str, replicas: int, *flags: str) -> float:
         tempfile.TemporaryDirectory() as folder,
         FaultyJob(Path(folder), stages=1, pipelines=replicas, command=command, more=servers) as job,
     ):
-        peak, deadline = 0, time.monotonic() + data_parallel.TIMEOUT_S
+        peak = 0
+        deadline = time.monotonic() + data_parallel.TIMEOUT_S
         while job.process.poll() is None and time.monotonic() < deadline:
             peak = max(peak, total_pss([*job.ranks().values(), *job.running(SERVER)]))
             time.sleep(SAMPLE_S)

@@ -43,7 +43,8 @@ def prepare(text: Path, folder: Path) -> None:
 def unigram_perplexity(folder: Path) -> float:
     """Return the validation perplexity of a unigram model with add-one smoothing."""
     counts = Counter(words(folder / "wiki.train.tokens"))
-    total, valid = counts.total() + len(counts), list(words(folder / "wiki.valid.tokens"))
+    total = counts.total() + len(counts)
+    valid = list(words(folder / "wiki.valid.tokens"))
     return math.exp(-sum(math.log((counts[word] + 1) / total) for word in valid) / len(valid))
 
 

@@ -24,7 +24,10 @@ from itertools import count
 from pathlib import Path
 
 SYNCHRONISERS = ("allreduce", "preduce")
-PIPELINES, BATCH, STEPS_PER_EPOCH, SAMPLE_EVERY = 2, 4, 1000, 100
+PIPELINES = 2
+BATCH = 4
+STEPS_PER_EPOCH = 1000
+SAMPLE_EVERY = 100
 Sample = dict[str, float]
 
 
@@ -48,7 +51,8 @@ def worker(steps: int, flags: list[str]) -> None:
     data = torch.utils.data.TensorDataset(inputs, inputs[:, :3].argmax(1))
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    counter, before = count(), (0.0, 0.0)
+    counter = count()
+    before = (0.0, 0.0)
 
     def sample(*_: object) -> None:
         nonlocal before
@@ -91,7 +95,8 @@ def run(sync: str, steps: int, limit_s: float, folder: Path) -> dict[str, list[S
     launcher = [sys.executable, "-m", "heturun", "-w", str(PIPELINES), "--launcher", "local"]
     script = [sys.executable, str(Path(__file__).resolve()), "--worker", "--steps", str(steps)]
     flags = ["--sync", sync, "--placement", f"1x{PIPELINES}", "--checkpoint-every", "10s"]
-    deadline, coordinator = time.monotonic() + limit_s, []
+    deadline = time.monotonic() + limit_s
+    coordinator = []
     with (folder / "log").open("w") as log:
         job = subprocess.Popen([*launcher, *script, *flags], cwd=folder, stdout=log, stderr=log)
         try:

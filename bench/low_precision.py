@@ -48,12 +48,14 @@ def measure(shape: dict[str, int], dtype: torch.dtype, options: dict[str, Any]) 
     config = LlamaConfig(**sizes, num_hidden_layers=shape.get("layers", 2), num_attention_heads=2)
     model = LlamaForCausalLM(config).bfloat16().to(dtype)
     ids = torch.randint(config.vocab_size, (2, shape["tokens"]))
-    batch, started = {"input_ids": ids, "labels": ids}, time.process_time()
+    batch = {"input_ids": ids, "labels": ids}
+    started = time.process_time()
     result = heturun.fit(
         model, batch, val=batch, batch_size=2, microbatches=1, epochs=shape["steps"], learning_rate=1e-5, argv=[],
         log_level="warning", **options,
     )  # fmt: skip
-    peak, count = resident_bytes("VmHWM") - before, model.num_parameters()
+    peak = resident_bytes("VmHWM") - before
+    count = model.num_parameters()
     print(
         f"{count / 1e6:5.1f}M parameters, {dtype}, {options}: peak {peak / 2**20:.0f} MiB ({peak / count:.1f} B each), "
         f"{time.process_time() - started:.1f} CPU s, loss falls by {result.val_losses[0] - result.val_losses[-1]:.4f}",

@@ -65,7 +65,8 @@ def network(*, burst: str = BURST) -> Iterator[Callable[[str], Host]]:
 
         def add_host(rate: str) -> Host:
             pid, host = _namespace(processes, f"host{len(hosts)}")
-            port, address = f"port{len(hosts)}", f"10.0.0.{len(hosts) + 1}"
+            port = f"port{len(hosts)}"
+            address = f"10.0.0.{len(hosts) + 1}"
             switch.shell(f"ip link add {port} type veth peer name cable netns {pid}")
             switch.shell(f"ip link set {port} master switch up")
             host.shell(f"ip addr add {address}/24 dev cable")

@@ -156,7 +156,8 @@ def torch_pipeline(case: Case, name: str, rank: int) -> Run:
     """torch.distributed.pipelining on Gloo, its transport for CPUs."""
     from torch.distributed import pipelining
 
-    model, (class_name, layout) = case.model(), TORCH_SCHEDULES[name]
+    model = case.model()
+    (class_name, layout) = TORCH_SCHEDULES[name]
     held = layout[rank]
     counts = case.counts if len(held) == 1 else case.quarters
     parts = nn.ModuleList(Part(model, *bounds(counts, stage)) for stage in held)

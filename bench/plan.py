@@ -32,7 +32,8 @@ from pipeline.simulation.perf.network import LinkSpeed  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
-ORDER_TOLERANCE, MAX_ERROR = 0.03, 0.08
+ORDER_TOLERANCE = 0.03
+MAX_ERROR = 0.08
 STRATEGIES = tuple(
     Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts, sync in (("pipedream", 1, "allreduce"), ("pipedream", 1, "preduce"), ("1f1b", 4, "allreduce"))
@@ -83,7 +84,9 @@ def build_problem(cluster: Cluster) -> Problem:
 
 def argv_of(problem: Problem, proposal: Proposal) -> list[str]:
     """Return a training command whose emulated stages take as long as the plan's."""
-    strategy, start, forward_s = proposal.strategy, 0, {}
+    strategy = proposal.strategy
+    start = 0
+    forward_s = {}
     for stage, (row, count) in enumerate(zip(proposal.assignment, proposal.counts, strict=True)):
         for pipeline, number in enumerate(row):
             blocks = problem.kind_of(number).costs[strategy.microbatches][start : start + count]

@@ -26,7 +26,10 @@ SIZES = {  # the values of SHAPE, the vocabulary, and whether the embeddings are
     "3b": ((3072, 8192, 28, 24, 8), 128256, True),
     "70b": ((8192, 28672, 80, 64, 8), 128256, False),
 }
-STAGES, STEPS, TOKENS, MIB = 4, 3, 8, 1 << 20
+STAGES = 4
+STEPS = 3
+TOKENS = 8
+MIB = 1 << 20
 SCRIPT = (sys.executable, str(Path(__file__).resolve()))
 CARDS = {"host": "localhost", "chief": True, "workers": 4, "gpus": [{"name": "card", "memory_gb": 24, "speed": 1}] * 4}
 
@@ -46,7 +49,8 @@ def write_weights(size: str, folder: Path) -> None:
     import torch
     from safetensors.torch import save_file
 
-    model, files = meta_model(size), {}
+    model = meta_model(size)
+    files = {}
     model.config.save_pretrained(folder)
     for number, (name, parameter) in enumerate(model.named_parameters()):
         value = torch.empty(parameter.shape).normal_(0.0 if parameter.dim() > 1 else 1.0, 0.02)
@@ -71,7 +75,8 @@ def rank(size: str) -> None:
     model = heturun.quantize(meta_model(size), BitsAndBytesConfig(load_in_4bit=True, **nf4))
     model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", r=8, target_modules="all-linear"))
     tokens = torch.randint(1000, (STAGES, TOKENS), generator=torch.Generator().manual_seed(0))
-    rows, runtime = [{"input_ids": row, "labels": row} for row in tokens], peak()
+    rows = [{"input_ids": row, "labels": row} for row in tokens]
+    runtime = peak()
     init = "base" if Path("base").is_dir() else None
     result = heturun.fit(model, rows, val=rows, init=init, batch_size=STAGES, microbatches=STAGES, learning_rate=2e-4)
     result.export("adapter")
@@ -88,7 +93,8 @@ def rank(size: str) -> None:
 
 def run(label: str, *words: str, size: str, folder: Path) -> None:
     """Run `heturun WORDS`, and print its time and the peak of the largest process so far."""
-    before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    started = time.monotonic()
     environment = {**os.environ, "QLORA_SIZE": size, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     subprocess.run([sys.executable, "-m", "heturun", *words], cwd=folder, env=environment, check=True)
     used = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -38,7 +38,8 @@ from pipeline.datasets.vision.imagefolder import NORMALISE, treatments
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler
 
-SIDE, BATCH = 224, 32
+SIDE = 224
+BATCH = 32
 
 
 def pack(folder: Path, stem: Path) -> Split:
@@ -86,7 +87,8 @@ def measure(read: Callable[[int], Iterator[int]], workers: int) -> Speed:
 
 def cpu_time_s() -> float:
     """Return the CPU seconds of this process and of its finished children."""
-    this_process, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    this_process = resource.getrusage(resource.RUSAGE_SELF)
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
     return this_process.ru_utime + this_process.ru_stime + children.ru_utime + children.ru_stime
 
 

@@ -84,11 +84,17 @@ def rejoined_at(running: FaultyJob, victim: int, after: float) -> float:
 
 def measure_kills(rounds: int, seed: int, **shape: object) -> Iterator[str]:
     """One worker after another is killed, and its pipeline started again."""
-    random, stalls, starts, holds, pauses, same = Random(seed), [], [], [], [], 0
+    random = Random(seed)
+    stalls = []
+    starts = []
+    holds = []
+    pauses = []
+    same = 0
     with job(**shape) as running:  # type: ignore[arg-type]
         for _ in range(rounds):
             time.sleep(CALM_S * random.uniform(1.0, 2.0))
-            victim, stage = random.randrange(running.pipelines), random.randrange(running.stages)
+            victim = random.randrange(running.pipelines)
+            stage = random.randrange(running.stages)
             killed = running.kill(victim, stage=stage)
             start_events = running.wait_for("start", running.stages, pipeline=victim, after=killed, within_s=TIMEOUT_S)
             started = max(process_start(entry.values["pid"]) for entry in start_events)
@@ -118,11 +124,14 @@ def measure_kills(rounds: int, seed: int, **shape: object) -> Iterator[str]:
 
 def measure_freezes(rounds: int, seed: int, *, heartbeat_s: float, **shape: object) -> Iterator[str]:
     """One worker after another is stopped for longer than the heartbeat timeout, then continued."""
-    random, stalls, returns = Random(seed), [], []
+    random = Random(seed)
+    stalls = []
+    returns = []
     with job(heartbeat_s=heartbeat_s, **shape) as running:  # type: ignore[arg-type]
         for _ in range(rounds):
             time.sleep(CALM_S * random.uniform(1.0, 2.0))
-            victim, stage = random.randrange(running.pipelines), random.randrange(running.stages)
+            victim = random.randrange(running.pipelines)
+            stage = random.randrange(running.stages)
             frozen = running.freeze(victim, stage=stage)
             time.sleep(heartbeat_s + 1.5)
             thawed = running.thaw(victim, stage=stage)
@@ -135,11 +144,13 @@ def measure_freezes(rounds: int, seed: int, *, heartbeat_s: float, **shape: obje
 
 def measure_coordinator(rounds: int, seed: int, *, heartbeat_s: float, **shape: object) -> Iterator[str]:
     """The coordinator is killed and frozen in turn, and heturun replaces it."""
-    random, stalls = Random(seed), {signal.SIGKILL: list[float](), signal.SIGSTOP: list[float]()}
+    random = Random(seed)
+    stalls = {signal.SIGKILL: list[float](), signal.SIGSTOP: list[float]()}
     with job(heartbeat_s=heartbeat_s, **shape) as running:  # type: ignore[arg-type]
         for fault in [*stalls] * rounds:
             time.sleep(CALM_S * random.uniform(1.0, 2.0))
-            (old,), began = running.running(COORDINATOR), time.time()
+            (old,) = running.running(COORDINATOR)
+            began = time.time()
             os.kill(old, fault)
             running.wait_until(lambda old=old: {*running.running(COORDINATOR)} - {old}, what="a new coordinator")
             running.wait_for_updates(20, after=time.time())  # more than the batches that were granted in advance
@@ -156,7 +167,8 @@ def active_pipelines(running: FaultyJob, now: float) -> set[int]:
 
 def measure_throughput(minutes: float, faults: int, seed: int, *, step_ms: float, **shape: object) -> Iterator[str]:
     """Seeded kills and freezes at random times, two in three of them kills; batches done against alive replicas."""
-    random, length_s = Random(seed), 60 * minutes
+    random = Random(seed)
+    length_s = 60 * minutes
     quiet_s = min(20.0, length_s / 4)
     with job(step_ms=step_ms, **shape) as running:  # type: ignore[arg-type]
         dead: list[tuple[int, float, float]] = []

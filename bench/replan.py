@@ -32,8 +32,11 @@ from tests.helpers.netns import TwoHosts, two_hosts, why_not
 
 HOSTS = ("w0", "w1", "w2")
 PORT = 7000  # inside a namespace
-SNAPSHOT_S, SLOW_FROM_S, LIMIT_S = 5, 5, 180.0
-SPEED, BATCH = r"Speed: ([\d.]+)", r"Batch \[(\d+)\]"
+SNAPSHOT_S = 5
+SLOW_FROM_S = 5
+LIMIT_S = 180.0
+SPEED = r"Speed: ([\d.]+)"
+BATCH = r"Batch \[(\d+)\]"
 
 
 def emulated(*, steps: int = 100_000, microbatches: int = 24, ms: float = 0.5) -> list[str]:
@@ -64,7 +67,8 @@ class ReplanJob(FaultyJob):
         more: Sequence[str] = (),
         node_options: dict[str, str] | None = None,
     ) -> None:
-        places, where = [host for row in rows for host in row], ["--launcher", "auto"]
+        places = [host for row in rows for host in row]
+        where = ["--launcher", "auto"]
         if net is not None:
             options = {places[0]: "chief: true", **(node_options or {})}
             nodes = {f"{{host: {host}, workers: {places.count(host)}, {options.get(host, '')}}}": 0 for host in places}
@@ -137,8 +141,10 @@ def slow(folder: Path, lines: int) -> str:
     with ReplanJob(folder, command, [["localhost"]] * 3) as job:
         began = job.wait_for_training(0)
         job.wait_for_text("the job pauses")
-        paused, unmoved = time.monotonic(), median(job.numbers(SPEED, 0)[-5:])
-        resumed, (speed, predicted) = job.wait_for_training(1), speed_of(job, 1, lines)
+        paused = time.monotonic()
+        unmoved = median(job.numbers(SPEED, 0)[-5:])
+        resumed = job.wait_for_training(1)
+        (speed, predicted) = speed_of(job, 1, lines)
         return (
             f"{len(job.relaunches())} relaunch after {paused - began - SLOW_FROM_S:.0f} s, with a pause of "
             f"{resumed - paused:.0f} s; {speed / unmoved:.2f} times the unmoved speed, {speed / predicted:.0%} of the "
@@ -153,7 +159,8 @@ def kill(folder: Path, lines: int) -> str:
         job.wait_until(lambda: time.monotonic() > began + 2.7 * SNAPSHOT_S)
         killed = time.monotonic()
         net.switch_off("w1")
-        resumed, (speed, predicted) = job.wait_for_training(1), speed_of(job, 1, lines)
+        resumed = job.wait_for_training(1)
+        (speed, predicted) = speed_of(job, 1, lines)
         made = job.numbers(BATCH, 0)
         repeated_s = (made[-1] - job.numbers(BATCH, 1)[0] + 1) * (killed - began) / len(made)
         return (
@@ -167,9 +174,11 @@ def join(folder: Path, lines: int) -> str:
         two_hosts("w2", private=True) as net,
         ReplanJob(folder, emulated(), [["w0"], ["w1"]], net=net, more=LISTEN) as job,
     ):
-        (before, _), dialled = speed_of(job, 0, 5), time.monotonic()
+        (before, _) = speed_of(job, 0, 5)
+        dialled = time.monotonic()
         with job.joined(net, "w2", emulated()):
-            used, (speed, predicted) = job.wait_for_training(1), speed_of(job, 1, lines)
+            used = job.wait_for_training(1)
+            (speed, predicted) = speed_of(job, 1, lines)
         return (
             f"used after {used - dialled:.0f} s; {speed / predicted:.0%} of the predicted speed, {speed / before:.2f} "
             f"times that before\n    {job.relaunches()[0]}"

@@ -29,7 +29,9 @@ class Faults:
 
     def __init__(self, folder: Path, options: Sequence[str], net: TwoHosts, random: Random, stack: ExitStack) -> None:
         self._command = [*emulated(microbatches=12), "--snapshot-every", "1s", *options]
-        self._net, self._random, self._stack = net, random, stack
+        self._net = net
+        self._random = random
+        self._stack = stack
         self.job = stack.enter_context(ReplanJob(folder, self._command, [["w0"]], net=net, more=LISTEN))
         self._joined: dict[str, Popen[Any]] = {}
         self._trains()
@@ -37,7 +39,8 @@ class Faults:
 
     def inject(self, kind: str) -> None:
         """Carry out a fault; raise `AssertionError` unless the job then trains on from a snapshot."""
-        host, before = self._random.choice(HOSTS[1:]), len(self.job.relaunches())
+        host = self._random.choice(HOSTS[1:])
+        before = len(self.job.relaunches())
         if kind == "wrong key":
             (key := self.job.folder / "wrong.key").write_text(secrets.token_hex(32))
             key.chmod(0o600)

@@ -29,8 +29,12 @@ from pipeline.planning.search import search  # noqa: E402
 from pipeline.report.summary import peak_memory_bytes  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
-STAGES, PIPELINES, UPDATES = 4, 1024, 100
-SPEEDS, PER_HOST, BLOCKS = (1.0, 0.8, 0.6, 0.4), 8, 24
+STAGES = 4
+PIPELINES = 1024
+UPDATES = 100
+SPEEDS = (1.0, 0.8, 0.6, 0.4)
+PER_HOST = 8
+BLOCKS = 24
 STRATEGIES = tuple(
     Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts in (("pipedream", 1), ("1f1b", 4))

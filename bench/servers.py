@@ -42,7 +42,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from bench.netns import Host, network, why_not
 
 ROOT = Path(__file__).resolve().parent.parent
-WORKER_LINK, SLOW_LINK, SLOW_BITS_S = "1gbit", "100mbit", 1e8
+WORKER_LINK = "1gbit"
+SLOW_LINK = "100mbit"
+SLOW_BITS_S = 1e8
 TIMEOUT_S = 60.0
 LIMIT_S = 280.0  # for one part
 THRESHOLD = 0.5  # of 2bit; a fifth of the pushed elements reach it
@@ -79,7 +81,8 @@ class Part:
         return max(variant.servers for variant in self.variants)
 
 
-RAW, SERVED = Variant(name="raw, both ways at once", servers=0), Variant(name="push and pull")
+RAW = Variant(name="raw, both ways at once", servers=0)
+SERVED = Variant(name="push and pull")
 PARTS: Mapping[str, Part] = {
     "loopback": Part(variants=(RAW, SERVED), sizes_mb=(1, 10, 100), link=None),
     "link": Part(variants=(RAW, SERVED), sizes_mb=(1, 10, 100), link="1gbit"),
@@ -240,19 +243,19 @@ def training(variant: Variant, x: Any, p2p: Any, stage_number: int) -> Callable[
     from pipeline.sync import make_synchroniser
     from pipeline.train.lr.schedules import make_optimizer_factory
 
-    seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=variant.trains)
+    seconds = x.nbytes * 8 / SLOW_BITS_S
+    settings = Settings(kvstore=variant.trains)
     blocks = [BlockModule(at, f"{at}.", layer) for at, layer in enumerate(layers(x.numel(), seconds))]
-    stage, sync = (
-        Stage([Chunk(blocks)], make_optimizer_factory(settings), device=torch.device("cpu")),
-        make_synchroniser(settings),
-    )
+    stage = Stage([Chunk(blocks)], make_optimizer_factory(settings), device=torch.device("cpu"))
+    sync = make_synchroniser(settings)
     vector = StageVector(stage, gradients=sync.server_side_optimizer)
     sync.begin(vector.read(), vector.parts)
     comm_context = CommContext(SingleReplicaGroups(), p2p, MixStats(), stage_number, 0, shares=(1.0,))
     runner = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
     watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=runner)
     early = (lambda send: watching(send=send)) if variant.overlaps else None
-    mixer, reducer = NoMixer(), NoReducer()
+    mixer = NoMixer()
+    reducer = NoReducer()
     if sync.server_side_optimizer:
         kind = ReceivingMixer if variant.overlaps else Mixer
         mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=runner, early=early)
@@ -283,7 +286,8 @@ def socket_transfer(x: Any, address: str) -> Callable[[], object]:
 
     sock = socket.create_connection(split_address(address))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    mine, theirs = memoryview(x.numpy()).cast("B"), memoryview(bytearray(x.nbytes))
+    mine = memoryview(x.numpy()).cast("B")
+    theirs = memoryview(bytearray(x.nbytes))
 
     def transfer() -> None:
         sock.sendall(x.nbytes.to_bytes(8, "big"))
@@ -320,7 +324,8 @@ def plain_peer(address: str) -> None:
 
 
 def serve_socket(sock: socket.socket) -> None:
-    head, mine = bytearray(8), bytearray()
+    head = bytearray(8)
+    mine = bytearray()
     while True:
         try:
             fill(sock, memoryview(head))
@@ -328,7 +333,8 @@ def serve_socket(sock: socket.socket) -> None:
             return
         count = int.from_bytes(head, "big")
         if len(mine) != count:
-            mine, theirs = bytearray(count), bytearray(count)
+            mine = bytearray(count)
+            theirs = bytearray(count)
         send_and_receive(sock, memoryview(mine), memoryview(theirs))
         sock.sendall(b"!")
 

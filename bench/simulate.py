@@ -206,7 +206,8 @@ def markdown(pairs: Sequence[Pair]) -> str:
     rounds = defaultdict(list)
     for setting, *both in pairs:
         rounds[setting].append(both)
-    rows, medians = ["| setting | predicted | measured | error |", "|---|---:|---:|---:|"], []
+    rows = ["| setting | predicted | measured | error |", "|---|---:|---:|---:|"]
+    medians = []
     for setting, each in rounds.items():
         speeds = list(zip(*each, strict=True))
         medians.append(Pair(setting, *map(statistics.median, speeds)))
@@ -250,7 +251,9 @@ def compare_unequal(together: Sequence[str], steps: int) -> str:
 
 def compare_real(turns: Sequence[str], steps: int) -> str:
     """Like `compare_emulated`, with real models; consecutive settings share a profile where possible."""
-    pairs, served, profiled = [], set[str](), None
+    pairs = []
+    served = set[str]()
+    profiled = None
     with tempfile.TemporaryDirectory() as folder:
         profile = Path(folder, "profile.json")
         for setting in turns:
@@ -258,7 +261,8 @@ def compare_real(turns: Sequence[str], steps: int) -> str:
             wanted = argv[0], microbatch_size(settings_of(ROOT / argv[0], argv[1:]))
             if wanted != profiled or setting in served:
                 profile_to(profile, argv)
-                profiled, served = wanted, set()
+                profiled = wanted
+                served = set()
             served.add(setting)
             speeds = (
                 predicted(argv_of(setting, STEADY), profile),

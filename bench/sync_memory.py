@@ -33,7 +33,8 @@ from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.profiling.memory_model import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
-WIDTH, DEPTH = 1024, 12
+WIDTH = 1024
+DEPTH = 12
 WEIGHT_BYTES = 4 * DEPTH * WIDTH**2
 QUIET_S = 0.5  # no allocation or release for this long means that background work has finished
 
@@ -86,7 +87,8 @@ def argv_of(sync: str, replicas: int) -> list[str]:
 
 def measured(argv: list[str]) -> Footprint:
     """Measure the footprint; each field is the maximum over the replicas."""
-    weights_and_moments, found = 1 + num_moments(parse_resnet(argv)), []
+    weights_and_moments = 1 + num_moments(parse_resnet(argv))
+    found = []
     with tempfile.TemporaryDirectory() as folder:
         for rank, last in enumerate(peaks_of(["train_resnet.py", *argv], Path(folder))):
             seen = json.loads(Path(folder, f"gauge-{rank}.json").read_text())

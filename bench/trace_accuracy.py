@@ -40,7 +40,8 @@ from pipeline.analysis.what_if import Scenario, balanced_factors, factors_to_mat
 from pipeline.core.actions import Action, Op  # noqa: E402
 from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
 
-FORWARD_MS, BACKWARD_MS = 20.0, 40.0
+FORWARD_MS = 20.0
+BACKWARD_MS = 40.0
 PLACES = ("a pipeline", "a stage", "one of four")
 LIMIT_S = 120
 WARMUP = 5  # updates that do not count
@@ -100,7 +101,8 @@ def compare_step_times(where: str, factor: float, steps: int) -> tuple[float, fl
 
 def recording_us(actions: int = 50, steps: int = 4000) -> float:
     """Return the microseconds needed to record one action with a full ring buffer."""
-    recorder, action = Recorder(pipeline=0, stage=0, steps=4, actions=100_000), Action(Op.FORWARD, 0)
+    recorder = Recorder(pipeline=0, stage=0, steps=4, actions=100_000)
+    action = Action(Op.FORWARD, 0)
     times = []
     for _ in range(steps):
         start = perf_counter()

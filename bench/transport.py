@@ -298,7 +298,8 @@ def _timed(barrier: Barrier, call: Callable[[], Any]) -> tuple[float, Any]:
 
 def show_allreduce(results: dict[str, Any]) -> None:
     """Print medians over the iterations, and the others' times relative to ours."""
-    ranks, times = results["ranks"], results["times"]
+    ranks = results["ranks"]
+    times = results["times"]
     print(f"{'':24} {'ms':>8} {'GB/s per rank':>14} {'its time / ours':>16}")
     for name, seconds in times.items():
         median = statistics.median(seconds)
@@ -315,7 +316,8 @@ def worker(arguments: argparse.Namespace) -> None:
     from mpi4py import MPI
 
     torch.set_num_threads(1)
-    rank, ranks = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+    rank = MPI.COMM_WORLD.rank
+    ranks = MPI.COMM_WORLD.size
     dist.init_process_group("gloo", store=dist.FileStore(arguments.store, ranks), rank=rank, world_size=ranks)
     barrier = Barrier()
     results: dict[str, Any] = {}

@@ -24,7 +24,9 @@ from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.stage.memory_estimate import estimate_memory
 
-TOKENS, MICROBATCHES, GIB = 2048, 16, 1 << 30
+TOKENS = 2048
+MICROBATCHES = 16
+GIB = 1 << 30
 MODELS = {  # width, width of the MLP, layers, heads, heads of keys, vocabulary; tied embeddings count as untied
     "1B": (2048, 8192, 16, 32, 8, 128256),
     "3B": (3072, 8192, 28, 24, 8, 128256),
@@ -65,23 +67,23 @@ def layer_cost(model: str, dtype: torch.dtype, has_adapter: bool) -> BlockCost:
             y = torch.func.functional_call(layer, weights, (x,), {"position_embeddings": (angles, angles)})
             kept = live.now
             y.backward(torch.ones_like(y))
-    total, trained = (
-        sum(each.nbytes for each in weights.values()),
-        [w.nbytes for w in weights.values() if w.requires_grad],
-    )
+    total = sum(each.nbytes for each in weights.values())
+    trained = [w.nbytes for w in weights.values() if w.requires_grad]
     return BlockCost("layer", 0, 0, x.nbytes, total, kept, live.most - kept, max(trained), 0, total - sum(trained))
 
 
 def blocks_of(model: str, dtype: torch.dtype, trained: str) -> tuple[BlockCost, ...]:
     width, inner, layers, _, _, vocabulary = MODELS[model]
-    layer, table = layer_cost(model, dtype, trained != "all"), vocabulary * width * dtype.itemsize
+    layer = layer_cost(model, dtype, trained != "all")
+    table = vocabulary * width * dtype.itemsize
     if trained == "qlora":  # one matrix at a time is dequantised
         packed = round(layer.frozen_bytes / dtype.itemsize * NF4_BYTES)
         workspace = layer.workspace_bytes + inner * width * dtype.itemsize
         layer = replace(
             layer, parameter_bytes=layer.trained_bytes + packed, frozen_bytes=packed, workspace_bytes=workspace
         )
-    gradient, hidden = table * (trained == "all"), layer.output_bytes
+    gradient = table * (trained == "all")
+    hidden = layer.output_bytes
     first = BlockCost("embeddings", 0, 0, hidden, table, hidden, gradient, gradient, 0, table - gradient)
     logits = 12 * vocabulary * TOKENS // 8
     head = replace(first, name="head", activation_bytes=4 * hidden, workspace_bytes=2 * gradient + logits)
@@ -92,7 +94,8 @@ def blocks_of(model: str, dtype: torch.dtype, trained: str) -> tuple[BlockCost, 
 def needed(model: str, method: str, stages: int) -> int:
     """Return the bytes on the fullest card."""
     dtype, moments, trained = METHODS[method]
-    blocks, strategy = blocks_of(model, dtype, trained), Strategy("1f1b", MICROBATCHES, "allreduce", True)
+    blocks = blocks_of(model, dtype, trained)
+    strategy = Strategy("1f1b", MICROBATCHES, "allreduce", True)
     kinds = (DeviceKind(name="card", costs={MICROBATCHES: blocks}),)
     problem = Problem(kinds=kinds, devices=(), strategies=(strategy,), moments=moments, recompute=True)
     needs = CostTables(problem, strategy).needs(stages, replicas=1)

@@ -14,7 +14,8 @@ sys.path.insert(0, str(ROOT))
 from pipeline.core.version import VERSION  # noqa: E402
 from pipeline.legacy.members import NEW_NAME  # noqa: E402
 
-project, release = "heturun", VERSION
+project = "heturun"
+release = VERSION
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**.md", "docs/**.rst"]
@@ -27,10 +28,15 @@ autodoc_default_options = {"exclude-members": ", ".join(NEW_NAME)}  # aliases fo
 autodoc_inherit_docstrings = False
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
-napoleon_use_ivar, napoleon_use_param = True, False
+napoleon_use_ivar = True
+napoleon_use_param = False
 smartquotes = False  # they would turn the two hyphens of an option into a dash
-html_theme, html_title, html_show_copyright, html_copy_source = "furo", f"heturun {VERSION}", False, False
-html_static_path, html_css_files = ["site.css"], ["site.css"]
+html_theme = "furo"
+html_title = f"heturun {VERSION}"
+html_show_copyright = False
+html_copy_source = False
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 toc_object_entries_show_parents = "hide"
 
 

@@ -159,9 +159,11 @@ def train(
     """Train for one epoch; rank 0 logs the metrics of its local model."""
     model.train()
     criterion = nn.CrossEntropyLoss()
-    images_seen, started = 0, time.perf_counter()
+    images_seen = 0
+    started = time.perf_counter()
     for batch, (images, target) in enumerate(loader):
-        images, target = images.to(device, non_blocking=True), target.to(device, non_blocking=True)
+        images = images.to(device, non_blocking=True)
+        target = target.to(device, non_blocking=True)
         output = model(images)
         loss = criterion(output, target)
         optimizer.zero_grad()
@@ -185,7 +187,8 @@ def test(loader: DataLoader[Batch], model: nn.Module, device: torch.device) -> f
     model.eval()
     counts = torch.zeros(2, device=device)  # correct, all
     for images, target in loader:
-        images, target = images.to(device), target.to(device)
+        images = images.to(device)
+        target = target.to(device)
         counts += torch.stack([correct(model(images), target), torch.tensor(len(target), device=device)])
     dist.all_reduce(counts)
     return 100 * counts[0].item() / counts[1].item()

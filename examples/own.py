@@ -37,7 +37,8 @@ def net(num_classes: int) -> list[Callable[[], nn.Module]]:
 def spirals(seed: int) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the validation set; each sample is (input, label)."""
     generator = torch.Generator().manual_seed(seed)
-    radius, arm = torch.rand(4000, generator=generator), torch.randint(3, (4000,), generator=generator)
+    radius = torch.rand(4000, generator=generator)
+    arm = torch.randint(3, (4000,), generator=generator)
     angle = 4 * radius + 2 * pi * arm / 3 + 0.1 * torch.randn(4000, generator=generator)
     points = torch.stack((radius * angle.cos(), radius * angle.sin()), dim=1)
     return TensorDataset(points[:3200], arm[:3200]), TensorDataset(points[3200:], arm[3200:])

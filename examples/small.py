@@ -13,10 +13,8 @@ from torch import nn
 
 def net(num_classes: int) -> list[Callable[[], nn.Module]]:
     """Two convolutions and a linear layer."""
-    first, second = (
-        partial(nn.Conv2d, 3, 16, 5, stride=2, padding=2),
-        partial(nn.Conv2d, 16, 32, 3, stride=2, padding=1),
-    )
+    first = partial(nn.Conv2d, 3, 16, 5, stride=2, padding=2)
+    second = partial(nn.Conv2d, 16, 32, 3, stride=2, padding=1)
     return [
         first,
         nn.ReLU,

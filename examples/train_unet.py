@@ -17,8 +17,12 @@ def block(inputs: int, outputs: int) -> nn.Module:
 class UNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.down1, self.down2, self.middle = block(1, 16), block(16, 32), block(32, 32)
-        self.up2, self.up1, self.head = block(64, 16), block(32, 16), nn.Conv2d(16, 1, 1)
+        self.down1 = block(1, 16)
+        self.down2 = block(16, 32)
+        self.middle = block(32, 32)
+        self.up2 = block(64, 16)
+        self.up1 = block(32, 16)
+        self.head = nn.Conv2d(16, 1, 1)
 
     def forward(self, x: Tensor) -> Tensor:
         fine = self.down1(x)

@@ -182,14 +182,17 @@ def split_layout_flags(words: Sequence[str], own: Collection[str] = ()) -> tuple
     """
     known = (flag for flag in FIT_FLAGS if flag.group in LAYOUT_GROUPS or flag.field in _OTHER_TRAINER_FLAGS)
     flags = {option(name): flag for flag in known for name in (flag.field, flag.alias) if name}
-    ours, others, rest = list[str](), list[str](), list(words)
+    ours = list[str]()
+    others = list[str]()
+    rest = list(words)
     while rest:
         name, equals, _ = rest[0].partition("=")
         flag = flags.get(name)
         has_value = (
             flag is not None and flag.convert is not None and not equals and not "".join(rest[1:2]).startswith("--")
         )
-        found, rest = rest[: 1 + has_value], rest[1 + has_value :]
+        found = rest[: 1 + has_value]
+        rest = rest[1 + has_value :]
         is_ours = "," in found[-1] if name == "--batch-size" else flag is not None and name not in own
         (ours if is_ours else others).extend(found)
     return ours, others

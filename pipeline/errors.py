@@ -100,7 +100,8 @@ class Preempted(SystemExit):
 
     def __init__(self, number: int, *, whole_job: bool) -> None:
         super().__init__(128 + number)
-        self.number, self.whole_job = int(number), whole_job
+        self.number = int(number)
+        self.whole_job = whole_job
 
 
 class DeadlockError(RuntimeError):

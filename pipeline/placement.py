@@ -391,7 +391,8 @@ def _check_size(given: str, devices: float) -> None:
 def _check_shape(placement: Placement) -> None:
     if not placement.rows or not placement.rows[0]:
         raise UserError(f"layout {placement.name} is empty; write rows of devices, as in [[gpu(0)]]")
-    first, depths = len(placement.rows[0]), placement.listed_depths
+    first = len(placement.rows[0])
+    depths = placement.listed_depths
     if depths:
         widths = [sum(depth > stage for depth in depths) for stage in range(len(placement.rows))]
         if min(depths) < 1 or sum(widths) != sum(depths) or widths != list(map(len, placement.rows)):
@@ -422,11 +423,14 @@ def _locate(spec: str | None, directory: Path) -> tuple[Path, str]:
     """Return the file and the variable name that `spec` refers to."""
     directories: tuple[Path, ...] = (Path(), directory)
     if spec is not None and spec.endswith(".py"):
-        file, name = spec, DEFAULT_NAME
+        file = spec
+        name = DEFAULT_NAME
     elif spec is not None and ":" in spec:
         file, _, name = spec.rpartition(":")
     else:
-        file, name, directories = DEFAULT_FILE, DEFAULT_NAME if spec is None else spec, (directory,)
+        file = DEFAULT_FILE
+        name = DEFAULT_NAME if spec is None else spec
+        directories = (directory,)
     given = f"--placement {spec}" if spec else "no --placement"
     return find(file, directories, given=given, option="--placement"), name
 

@@ -28,7 +28,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.g
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Collect without garbage collection, and cache the rewritten test modules even under PYTHONDONTWRITEBYTECODE."""
-    dont_write_bytecode, sys.dont_write_bytecode = sys.dont_write_bytecode, False
+    dont_write_bytecode = sys.dont_write_bytecode
+    sys.dont_write_bytecode = False
     gc.disable()
     try:
         return (yield)
@@ -73,7 +74,10 @@ def forget_the_job() -> Iterator[None]:
 
         listen_to_progress(lambda phase: None)
         with (board := progress.BOARD).opening:
-            board.rank, board.size, board.values, board.reach = 0, 1, None, lambda: None
+            board.rank = 0
+            board.size = 1
+            board.values = None
+            board.reach = lambda: None
 
 
 def data_directory() -> Path:

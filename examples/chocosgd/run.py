@@ -49,7 +49,8 @@ def main(argv: Sequence[str]) -> int:
     try:
         static_argv(args)  # reject unsupported flags before loading data
         os.chdir(args["work_dir"] or ".")
-        hosts, data = hosts_of(args), data_directory(args)
+        hosts = hosts_of(args)
+        data = data_directory(args)
         gpus = num_gpus(os.environ) if args["on_cuda"] else 0
         far = any(host != LOCAL for host in hosts)
         started = str(int(datetime.now().timestamp()))
@@ -108,12 +109,14 @@ def hosts_of(args: ParsedArgs) -> list[str]:
 
 def build_command(args: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
     """Return the heturun command, writing the placement and cluster files that it needs to the run directory."""
-    folder, workers = Path(job.folder), len(hosts)
+    folder = Path(job.folder)
+    workers = len(hosts)
     folder.mkdir(parents=True, exist_ok=True)
     layout = folder / "workers.py"
     layout.write_text(hostfile.layout(hosts, hostfile.read_world(args["world"], workers), gpus=gpus), encoding="utf-8")
     (folder / "arguments.json").write_text(to_json(dict(args.values), indent=1), encoding="utf-8")
-    where, script = ["-w", str(workers)], "train_bert.py" if is_text(args) else "train_resnet.py"
+    where = ["-w", str(workers)]
+    script = "train_bert.py" if is_text(args) else "train_resnet.py"
     if any(host != LOCAL for host in hosts):
         (folder / "cluster.yml").write_text(hostfile.cluster(hosts), encoding="utf-8")
         where = ["-c", str(folder / "cluster.yml")]
@@ -147,10 +150,13 @@ def print_header(args: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.
     """Print the data, model and schedule, and return the log formatter."""
     from pipeline.compat.chocosgd.model_size import message_bytes, parameter_sizes
 
-    options, train = dict(zip(job.options, job.options[1:], strict=False)), splits.train
+    options = dict(zip(job.options, job.options[1:], strict=False))
+    train = splits.train
     known = {"vocab_size": train.vocab_size} if is_text(args) else {"num_classes": train.num_classes or 10}
     sizes = parameter_sizes(options["--model"], **known)
-    workers, batch_size, iterations = args["n_mpi_process"], job.batch_size, job.iterations
+    workers = args["n_mpi_process"]
+    batch_size = job.batch_size
+    iterations = job.iterations
     print_lines(
         *log_format.data_lines(args["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations)
     )

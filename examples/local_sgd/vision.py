@@ -69,7 +69,8 @@ def free_port() -> int:
 
 
 def make_job(args: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
-    data, cores = "cifar10" if script == CIFAR else "imagenet", threads_per_worker(start.here)
+    data = "cifar10" if script == CIFAR else "imagenet"
+    cores = threads_per_worker(start.here)
     return translate(args, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
 
 
@@ -101,7 +102,8 @@ def translated_errors() -> Iterator[None]:
 
 def load(job: ZooJob, script: str) -> Splits:
     """Load the data set; CIFAR-10 is not augmented."""
-    folder, seed = Path(job.settings.data or ""), job.settings.seed
+    folder = Path(job.settings.data or "")
+    seed = job.settings.seed
     if script != CIFAR:
         return datasets.load("imagenet", data_dir=folder, seed=seed)
     return load_variant(replace(CIFAR10, normalise=HALVES, augmented=False), Options(data_dir=folder, seed=seed))
@@ -109,7 +111,8 @@ def load(job: ZooJob, script: str) -> Splits:
 
 def prepare_run(job: ZooJob, world: World, script: str) -> None:
     """Print the opening lines, and move a previous run's files out of the output directory."""
-    settings, gpus = job.settings, torch.cuda.device_count()
+    settings = job.settings
+    gpus = torch.cuda.device_count()
     print_line(backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
     if script == CIFAR:
         print_line("Start training")
@@ -130,7 +133,8 @@ def prepare_run(job: ZooJob, world: World, script: str) -> None:
 
 def train_or_evaluate(job: ZooJob, splits: Splits, world: World, script: str) -> None:
     """Train, or only evaluate."""
-    settings, classes = job.settings, splits.train.num_classes
+    settings = job.settings
+    classes = splits.train.num_classes
     plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
     line_format = log_format.CIFAR_FORMAT if script == CIFAR else log_format.IMAGENET_FORMAT
 

@@ -87,7 +87,8 @@ def make_lists(args: argparse.Namespace) -> int:
 
 
 def pack_lists(args: argparse.Namespace) -> int:
-    lists, status = find_lists(args.prefix), 0
+    lists = find_lists(args.prefix)
+    status = 0
     for path in lists:
         print(f"Creating .rec file from {path} in {path.parent}")
         try:
@@ -117,7 +118,8 @@ def pack_list(path: Path, args: argparse.Namespace) -> None:
         quality=args.quality,
         suffix=args.encoding,
     )
-    begin, count = time.time(), 0
+    begin = time.time()
+    count = 0
     malformed: list[str] = []
     unreadable: list[str] = []
 

@@ -78,7 +78,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 def check(args: argparse.Namespace) -> None:
     """Raise `UserError` for invalid or conflicting flags."""
-    launcher, files = args.launcher or "ssh", args.hostfile is not None
+    launcher = args.launcher or "ssh"
+    files = args.hostfile is not None
     if args.num_workers < 1 or args.num_servers < 0:
         raise UserError(
             f"-n {args.num_workers} -s {args.num_servers}: expected at least 1 worker and at least 0 servers"
@@ -115,18 +116,22 @@ def start_on_hosts(args: argparse.Namespace) -> int:
     nodes = parse_cluster(cluster_of(turns, processes={}, **jobs)).nodes
     identity = [] if args.identity is None else ["-i", str(args.identity.absolute())]
     with tempfile.TemporaryDirectory(prefix="heturun-") as folder:
-        config, file = Path(folder, "ssh_config"), Path(folder, "cluster.yml")
+        config = Path(folder, "ssh_config")
+        file = Path(folder, "cluster.yml")
         remote = [node for node in nodes if not is_here(node.host, node.address)]
         ssh.write_config(config, remote, identity=args.identity)
         if args.sync_dst_dir is not None:
             sync_directory(args.sync_dst_dir.absolute(), remote, config)
-        named, allocation = count_requested_gpus(args.command), None if args.launcher else allocation_of(nodes)
+        named = count_requested_gpus(args.command)
+        allocation = None if args.launcher else allocation_of(nodes)
         if allocation is None:
-            launcher, processes = args.launcher or "ssh", processes_per_worker(named, nodes, remote, config)
+            launcher = args.launcher or "ssh"
+            processes = processes_per_worker(named, nodes, remote, config)
         else:
             gpus = {node.host: found.gpus for node in nodes if (found := allocation.find(node.host))}
             counts = {host: num_gpus(os.environ) if number is None else number for host, number in gpus.items()}
-            launcher, processes = "slurm", {host: max(1, min(named, number)) for host, number in counts.items()}
+            launcher = "slurm"
+            processes = {host: max(1, min(named, number)) for host, number in counts.items()}
         file.write_text(cluster_file(cluster_of(turns, processes=processes, **jobs)), encoding="utf-8")
         return heturun(["-c", str(file), "--launcher", launcher, *identity, *args.command])
 
@@ -192,7 +197,8 @@ def run_on_hosts(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, 
 
 def submit(args: argparse.Namespace) -> int:
     """Write the scheduler's job script, and submit it if the scheduler is installed here."""
-    scheduler, file = BATCH_SCHEDULERS[args.launcher], Path(f"heturun-{args.launcher}.sh")
+    scheduler = BATCH_SCHEDULERS[args.launcher]
+    file = Path(f"heturun-{args.launcher}.sh")
     if args.launcher == "yarn" and count_requested_gpus(args.command) > 1:
         raise UserError(
             "--launcher yarn: a worker is one process, with one GPU; give -n as many as GPUs, and no --gpus"
@@ -209,7 +215,8 @@ def submit(args: argparse.Namespace) -> int:
         raise UserError(
             f"--launcher {args.launcher}: {scheduler.program} was not found; submit {file} on a host that has it"
         )
-    options, jar = shlex.split(args.queue_options), shell_jar() if args.launcher == "yarn" else ""
+    options = shlex.split(args.queue_options)
+    jar = shell_jar() if args.launcher == "yarn" else ""
     return subprocess.run(
         submission(scheduler, options=options, file=str(file), hosts=args.num_workers, jar=jar)
     ).returncode

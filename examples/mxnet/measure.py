@@ -39,7 +39,8 @@ def main(argv: Sequence[str]) -> None:
     """Run one process of the benchmark."""
     args = parse(argv)
     with report_failures():
-        settings, image_shape = settings_of(args), parse_image_shape(MxArgs(vars(args)))
+        settings = settings_of(args)
+        image_shape = parse_image_shape(MxArgs(vars(args)))
         named = len([word for word in args.gpus.split(",") if word.strip()])
         me = identify(os.environ, hostname=socket.gethostname())
         if me.launcher == "nobody" and (named > 1 or settings.synchroniser != ALLREDUCE):
@@ -87,10 +88,12 @@ def settings_of(args: argparse.Namespace) -> Settings:
 
 
 def work(args: argparse.Namespace, settings: Settings, world: World, shapes: list[torch.Size]) -> None:
-    say, size_mb = log_on_rank_zero(world), sum(shape.numel() for shape in shapes) * 4 / 1e6
+    say = log_on_rank_zero(world)
+    size_mb = sum(shape.numel() for shape in shapes) * 4 / 1e6
     say(f"{PREFIX}{args}")
     say(f"{PREFIX}num of arrays = {len(shapes)}, total size = {size_mb:f} MB")
-    plain, served = settings.synchroniser == ALLREDUCE, settings.synchroniser in SERVED
+    plain = settings.synchroniser == ALLREDUCE
+    served = settings.synchroniser in SERVED
     others = StaticCollectives(world) if plain else ElasticCollectives(world, settings)
     others.connect()
     measured = measure(

@@ -127,7 +127,8 @@ def load(args: MxArgs, job: MxJob) -> Splits:
         return Splits(*(digits(folder, name, seed=job.settings.seed) for name in ("train", "t10k")))
     if args["benchmark"]:
         num_samples = args["num_examples"] if "num_examples" in args.given else BENCHMARK_BATCHES * args["batch_size"]
-        size, classes = job.pictures.height, args["num_classes"]
+        size = job.pictures.height
+        classes = args["num_classes"]
         return datasets.load("synthetic", samples=num_samples, image_size=size, num_classes=classes, validation=False)
     if args["data_train"] is None:
         raise UserError("--data-train: no training data; give FILE.rec, which im2rec.py makes, or --benchmark 1")
@@ -173,7 +174,8 @@ def read(split: Split, job: MxJob, say: LinePrinter) -> None:
 
 
 def network(args: MxArgs, job: MxJob) -> LayeredModel:
-    channels, size = job.pictures.channels, job.pictures.height
+    channels = job.pictures.channels
+    size = job.pictures.height
     model = make_model(job.settings.model, num_classes=args["num_classes"], image_size=size, channels=channels)
     return with_initializer(model, job.initializer) if job.initializer else model
 
@@ -183,7 +185,8 @@ def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: LinePrinte
     criterion = Classification(
         top_k=(1, args["top_k"] or 1), log_format=NO_LOG_LINES, ignore_index=None
     )  # `MxLogger` logs
-    settings, model = job.settings, network(args, job)
+    settings = job.settings
+    model = network(args, job)
     monitor = Monitor(args["monitor"], say=say) if args["monitor"] else None
     if settings.optimizer == "lbsgd":
         plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.num_pipelines)

@@ -16,7 +16,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "local_sgd"))
 from distributed_optimization import get_distributed_optimizer
 
 distributed.init_process_group("gloo")
-rank, world_size = distributed.get_rank(), distributed.get_world_size()
+rank = distributed.get_rank()
+world_size = distributed.get_world_size()
 torch.manual_seed(rank)  # different initial weights and samples on each rank
 model = nn.Linear(4, 1)
 local_optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=1e-4)

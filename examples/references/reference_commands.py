@@ -59,10 +59,8 @@ $SHORT --data shards"""
 
 def sdpipe() -> Iterator[Reference]:
     """Yield SDPipe's README commands: with and without --preduce, --adpsgd, --pipeline hetpipe and --hetero 0.1."""
-    short, says = (
-        "--data $DATA/imagenet --epochs 1 --batch-size 2 --max-steps 4",
-        ("TRAIN loss", "EVAL  loss", "Summary"),
-    )
+    short = "--data $DATA/imagenet --epochs 1 --batch-size 2 --max-steps 4"
+    says = ("TRAIN loss", "EVAL  loss", "Summary")
     alone = SDPIPE.replace("--preduce \\\n", "")
     yield Reference("sdpipe/resnet50-preduce", SDPIPE, short, says, always=True)
     yield Reference("sdpipe/resnet50-allreduce", alone, short, says)
@@ -163,13 +161,15 @@ LOCAL_OWN_LOOP = "python -m torch.distributed.run --nproc_per_node=2 $REFERENCES
 
 def local_sgd() -> Iterator[Reference]:
     """Yield local SGD's three README samples, both initial-step methods, all-reduce, and a checkpoint evaluation."""
-    port, tested = "--dist-url tcp://127.0.0.1:$PORT", r"\*Acc@1 \d+\.\d+ Acc@5"
+    port = "--dist-url tcp://127.0.0.1:$PORT"
+    tested = r"\*Acc@1 \d+\.\d+ Acc@5"
     patterns: tuple[str, ...] = (r"Epoch: \[4\]\[", tested, "Final Statistics. GPU 1", "Best top1 accuracy")
     brief = f"--batch-size 8 -p 1 {port}"
     several = LOCAL_CIFAR.replace("=single_process", "=multiple_processes")
     yield Reference("local-sgd/cifar", LOCAL_CIFAR, brief, patterns, always=True)
     yield Reference("local-sgd/cifar-multiple-processes", several, brief, patterns)
-    short, patterns = f"--epochs 1 --batch-size 8 {port}", (r"Epoch: \[0\]\[", r"Acc@1 \d+\.\d+ Acc@5")
+    short = f"--epochs 1 --batch-size 8 {port}"
+    patterns = (r"Epoch: \[0\]\[", r"Acc@1 \d+\.\d+ Acc@5")
     yield Reference("local-sgd/imagenet", LOCAL_IMAGENET, short, patterns)
     yield Reference("local-sgd/imagenet-allreduce", LOCAL_IMAGENET.replace("--local-sgd ", ""), short, patterns)
     yield Reference(

@@ -92,7 +92,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 def run_unless_passed(reference: Reference, data: Path, folder: Path, limit_s: float) -> bool:
     """Run a command unless it has passed before, print its result line, and return whether it passed."""
-    passed, ran = folder / "passed", f"{data}: {reference.line}"
+    passed = folder / "passed"
+    ran = f"{data}: {reference.line}"
     if passed.is_file() and passed.read_text(encoding="utf-8") == ran:
         print_result("earlier", "", reference.name)
         return True
@@ -128,7 +129,9 @@ def complaint(reference: Reference, outcome: Outcome) -> str | None:
 def run(reference: Reference, data: Path, folder: Path, limit_s: float) -> Outcome:
     """Run a command in `folder`/files, and make sure that none of its processes survives."""
     (folder / "files").mkdir(parents=True)
-    mark, started, status = secrets.token_hex(8), perf_counter(), None
+    mark = secrets.token_hex(8)
+    started = perf_counter()
+    status = None
     with (folder / "output.txt").open("wb") as output:
         process = subprocess.Popen(
             ["bash", "-o", "pipefail", "-c", reference.line],

@@ -49,7 +49,8 @@ LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
 CLOSE_S = 5.0
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 
 
 class Ended(NamedTuple):
@@ -71,7 +72,8 @@ class Child:
     """One rank's process and its termination state."""
 
     def __init__(self, rank: int, process: subprocess.Popen[bytes]) -> None:
-        self.rank, self.process = rank, process
+        self.rank = rank
+        self.process = process
         self.killed = False
         self.kill_at: float | None = None
 
@@ -86,7 +88,10 @@ class Agent:
     """Runs the processes of one start message; `run` returns when all have exited and been reported."""
 
     def __init__(self, channel: wire.Channel, address: str, key: str, *, lost_s: int) -> None:
-        self.channel, self.address, self.key, self.lost_s = channel, address, key, lost_s
+        self.channel = channel
+        self.address = address
+        self.key = key
+        self.lost_s = lost_s
         self.send_queue = SendQueue(channel.send)
         self.events: EventQueue[Ended | StopRequest] = EventQueue()
         self.children: dict[int, Child] = {}
@@ -263,7 +268,8 @@ def whole_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
     while chunk := os.read(pipe.fileno(), 1 << 16):
         *lines, rest = (rest + chunk).split(b"\n")
         if len(rest) > LONGEST_LINE_BYTES:
-            lines, rest = [*lines, rest], b""
+            lines = [*lines, rest]
+            rest = b""
         if lines:
             yield [_text(line) for line in lines]
     if rest:

@@ -93,7 +93,8 @@ def main(argv: Sequence[str]) -> int:
     steps = options.steps or default_steps
     requested = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=steps, target=target)
     heteros = expand_heteros(options.hetero, lacking=_lacking(requested, variants[0]))
-    trials, out = plan_trials(variants, heteros, options.rounds), options.out
+    trials = plan_trials(variants, heteros, options.rounds)
+    out = options.out
     with nullcontext() if options.dry_run else lock_directory(out):
         stored = read_comparison(out)
         comparison = requested if stored is None else resume_comparison(stored, requested, variants, where=str(out))

@@ -63,7 +63,8 @@ def parser() -> Parser:
 def main(argv: Sequence[str]) -> int:
     """Serve the job; return 0 if it has finished or this host has left it, and 2 if this host is refused."""
     at = argv.index("--") if "--" in argv else len(argv)
-    (options, unknown), command = parser().parse_known_args(argv[:at]), argv[at + 1 :]
+    (options, unknown) = parser().parse_known_args(argv[:at])
+    command = argv[at + 1 :]
     _check(options, unknown, command)
     key = read_key(options.key_file, remedy="copy the launcher's --key-file to this host")
     dialling = ServiceOptions(launcher=options.launcher)
@@ -110,7 +111,8 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     command = worker_command(options, [word for word in given if word != "--replan"])
     command, moved = without_layout_flags(with_early_import(command))
     own = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}
-    cluster, own_bin = this_machine(workers=1, servers=0), os.path.dirname(sys.executable)
+    cluster = this_machine(workers=1, servers=0)
+    own_bin = os.path.dirname(sys.executable)
     env = common_environment(os.environ, cluster=cluster, given=own, timeout_s=None, own_bin=own_bin)
     if shutil.which(given[0], path=env["PATH"]) is None:
         raise UserError(f"cannot start {given[0]!r}: no such program; give it as you would to the launcher")

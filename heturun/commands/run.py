@@ -233,7 +233,9 @@ def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> l
     if script is None:
         return list(argv)
     names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - script.own_flags()
-    moved, kept, words = list[str](), list(command[: script.position + 1]), iter(command[script.position + 1 :])
+    moved = list[str]()
+    kept = list(command[: script.position + 1])
+    words = iter(command[script.position + 1 :])
     for word in words:
         (moved if word.partition("=")[0] in names else kept).append(word)
         moved += islice(words, word in names and word not in REPLAN_SWITCHES)

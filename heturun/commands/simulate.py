@@ -53,7 +53,8 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.script_options import ScriptOptions, script_flags
     from pipeline.placement import check
 
-    cluster, servers = cluster_from_options(options, most_workers=MAX_WORKERS), list[str]()
+    cluster = cluster_from_options(options, most_workers=MAX_WORKERS)
+    servers = list[str]()
     script = require_training_script(command, to="simulate")
     flags = script_flags(script, command)
     script_options = ScriptOptions.parse(command, os.environ)

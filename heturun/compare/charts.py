@@ -29,7 +29,8 @@ class Theme(NamedTuple):
     foreground: str
 
 
-LIGHT, DARK = Theme("#ffffff", "#24292f"), Theme("#16191d", "#d6dbe1")
+LIGHT = Theme("#ffffff", "#24292f")
+DARK = Theme("#16191d", "#d6dbe1")
 
 
 class Bars(NamedTuple):
@@ -101,7 +102,8 @@ def _target_charts(aggregates: Sequence[Aggregate]) -> list[LossChart]:
 
 def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
     """Draw a panel per metric and scenario with a labelled bar per variant; throughput also shows its range."""
-    colours, columns = _colours(aggregates), _by_hetero(aggregates)
+    colours = _colours(aggregates)
+    columns = _by_hetero(aggregates)
     height = len(rows) * (0.9 + 0.28 * len(colours))
     with _panels(len(rows), len(columns), height=height, theme=theme) as (figure, panels):
         for bars, across in zip(rows, panels, strict=True):
@@ -123,7 +125,8 @@ def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Them
 
 
 def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
-    length, label = bars.length(aggregate), " failed" if aggregate.why else ""
+    length = bars.length(aggregate)
+    label = " failed" if aggregate.why else ""
     if length is not None:
         axes.barh(place, length, color=colour, height=0.7)
         label = f" {length:,.0f}" if length >= 100 else f" {length:.3g}"
@@ -137,7 +140,8 @@ def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, chart: LossChart)
     """Draw a loss or metric against time or traffic: a panel per scenario, a line per variant and round."""
     from matplotlib.ticker import LogLocator
 
-    colours, columns = _colours(aggregates), _by_hetero(aggregates)
+    colours = _colours(aggregates)
+    columns = _by_hetero(aggregates)
     lines = {}
     marker = "" if chart.level is None else "."  # a run may have a single validation
     with _panels(1, len(columns), height=3.6, theme=theme) as (figure, panels):

@@ -121,14 +121,18 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
 def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, Any]:
     """Read the --metrics records. Losses under --emulate are meaningless and omitted."""
     windows = _without_repeats(events, "window")
-    update, elapsed_s, curve = 0, 0.0, []
+    update = 0
+    elapsed_s = 0.0
+    curve = []
     samples = counted_s = steps = 0.0  # totals after the warm-up
     for window in windows:
         seconds = window["step_s"] * max(1, window["update"] - update)
         if update >= warmup:
             samples += window["samples_per_s"] * seconds
-            counted_s, steps = counted_s + seconds, steps + window["update"] - update
-        update, elapsed_s = window["update"], elapsed_s + seconds
+            counted_s = counted_s + seconds
+            steps = steps + window["update"] - update
+        update = window["update"]
+        elapsed_s = elapsed_s + seconds
         curve.append((elapsed_s, _number(window.get("loss"))))
     emulated = any(event.get("emulate") for event in events if event.get("event") == "settings")
     losses = [event.get("loss") for event in events if event.get("event") == "validation"]
@@ -186,7 +190,9 @@ def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]],
     """Read summary.json. Its losses are indexed by step; steps are assumed to be evenly spaced in time."""
     if not summary:
         return {}
-    totals, losses, validations = summary["totals"], summary["curve"], summary["validations"]
+    totals = summary["totals"]
+    losses = summary["curve"]
+    validations = summary["validations"]
     return {
         "samples_per_s": totals["samples_per_s"],
         "bubble": totals["bubble"],
@@ -213,7 +219,8 @@ def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 def _from_log(log: str) -> dict[str, Any]:
     """Read throughput and per-epoch losses from printed lines in SDPipe's format, which heturun shares."""
     speeds = [float(found) for found in SPEED.findall(log)]
-    elapsed_s, curve = 0.0, []
+    elapsed_s = 0.0
+    curve = []
     for loss, seconds in EPOCH.findall(log):
         elapsed_s += float(seconds)
         curve.append((elapsed_s, float(loss)))

@@ -31,7 +31,8 @@ class ProgressDisplay:
 
     def begin(self, number: int, text: str) -> None:
         """Show that trial `number`, counted from 0, has started."""
-        self._trial, self._lines = number, 0
+        self._trial = number
+        self._lines = 0
         self._bar.update(self._task, completed=number, description=text, refresh=True)
 
     def printed(self, text: str) -> None:

@@ -83,7 +83,9 @@ def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Calla
         status = run_heturun(comparison.argv(trial, str(directory)), log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
-    why, figures, output = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
+    why = ""
+    figures = RunMetrics()
+    output = log.read_text(encoding="utf-8", errors="replace")
     if status:
         why = f"status {status}: {last_line(output)}"
     else:

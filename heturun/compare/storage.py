@@ -27,7 +27,10 @@ from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 
-RESULTS, PAGE, SUMMARY, LOCK = "results.json", "index.html", "summary.json", ".lock"
+RESULTS = "results.json"
+PAGE = "index.html"
+SUMMARY = "summary.json"
+LOCK = ".lock"
 LOGS = (".log", ".txt", ".out")
 
 
@@ -147,10 +150,12 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
     Raises:
         UserError: the directory is not writable.
     """
-    sections, tables = [], []
+    sections = []
+    tables = []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
         aggregates = aggregate_results(comparison.results, comparison.target)
-        light, dark = draw_charts(aggregates, LIGHT), draw_charts(aggregates, DARK)
+        light = draw_charts(aggregates, LIGHT)
+        dark = draw_charts(aggregates, DARK)
         charts = {name: Chart(light[name], dark[name]) for name in light}
         sections.append(Section(heading, comparison, aggregates, charts))
         tables.append(

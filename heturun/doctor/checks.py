@@ -67,7 +67,8 @@ def findings(
 
 
 def _not_reached(visit: HostReport) -> Finding:
-    node, lines = visit.node, visit.trouble.strip().splitlines() or ["no output"]
+    node = visit.node
+    lines = visit.trouble.strip().splitlines() or ["no output"]
     remedy = hint_for(visit.trouble, node) or f"try ssh {login(node)}"
     return Finding("hosts", f"{node.host} was not reached: {lines[-1]}", remedy)
 
@@ -145,7 +146,8 @@ def _gpus(each: ReachedHost) -> str:
 
 
 def _gpus_remedy(each: ReachedHost) -> str:
-    wanted, found = each.visit.node.gpus, len(each.facts.gpus)
+    wanted = each.visit.node.gpus
+    found = len(each.facts.gpus)
     if wanted is not None and found < wanted:
         return f"the cluster file has `gpus: {wanted}`; correct it, or look at nvidia-smi and CUDA_VISIBLE_DEVICES"
     return ""
@@ -158,7 +160,8 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
         if each.facts.rocm is not None:
             return f"torch for ROCm {each.facts.rocm}"
         capabilities = ", ".join(dict.fromkeys(each.facts.capabilities)) or "unknown"
-        driver, cuda = each.facts.driver or "unknown", each.facts.cuda or "none"
+        driver = each.facts.driver or "unknown"
+        cuda = each.facts.cuda or "none"
         return f"driver {driver}, compute capability {capabilities}, torch for CUDA {cuda}"
 
     with_gpus = [each for each in reached_hosts if each.facts.gpus]

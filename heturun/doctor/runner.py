@@ -146,7 +146,8 @@ def examine(
     nodes = [*cluster.nodes, *([] if here else [Node(host=hosts.LOCAL)])]
     here = here or nodes[-1:]
     remote = [node for node in nodes if node not in here]
-    token, probes = secrets.token_bytes(TOKEN_BYTES), dict[str, Probe]()
+    token = secrets.token_bytes(TOKEN_BYTES)
+    probes = dict[str, Probe]()
     with tempfile.TemporaryDirectory(prefix="heturun-") as folder, _ending(probes), ThreadPoolExecutor(32) as pool:
         config = Path(folder) / "ssh_config"
         if remote:
@@ -276,7 +277,8 @@ def _with_inventory(report: HostReport, probes: Mapping[str, Probe], cluster: Cl
 
 def _clock(probe: Probe, within_s: float) -> HostClock:
     """Measure how far the probe's clock is ahead of this machine's."""
-    sent_at, began = time.time(), time.perf_counter()
+    sent_at = time.time()
+    began = time.perf_counter()
     theirs = probe.ask("clock", within_s=within_s)["time"]
     return estimate_offset(sent_at, theirs, sent_at + time.perf_counter() - began)
 

@@ -98,7 +98,8 @@ def read_allocation(environ: Mapping[str, str], scontrol: Callable[..., str] = _
     Raises:
         UserError: scontrol is missing or fails, or the job has ended.
     """
-    job, nodelist = environ["SLURM_JOB_ID"], environ["SLURM_JOB_NODELIST"]
+    job = environ["SLURM_JOB_ID"]
+    nodelist = environ["SLURM_JOB_NODELIST"]
     details = scontrol("--details", "show", "job", job)
     if "JobState=RUNNING" not in details and "JobState=CONFIGURING" not in details:
         raise UserError(f"Slurm job {job} (SLURM_JOB_ID) is not running; get a new allocation with salloc or sbatch")
@@ -164,7 +165,8 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
     else:
         moved = layout.on_cluster([cluster.chief.host])
     for host in moved.hosts if device != "cpu" else ():
-        needed, allocated = gpus_needed(moved, host), cluster.node(host).gpus
+        needed = gpus_needed(moved, host)
+        allocated = cluster.node(host).gpus
         if allocated is not None and needed > allocated:
             raise UserError(
                 f"layout {layout.name} needs {needed} GPU(s) on {host}, but Slurm job {allocation.job} has {allocated} "

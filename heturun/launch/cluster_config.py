@@ -189,7 +189,8 @@ def _node(entry: object, where: str) -> Node:
 
 
 def _check_hosts(cluster: Cluster) -> None:
-    names, first = [node.host for node in cluster.nodes], dict[str, int]()
+    names = [node.host for node in cluster.nodes]
+    first = dict[str, int]()
     for i, name in enumerate(names):
         if first.setdefault(name, i) != i:
             raise UserError(f"nodes[{i}].host: {name} is listed twice; write each host once, with all its workers")

@@ -58,7 +58,8 @@ def memory(plan: ProcessPlan) -> int:
         changes["HETURUN_ELSEWHERE"] = "1"  # rank 0 is remote, so this machine's memory is irrelevant
     flags = [*plan.complete_command[len(plan.command) :], "--dry-run"]
     if FIT in script.tasks:
-        changes[ADDED_ARGS], flags = shlex.join([*arguments_in(plan.env, ADDED_ARGS), *flags]), []
+        changes[ADDED_ARGS] = shlex.join([*arguments_in(plan.env, ADDED_ARGS), *flags])
+        flags = []
     env = {name: value for name, value in {**os.environ, **changes}.items() if value is not None}
     try:
         return subprocess.run([*plan.command, *flags], cwd=plan.directory, env=env).returncode
@@ -86,7 +87,9 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
     }
 
     def label(process: Process) -> str:
-        local_rank, workers, gpus = process.local_rank, len(plan.on(process.host)), gpus_on[process.host]
+        local_rank = process.local_rank
+        workers = len(plan.on(process.host))
+        gpus = gpus_on[process.host]
         if gpus is None and option == "auto":
             return "auto"
         index = shape_gpu_index(option, local_rank, workers=workers, gpus=workers if gpus is None else gpus)

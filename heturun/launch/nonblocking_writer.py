@@ -26,7 +26,9 @@ class Backlog:
     """Queue of lines limited to `max_bytes`; drops and counts the oldest. Not thread-safe."""
 
     def __init__(self, max_bytes: int = MAX_QUEUED_BYTES) -> None:
-        self._max_bytes, self._bytes, self._dropped = max_bytes, 0, 0
+        self._max_bytes = max_bytes
+        self._bytes = 0
+        self._dropped = 0
         self._lines: deque[bytes] = deque()
 
     def __len__(self) -> int:
@@ -75,7 +77,10 @@ class NonBlockingWriter:
         draw: Callable[[Sequence[ProgressUpdate]], None] | None = None,
         close: Callable[[], None] | None = None,
     ) -> None:
-        self._write, self._draw, self._close, self._failed = write, draw, close, failed
+        self._write = write
+        self._draw = draw
+        self._close = close
+        self._failed = failed
         self._changed = threading.Condition()
         self._backlog = Backlog()
         self._newest: dict[int, ProgressUpdate] = {}
@@ -106,11 +111,13 @@ class NonBlockingWriter:
         with self._changed:
             self._finishing = True
             self._changed.notify_all()
-            seen, last = self._written, time.monotonic()
+            seen = self._written
+            last = time.monotonic()
             while not self._done and not give_up() and time.monotonic() < last + idle_s:
                 self._changed.wait(POLL_S)
                 if self._written != seen:
-                    seen, last = self._written, time.monotonic()
+                    seen = self._written
+                    last = time.monotonic()
 
     def _run(self) -> None:
         try:
@@ -132,7 +139,8 @@ class NonBlockingWriter:
         with self._changed:
             while not (self._backlog or self._newest or self._finishing):
                 self._changed.wait()
-            lines, newest = self._backlog.take(BATCH_LINES), list(self._newest.values())
+            lines = self._backlog.take(BATCH_LINES)
+            newest = list(self._newest.values())
             self._newest.clear()
             more = bool(lines or newest) or not self._finishing
         if lines:

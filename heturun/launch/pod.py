@@ -41,7 +41,8 @@ RETRY_S = 0.5
 STOP_S = 2.0  # between SIGTERM and SIGKILL after a failure, and beyond the workers' own grace
 LOST_S = 20  # a pod whose node does not answer counts as lost after about this long
 STORE_PORT = 29500
-FAILED, USAGE_ERROR = 1, 2
+FAILED = 1
+USAGE_ERROR = 2
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 PR_SET_PDEATHSIG = 1
 
@@ -79,7 +80,9 @@ class Pod:
     """One start of one pod. Threads and signal handlers only queue events; `run` handles them."""
 
     def __init__(self, options: argparse.Namespace, index: int, key: bytes) -> None:
-        self._options, self._index, self._key = options, index, key
+        self._options = options
+        self._index = index
+        self._key = key
         self._events: EventQueue[Event] = EventQueue()
         self._peers: dict[wire.Channel, int] = {}  # pod 0 has all the others, they have pod 0
         self._workers: list[subprocess.Popen[bytes]] = []
@@ -136,7 +139,8 @@ class Pod:
 
     def _join_leader(self) -> str:
         """Wait until pod 0 starts the job; return its IP address, since DNS may still name that of an earlier pod 0."""
-        began, started = time.monotonic(), threading.Event()
+        began = time.monotonic()
+        started = threading.Event()
 
         def connect() -> None:
             while not started.is_set():
@@ -182,7 +186,8 @@ class Pod:
     # --- running
 
     def _start_workers(self, environ: Mapping[str, str], master: str) -> None:
-        options, prctl = self._options, ctypes.CDLL(None).prctl
+        options = self._options
+        prctl = ctypes.CDLL(None).prctl
         for rank in options.ranks[self._index]:
             env = {"PYTHONUNBUFFERED": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "MASTER_PORT": str(STORE_PORT), **environ}
             env |= worker_environment(rank, options.ranks, self._index, master=master)
@@ -207,7 +212,8 @@ class Pod:
 
     def _supervise(self) -> None:
         """Return when the workers of all pods have succeeded; else raise `PodFailed`."""
-        running, done = len(self._workers), 0
+        running = len(self._workers)
+        done = 0
         while running or self._index or done < len(self._peers):
             kind, number, channel = self._events.get()
             if channel is not None and channel not in self._peers:
@@ -220,7 +226,8 @@ class Pod:
                 raise PodFailed(f"a worker ended with status {number}", number)
             if kind == "finished":
                 return
-            running, done = running - (kind == "exit"), done + (kind == "done")
+            running = running - (kind == "exit")
+            done = done + (kind == "done")
             if kind == "exit" and not running and self._index:
                 self._announce("done")
         self._announce("finished")
@@ -276,7 +283,8 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser()
     options = arguments.parse_args(argv)
     try:
-        index, key = int(os.environ["JOB_COMPLETION_INDEX"]), bytes.fromhex(os.environ["HETURUN_KEY"])
+        index = int(os.environ["JOB_COMPLETION_INDEX"])
+        key = bytes.fromhex(os.environ["HETURUN_KEY"])
     except (KeyError, ValueError):
         arguments.error("expected JOB_COMPLETION_INDEX and HETURUN_KEY, as in the pods of heturun --print k8s")
     if not 0 <= index < len(options.ranks):

@@ -57,10 +57,17 @@ class ServiceStarter:
     def __init__(
         self, plan: ProcessPlan, key: bytes, *, own: Node, name: str, port: int, identity: Path | None, resident: bool
     ) -> None:
-        self._plan, self._key, self._name, self._port = plan, key, name, port
-        self._own, self._identity, self._resident = own, identity, resident
+        self._plan = plan
+        self._key = key
+        self._name = name
+        self._port = port
+        self._own = own
+        self._identity = identity
+        self._resident = resident
         self._running: list[subprocess.Popen[bytes]] = []
-        self._changed, self._calls, self._closed = threading.Condition(), 0, False
+        self._changed = threading.Condition()
+        self._calls = 0
+        self._closed = False
 
     def run(self, node: Node, *, local_only: bool, root: str | None = None, run: str | None = None) -> str:
         """Run a host's service until it ends, and return why it has. See `ServiceOptions` for the keywords."""

@@ -56,7 +56,8 @@ class CachedStatusClient:
     """Shares one poll among concurrent requests. `over` is set once the job has ended."""
 
     def __init__(self, client: StatusClient) -> None:
-        self._client, self._lock = client, threading.Lock()
+        self._client = client
+        self._lock = threading.Lock()
         self._view: JobView | None = None
         self._time = 0.0
         self.over = threading.Event()
@@ -64,7 +65,8 @@ class CachedStatusClient:
     def poll(self) -> JobView | None:
         with self._lock:
             if not self.over.is_set() and (self._view is None or time.monotonic() >= self._time + FRESH_S):
-                self._view, self._time = self._client.poll(), time.monotonic()
+                self._view = self._client.poll()
+                self._time = time.monotonic()
                 if self._view is None:
                     self.over.set()
             return self._view
@@ -77,12 +79,14 @@ class PageServer(ThreadingHTTPServer):
 
     def __init__(self, client: StatusClient, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.shared, self.token = CachedStatusClient(client), page_token(client.job.key)
+        self.shared = CachedStatusClient(client)
+        self.token = page_token(client.job.key)
         super().__init__((host, port), PageRequest)
 
     @property
     def url(self) -> str:
-        host, port = str(self.server_address[0]), int(self.server_address[1])
+        host = str(self.server_address[0])
+        port = int(self.server_address[1])
         reached = socket.gethostname() if ip_address(host).is_unspecified else host  # 0.0.0.0 is no address to open
         return f"http://{join_address(reached, port)}/?token={self.token}"
 

@@ -102,7 +102,8 @@ def select_rows(view: JobView, max_rows: int | None = None) -> tuple[list[TableR
     if len(whole) <= max_rows:
         return whole, ""
     by_priority = sorted(whole, key=lambda row: (row.pipeline.state == "training", row.worker.samples_per_s or 0.0))
-    shown, hidden = by_priority[: max_rows - 1], by_priority[max_rows - 1 :]
+    shown = by_priority[: max_rows - 1]
+    hidden = by_priority[max_rows - 1 :]
     states = sorted({row.pipeline.state for row in hidden})
     return sorted(shown, key=lambda row: row.pipeline.number), (
         f"and {len(hidden)} more ({', '.join(states)}), none slower than these"

@@ -44,7 +44,8 @@ def _follow_in_place(client: StatusClient) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    last, console = None, Console()
+    last = None
+    console = Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while (view := client.poll()) is not None:
             last = view

@@ -89,7 +89,8 @@ def propose(
     problem = replace(problem, strategies=_usable(problem.strategies, script, threads=threads))
     simulate = partial(simulate_proposal, settings, problem, speed_between)
     fits = partial(_fits, settings, problem, speed_between)
-    found, completed = _proposals(settings, problem, fits), partial(_completed, settings, problem.devices)
+    found = _proposals(settings, problem, fits)
+    completed = partial(_completed, settings, problem.devices)
     found[1:1] = slow_link_proposals(settings, problem, given_flags(argv), completed)
     if not found:
         copies = f" {problem.min_pipelines} times" * (problem.min_pipelines > 1)
@@ -250,7 +251,8 @@ def build_problem(
     speed_between: LinkModel,
 ) -> Problem:
     """Build the input of the search from the settings, the available devices and the profiles."""
-    first, measured = profiles[0], [each for profile in profiles for each in profile.all_devices]
+    first = profiles[0]
+    measured = [each for profile in profiles for each in profile.all_devices]
     if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
     tied = () if settings.emulate and settings.emulate_blocks else tied_size(check_model(settings, first))
@@ -338,7 +340,8 @@ def rank_proposals(
 
     Stale weights, and a synchroniser other than all-reduce, each have to gain something: see `Proposal.needed_gain`.
     """
-    found, end_s = list[SimulatedPlan](), clock() + SIMULATE_S
+    found = list[SimulatedPlan]()
+    end_s = clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if found and clock() > end_s:
             break
@@ -357,7 +360,8 @@ def simulate_proposal(
     """
     updates = min(updates, max(LEAST_UPDATES, MICROBATCHES // proposal.strategy.microbatches))
     job, placement, memories = _job_of(settings, problem, speed_between, proposal, updates=updates)
-    memory_bytes, share = tuple(each.total for each in memories), 1.0
+    memory_bytes = tuple(each.total for each in memories)
+    share = 1.0
     if proposal.strategy.gathered:
         job = replace(job, weight_bytes=(0,) * len(job.weight_bytes))
         share = LayoutTimes(problem, proposal.strategy).hidden_share(proposal.pipelines)
@@ -379,7 +383,8 @@ def _job_of(
     settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal, *, updates: int
 ) -> tuple[TimedJob, Placement, tuple[WorkerMemory, ...]]:
     """Return a proposal as a job to simulate, with its layout and the memory of each worker of a pipeline."""
-    strategy, shares = proposal.strategy, tuple(each.microbatches for each in proposal.pipelines)
+    strategy = proposal.strategy
+    shares = tuple(each.microbatches for each in proposal.pipelines)
     settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
     changes: dict[str, Any] = {"microbatches": shares} if len(set(shares)) > 1 else {}
     settings = replace(settings, batch_sizes=proposal.batch_sizes or None, **changes)

@@ -63,11 +63,14 @@ def with_sync(settings: Settings, name: str) -> Settings:
 
 
 def _curve(settings: Settings, placement: Placement, predict: Predict, *, most: int) -> list[tuple[int, float]]:
-    curve, count, took_s = [], placement.num_pipelines, inf
+    curve = []
+    count = placement.num_pipelines
+    took_s = inf
     while True:
         started = perf_counter()
         curve.append((count, predict(settings, with_pipelines(placement, count))))
-        before_s, took_s = took_s, perf_counter() - started
+        before_s = took_s
+        took_s = perf_counter() - started
         expected_s = took_s * max(4.0, took_s / before_s)
         if count >= most or expected_s > MAX_SIMULATION_S:
             return curve

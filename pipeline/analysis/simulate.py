@@ -223,7 +223,8 @@ def build_job(
     speed_between: Callable[[str, str], LinkSpeed],
 ) -> TimedJob:
     """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
-    pipelines, workers = placement.num_pipelines, max(placement.depths)
+    pipelines = placement.num_pipelines
+    workers = max(placement.depths)
     settings.global_batch_size(pipelines)  # one size per pipeline
     with muted():
         settings = Decisions(settings, by_startup=macrobatch_accumulation(settings, pipelines=pipelines)).settings
@@ -232,7 +233,8 @@ def build_job(
     for pipeline, depth in enumerate(placement.depths):
         schedule_of(settings.pipeline).check_microbatches(settings.microbatches_of(pipeline), workers=depth)
     elastic = settings.is_elastic_on(pipelines)
-    hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
+    hetero = _hetero(settings, placement, elastic=elastic)
+    sync = make_synchroniser(settings)
     server_hosts = tuple(servers) or (placement.hosts[0],)
     return TimedJob(
         sync=lambda: make_synchroniser(settings),
@@ -272,14 +274,13 @@ def _is_memoisable(settings: Settings, sync: BaseSynchroniser) -> bool:
 
 def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) -> dict[str, Any]:
     """Return the fields of a `TimedJob` that describe its sections and pipelines."""
-    partitions, worker_of = (
-        tuple(tuple(each.counts) for each in costs.unequal),
-        settings.stage_placement(placement.depths[0]).worker_of,
-    )
+    partitions = tuple(tuple(each.counts) for each in costs.unequal)
+    worker_of = settings.stage_placement(placement.depths[0]).worker_of
     sections = Sections.of(partitions) or Sections.of([costs.counts], worker_of=worker_of)
     own = []
     for pipeline in range(placement.num_pipelines if partitions or settings.microbatch_counts else 1):
-        stages, spec = costs.of(pipeline), settings.stage_placement(placement.depths[pipeline])
+        stages = costs.of(pipeline)
+        spec = settings.stage_placement(placement.depths[pipeline])
         sizes = stages.output_bytes, stages.sent_bytes(settings.activation_compression), stages.link_bytes(spec)
         own.append(PipelineCosts(settings.microbatches_of(pipeline), stages.seconds, *sizes))
     return own[0]._asdict() | {
@@ -332,7 +333,8 @@ def worker_memories(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
 ) -> tuple[WorkerMemory, ...]:
     """Estimate each worker's memory, above that of an idle process; of one pipeline only, if all are alike."""
-    on_gpus, moments = _on_own_gpus(settings, placement), named_optimizer_state(settings)
+    on_gpus = _on_own_gpus(settings, placement)
+    moments = named_optimizer_state(settings)
     footprint = sync_footprint(settings, job.pipelines, moments=num_moments(settings), on_gpu=on_gpus)
     nccl = on_gpus and may_use_nccl(settings)
     return tuple(

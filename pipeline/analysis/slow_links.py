@@ -47,7 +47,8 @@ def slow_link_proposals(
     is_wanted = settings.synchroniser == "local_sgd" or (is_slow and not has_chosen_sync(settings, given))
     if not is_wanted or len(hosts) == 1:
         return []
-    ladder, found = list(dict.fromkeys(_ladder(settings, given))), []
+    ladder = list(dict.fromkeys(_ladder(settings, given)))
+    found = []
     for schedule in {(each.schedule, each.microbatches): each for each in problem.strategies}.values():
         if schedule.stages_per_worker == 1:
             plain = replace(schedule, synchroniser="local_sgd")

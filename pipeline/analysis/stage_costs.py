@@ -99,7 +99,8 @@ class StageCosts:
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
     """Return the stage costs that --emulate specifies."""
-    each, emulation = settings.num_stages_per_worker, parse_emulate(settings.emulate or "")
+    each = settings.num_stages_per_worker
+    emulation = parse_emulate(settings.emulate or "")
     model = emulated_model(settings.emulate_blocks or max(placement.depths) * each, emulation)
     blocks = emulated_block_costs(settings, [block.name for block in model.blocks], parts=settings.num_microbatches)
     partitions = _partitions(settings, placement, model, lambda own: even_partition(len(blocks), own.num_stages * each))
@@ -111,9 +112,12 @@ def _partitions(
     settings: Settings, placement: Placement, model: LayeredModel, balanced: Callable[[Placement], tuple[int, ...]]
 ) -> Partitions:
     """Return each pipeline's blocks per stage, as a real run chooses them."""
-    is_separate, several, found = are_unequal(settings.partition, placement.depths), settings.num_stages_per_worker, []
+    is_separate = are_unequal(settings.partition, placement.depths)
+    several = settings.num_stages_per_worker
+    found = []
     for pipeline in range(placement.num_pipelines if is_separate else 1):
-        spec, rows = partition_of(settings.partition, placement.depths, pipeline), placement.rows_of(pipeline)
+        spec = partition_of(settings.partition, placement.depths, pipeline)
+        rows = placement.rows_of(pipeline)
         if needs_profile(model, spec, rows, stages_per_worker=several):
             found.append(balanced(placement.alone(pipeline) if is_separate else placement))
         else:
@@ -233,7 +237,8 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
         return _outline_of(profile, tied)
     if settings.task == FIT:
         raise UserError(f"the profile is of {shorten(profile.conditions.model)}, a built-in model; profile this script")
-    model, measured = _model_of(settings, profile), profile.conditions.model
+    model = _model_of(settings, profile)
+    measured = profile.conditions.model
     if measured != model.name:
         raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}; profile that model")
     names = [block.name for block in model.blocks]

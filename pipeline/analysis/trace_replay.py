@@ -79,7 +79,8 @@ def replay_throughput(
     updates: int | None = None,
 ) -> float:
     """Simulate `updates` updates (by default as many as simulate quickly), and return samples per second."""
-    pipelines, workers = sorted({pipeline for pipeline, _ in history}), 1 + max(worker for _, worker in history)
+    pipelines = sorted({pipeline for pipeline, _ in history})
+    workers = 1 + max(worker for _, worker in history)
     rows = [
         tuple(Device(hosts[pipeline, worker], "cpu", number) for number, pipeline in enumerate(pipelines, start=first))
         for worker, first in zip(range(workers), range(0, workers * len(pipelines), len(pipelines)), strict=True)
@@ -88,11 +89,10 @@ def replay_throughput(
     updates = updates or max(MIN_UPDATES, min(MAX_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
     settings = replace(settings, activation_compression=None)  # the recorded times are those of compressed messages
-    stages, speed_between = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
-    activation_bytes, weight_bytes = (
-        _activation_sizes(history, hosts, settings, stages),
-        _weight_sizes(history, hosts, settings),
-    )
+    stages = workers * settings.num_stages_per_worker
+    speed_between = partial(link_speed, settings, None)
+    activation_bytes = _activation_sizes(history, hosts, settings, stages)
+    weight_bytes = _weight_sizes(history, hosts, settings)
     blocks = [
         BlockCost(
             f"stage {stage}", 0.0, 0.0, activation_bytes[stage], weight_bytes[stage % workers] if stage < workers else 0
@@ -113,7 +113,8 @@ def replay_throughput(
 
 def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: float) -> list[Costs]:
     """Return each stage's recorded times per micro-batch; an update counts towards the backward before it."""
-    seconds, last = scaled_costs(entries, factor), list[float]()
+    seconds = scaled_costs(entries, factor)
+    last = list[float]()
     found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
     for entry in entries:
         if entry.action.op in SLOWED:

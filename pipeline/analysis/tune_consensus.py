@@ -39,7 +39,8 @@ def tune_consensus(
     found = distances_by_stepsize(
         lambda gamma: make_synchroniser(tried[gamma]), replicas, stepsizes=list(tried), rounds=rounds
     )
-    best, title = best_stepsize(found), f"{topology} of {replicas}, {compressor}"
+    best = best_stepsize(found)
+    title = f"{topology} of {replicas}, {compressor}"
     draw_distances(picture, found, best=best, title=title)
     lines = [
         *_table(found, title),

@@ -91,10 +91,8 @@ def analyse_spans(spans: Iterable[Span], *, is_unequal: bool = False) -> History
 
     def entry(worker_id: WorkerId, span: Span) -> TimedAction:
         _, _, action, start, end = span
-        traits, own = (
-            action.op.traits,
-            TimedAction(action, start, end, over.get((worker_id, action), end), start, start),
-        )
+        traits = action.op.traits
+        own = TimedAction(action, start, end, over.get((worker_id, action), end), start, start)
         if (worker_id, action) in sent:
             peer, left, channel = sent[worker_id, action]
             travel = max(0.0, end - left)
@@ -129,7 +127,8 @@ class _Awaited(NamedTuple):
 
 def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Action], _Awaited]:
     """Map each receive, lagged norm and early all-reduce to what it waits for."""
-    messages, opened = {}, defaultdict[object, list[tuple[float, WorkerId]]](list)
+    messages = {}
+    opened = defaultdict[object, list[tuple[float, WorkerId]]](list)
     for worker_id, span in _all(done):
         if span.action.op.traits.sends:
             messages[_message(worker_id, span.action)] = (worker_id, span.end)
@@ -137,7 +136,8 @@ def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Actio
             opened[_sum_of(worker_id, span.action)].append((span.start, worker_id))
         elif span.action.op is Op.SEND_NORM:
             opened[collective_key(worker_id, span.action._replace(op=Op.RECV_NORM))].append((span.end, worker_id))
-    found, early = {}, _are_early(done)
+    found = {}
+    early = _are_early(done)
     for worker_id, span in _all(done):
         action = span.action
         if action.op.traits.receives:
@@ -165,7 +165,8 @@ def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
 
     The lead must exceed what clock error and noise explain.
     """
-    computed, there = defaultdict[object, float](lambda: -inf), defaultdict[object, float](lambda: inf)
+    computed = defaultdict[object, float](lambda: -inf)
+    there = defaultdict[object, float](lambda: inf)
     opened = False
     for worker_id, span in _all(done):
         opened = opened or span.action.op is Op.OPEN_REDUCE
@@ -266,8 +267,10 @@ def causes_of_waiting(history: History) -> Mapping[Cause, float]:
         worker_id: WorkerId, entry: TimedAction, begin: float, end: float, depth: int
     ) -> Iterator[tuple[Cause, float]]:
         """Split an action's part of an interval into waiting for a peer, the transfer, and its own work."""
-        begin, end = max(begin, entry.start), min(end, entry.over)
-        left, until = min(end, entry.left), min(end, entry.until)
+        begin = max(begin, entry.start)
+        end = min(end, entry.over)
+        left = min(end, entry.left)
+        until = min(end, entry.until)
         if entry.peer is not None and begin < left and depth:
             yield from of_worker(entry.peer, begin, left, depth - 1)
         if max(begin, left) < until:

@@ -157,7 +157,8 @@ def balanced_factors(history: History) -> dict[WorkerId, float]:
 
 def factors_to_match_peers(history: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
     """Return the factors that make the slower of these workers as fast as the other replicas of their stage."""
-    work, found = _work(history), {}
+    work = _work(history)
+    found = {}
     for worker_id in group:
         others = [work[other] for other in history if other not in group and other[1] == worker_id[1]]
         if others and work[worker_id] > SLOWER * median(others):

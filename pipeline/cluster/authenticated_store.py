@@ -65,7 +65,8 @@ def verify(key: bytes, name: str, signed: bytes) -> bytes:
     Raises:
         UntrustedMessage: the value was not signed with this key under this name.
     """
-    digest, value = signed[:DIGEST_BYTES], signed[DIGEST_BYTES:]
+    digest = signed[:DIGEST_BYTES]
+    value = signed[DIGEST_BYTES:]
     if not hmac.compare_digest(digest, _digest(key, name, value)):
         raise UntrustedMessage(f"{len(signed)} bytes in the store under {name!r} are not signed with this job's key")
     return value
@@ -83,7 +84,8 @@ class AuthenticatedStore(Store):
 
     def __init__(self, inner: Any, key: bytes) -> None:  # Any: torch's stubs lack bytes and timeouts
         super().__init__()
-        self._inner, self._key = inner, key
+        self._inner = inner
+        self._key = key
         self._clones: list[AuthenticatedStore] = []  # C++ keeps no reference to Python objects
         self.set_timeout(inner.timeout)
 

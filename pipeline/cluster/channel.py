@@ -190,7 +190,8 @@ def admit(sock: socket.socket, key: bytes) -> bytes | None:
         ours = os.urandom(NONCE_BYTES)
         sock.sendall(ours)
         answer = _read(sock, NONCE_BYTES + DIGEST_BYTES, deadline)
-        theirs, digest = answer[:NONCE_BYTES], answer[NONCE_BYTES:]
+        theirs = answer[:NONCE_BYTES]
+        digest = answer[NONCE_BYTES:]
         if hmac.compare_digest(digest, _digest(key, b"c" + ours + theirs)):
             sock.sendall(_digest(key, b"s" + theirs + ours))
             return ours + theirs

@@ -53,7 +53,8 @@ def gpu_vendor() -> str:
 
 def cuda_problem(indices: range) -> str:
     """Return why torch cannot use these GPUs and what to install, or "" if it can or if the host has no GPU."""
-    count, cuda = cuda_device_count(), torch.version.cuda
+    count = cuda_device_count()
+    cuda = torch.version.cuda
     if count:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -69,7 +70,8 @@ def cuda_problem(indices: range) -> str:
     if not nvidia.count_gpus(os.environ):
         return ""
     gpus = nvidia.query_gpus(os.environ)
-    driver, capabilities = gpus[0].driver if gpus else None, [gpu.capability for gpu in gpus if gpu.capability]
+    driver = gpus[0].driver if gpus else None
+    capabilities = [gpu.capability for gpu in gpus if gpu.capability]
     remedy = nvidia.wheel_remedy(driver, capabilities)
     if problem := nvidia.wheel_problem(cuda, driver, capabilities):
         return f"{problem}; {remedy}"
@@ -135,7 +137,8 @@ def _choose_own_gpu(option: str | None, me: RankInfo) -> DeviceChoice:
 
 
 def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
-    workers, gpus = me.local_size, cuda_device_count()
+    workers = me.local_size
+    gpus = cuda_device_count()
     on_cpus = f"--device {option}: {workers} worker(s) on the CPUs of {me.host}"
     if problem := cuda_problem(range(workers)):
         if option == "auto":
@@ -156,7 +159,8 @@ def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
 
 def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -> DeviceChoice:
     workers = placement.workers()
-    device, gpus = workers[me.rank].device, cuda_device_count()
+    device = workers[me.rank].device
+    gpus = cuda_device_count()
     problem = cuda_problem(range(device.index, device.index + 1))
     if problem and option != "auto":
         raise UserError(_unusable(me, problem))
@@ -198,10 +202,12 @@ def configure_cuda(*, tf32: str, cudnn_benchmark: str) -> None:
 
     A program that has asked torch for deterministic algorithms gets no benchmarking, whose choices vary between runs.
     """
-    matmul, cudnn = torch.backends.cuda.matmul, cast(Any, torch.backends.cudnn)
+    matmul = torch.backends.cuda.matmul
+    cudnn = cast(Any, torch.backends.cudnn)
     if tf32 != "auto":
         # torch has old and new switches, and raises where they disagree. The new ones inherit unless they are set.
-        matmul.allow_tf32, cudnn.allow_tf32 = tf32 == "on", tf32 != "off"
+        matmul.allow_tf32 = tf32 == "on"
+        cudnn.allow_tf32 = tf32 != "off"
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee" if tf32 == "off" else "tf32"
     elif matmul.fp32_precision == "none":  # the script has not chosen; cuDNN's default is TF32
         matmul.allow_tf32 = True

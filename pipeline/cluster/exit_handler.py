@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-USER_STATUS, ERROR_STATUS = 2, 1
+USER_STATUS = 2
+ERROR_STATUS = 1
 
 
 def control_channel() -> LauncherConnection | None:

@@ -65,7 +65,8 @@ def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int,
     """Broadcast the value of group rank `source`. Collective; arguments and errors as for `gather_values`."""
     if group is None:
         return _decoded(_encoded(value), 0)
-    root, text = dist.get_global_rank(group, source), None
+    root = dist.get_global_rank(group, source)
+    text = None
     if dist.get_rank(group) == source:
         text = _tensor(_encoded(value), device)
     length = torch.tensor([0 if text is None else text.numel()], dtype=torch.int64, device=device)
@@ -82,7 +83,8 @@ class _Payloads:
     def __init__(self, mine: bytes, lengths: Sequence[int], device: torch.device) -> None:
         self.errors = any(length < 0 for length in lengths)
         self._lengths = [_checked(abs(length), rank) for rank, length in enumerate(lengths)]
-        self._longest, self._device = max(self._lengths), device
+        self._longest = max(self._lengths)
+        self._device = device
         self.mine = _tensor(mine.ljust(self._longest), device)
 
     def empty(self) -> list[Tensor]:

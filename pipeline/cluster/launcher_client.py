@@ -79,11 +79,14 @@ class LauncherClient:
             self._channel.send({"type": "process", "rank": rank, "incarnation": incarnation, **version_info()})
         except OSError as error:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error
-        self._rank, self.on_push, self._lost_s = rank, on_push, lost_s
+        self._rank = rank
+        self.on_push = on_push
+        self._lost_s = lost_s
         self._lock = threading.Lock()
         self._replies: dict[int, Queue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
         self._last_request = 0
-        self.open, self._gone = True, False
+        self.open = True
+        self._gone = False
         self._status_providers: list[Callable[[], dict[str, Any]]] = []
         self._progress_at = 0.0
         self._unacked_progress: int | None = None  # unacknowledged progress update; the launcher may be suspended
@@ -135,7 +138,8 @@ class LauncherClient:
             if done < total and (self._unacked_progress is not None or now < self._progress_at + PROGRESS_EVERY_S):
                 return
             self._last_request += 1
-            self._unacked_progress, self._progress_at = self._last_request, now
+            self._unacked_progress = self._last_request
+            self._progress_at = now
             number = self._last_request
         self._send({"type": "progress", "done": done, "total": total, "text": text, "number": number})
 
@@ -223,7 +227,8 @@ class LauncherClient:
                 self._dispatch(message)
         finally:
             with self._lock:
-                self.open, self._gone = False, True
+                self.open = False
+                self._gone = True
                 for waiting in self._replies.values():
                     waiting.put(None)
 

@@ -34,8 +34,10 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
     dist.all_reduce(total)
     _expect(total, size * (size + 1) / 2, "the all-reduce")
     if size > 1:
-        sent, received = torch.full_like(total, rank + 1.0), torch.zeros_like(total)
-        source, destination = (rank - 1) % size, (rank + 1) % size
+        sent = torch.full_like(total, rank + 1.0)
+        received = torch.zeros_like(total)
+        source = (rank - 1) % size
+        destination = (rank + 1) % size
         transfers = [dist.P2POp(dist.isend, sent, destination), dist.P2POp(dist.irecv, received, source)]
         for work in dist.batch_isend_irecv(transfers):
             work.wait()
@@ -51,7 +53,8 @@ def _expect(tensor: torch.Tensor, value: float, what: str) -> None:
 
 def main() -> None:
     """Run a rank from the arguments INIT_METHOD RANK SIZE GPU TIMEOUT_S; the last line of output is its error."""
-    init_method, (rank, size, gpu, timeout_s) = sys.argv[1], map(int, sys.argv[2:])
+    init_method = sys.argv[1]
+    (rank, size, gpu, timeout_s) = map(int, sys.argv[2:])
     signal.alarm(timeout_s + 5)  # ends a rank that hangs in NCCL after its parent has gone
     try:
         round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)

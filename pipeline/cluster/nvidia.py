@@ -124,7 +124,8 @@ def wheel_problem(
     Args:
         architectures: those of the build. Without them, the official wheel of that CUDA version is assumed.
     """
-    version, driver_version = parse_version(cuda), parse_version(driver)
+    version = parse_version(cuda)
+    driver_version = parse_version(driver)
     if version is None:
         return "torch was built without CUDA"
     needed = MIN_DRIVER.get(version[0], 0)

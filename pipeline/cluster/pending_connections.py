@@ -31,7 +31,8 @@ class PendingConnections:
     """
 
     def __init__(self, listener: socket.socket, *, limit: int = MAX_PENDING) -> None:
-        self._listener, self._limit = listener, limit
+        self._listener = listener
+        self._limit = limit
         self._waiting: dict[socket.socket, None] = {}  # oldest first
         self._lock = threading.Lock()
         self._closed = False

@@ -59,7 +59,8 @@ class ProgressBoard:
     """
 
     def __init__(self) -> None:
-        self.rank, self.size = 0, 1
+        self.rank = 0
+        self.size = 1
         self.values: SharedValues | None = None
         self.reach: Callable[[], SharedValues | None] = lambda: None
         self.opening = threading.Lock()
@@ -80,7 +81,8 @@ class ProgressBoard:
     def _write_all(self) -> None:
         while not self._exiting.wait(POST_EVERY_S):
             with self._lock:
-                phase, self._unsent = self._unsent, None
+                phase = self._unsent
+                self._unsent = None
                 if phase is None:
                     self._writer = None
                     atexit.unregister(self._stop)
@@ -124,7 +126,9 @@ class ProgressDeadline:
 
     def __init__(self, timeout_s: float, *, now: Callable[[], float] = time.monotonic) -> None:
         self.poll_s = min(POLL_EVERY_S, timeout_s / 4)
-        self._timeout_s, self._now, self._seen = timeout_s, now, ""
+        self._timeout_s = timeout_s
+        self._now = now
+        self._seen = ""
         self._polled = self._began = now()
 
     def renew(self) -> bool:
@@ -148,7 +152,8 @@ def wait_for_keys(store: Any, keys: Sequence[str], timeout_s: float) -> None:
     Raises:
         RuntimeError: the `ProgressDeadline` has passed, or the store is lost.
     """
-    deadline, pause_s = ProgressDeadline(timeout_s), 1e-3
+    deadline = ProgressDeadline(timeout_s)
+    pause_s = 1e-3
     while not store.check(list(keys)):
         if deadline.expired():
             raise RuntimeError(f"no rank has made progress for {timeout_s:g} s")

@@ -73,7 +73,8 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
         return _from_heturun(environment, hostname)
     if "RANK" in environment and "WORLD_SIZE" in environment and "MASTER_ADDR" in environment:
         return _from_torchrun(environment, hostname)
-    tasks, own_gpu = slurm_env.step_tasks(environment), slurm_env.has_own_gpu(environment)
+    tasks = slurm_env.step_tasks(environment)
+    own_gpu = slurm_env.has_own_gpu(environment)
     if under_mpi(environment) and not _open_mpi_under_pmi2(environment):
         found = _from_mpi(environment, hostname)
         if found.size > 1 or tasks <= 1:
@@ -128,7 +129,8 @@ def _from_heturun(environment: Mapping[str, str], hostname: str) -> RankInfo:
 
 
 def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
-    rank, size = _number(environment, "RANK"), _number(environment, "WORLD_SIZE")
+    rank = _number(environment, "RANK")
+    size = _number(environment, "WORLD_SIZE")
     address = environment["MASTER_ADDR"]
     local_size = size if address in _LOOPBACK else 1
     layout = environment.get("HETURUN_PLACEMENT")  # in a pod of --print k8s, whose GPUs are numbered anew
@@ -174,7 +176,8 @@ def _from_mpi(environment: Mapping[str, str], hostname: str) -> RankInfo:
         local_rank, local_size = (_number(environment, f"OMPI_COMM_WORLD_LOCAL_{word}") for word in ("RANK", "SIZE"))
     else:
         host = world.Split_type(mpi.COMM_TYPE_SHARED)
-        local_rank, local_size = host.Get_rank(), host.Get_size()
+        local_rank = host.Get_rank()
+        local_size = host.Get_size()
         host.Free()
     return RankInfo(
         launcher="mpirun",

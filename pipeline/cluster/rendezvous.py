@@ -115,7 +115,8 @@ def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: 
     Raises:
         UserError: HETURUN_INTERFACE does not exist, HETURUN_ADDRESS does not resolve, or there is no network.
     """
-    given, interface = environment.get("HETURUN_ADDRESS"), environment.get("HETURUN_INTERFACE")
+    given = environment.get("HETURUN_ADDRESS")
+    interface = environment.get("HETURUN_INTERFACE")
     if given:
         return _resolve(given, here)
     if interface:
@@ -231,7 +232,8 @@ def open_store(
 def _open_store(
     me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str, run: str
 ) -> Rendezvous:
-    here, key = networks(), job_key(os.environ)
+    here = networks()
+    key = job_key(os.environ)
     if me.store_address is not None:
         towards = me.store_address[0] if me.rank else None
         address = choose_address(os.environ, here, one_host=me.one_host, towards=towards)
@@ -288,7 +290,8 @@ def open_early(me: RankInfo) -> StoreValues | None:
     """Connect to the store at MASTER_ADDR:MASTER_PORT, or serve it on rank 0; None if it is not there yet."""
     if (place := me.store_address) is None:
         return None
-    here, key = networks(), job_key(os.environ)
+    here = networks()
+    key = job_key(os.environ)
     if me.rank == 0 and not me.external_store:
         address = choose_address(os.environ, here, one_host=me.one_host, towards=None)
         store = _static_store(me, place, address, here, timeout_s=_EARLY_TIMEOUT_S, rank_zero="rank 0")
@@ -405,7 +408,8 @@ def _mpi_store(
         if me.rank:
             address = choose_address(os.environ, here, one_host=False, towards=address)
     set_interface(os.environ, address, here)
-    store, offer = None, None
+    store = None
+    offer = None
     if me.rank == 0:
         store, place = _serve(address, timeout_s)
         offer = [*place, None if key else secrets.token_hex(32)]
@@ -476,7 +480,8 @@ def exchange(value: Any, *, timeout_s: float) -> list[Any]:
     text = json.dumps(value).encode()
     if len(text) > _EXCHANGE_BYTES:
         raise ValueError(f"a value of {len(text)} bytes does not fit in {_EXCHANGE_BYTES}")
-    mine, everyone = bytearray(text.ljust(_EXCHANGE_BYTES)), bytearray(_EXCHANGE_BYTES * world.Get_size())
+    mine = bytearray(text.ljust(_EXCHANGE_BYTES))
+    everyone = bytearray(_EXCHANGE_BYTES * world.Get_size())
     request = world.Iallgather([mine, mpi.BYTE], [everyone, mpi.BYTE])
     deadline = time.monotonic() + timeout_s
     while not request.Test():

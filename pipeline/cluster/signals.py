@@ -51,8 +51,11 @@ class SignalWatch:
     """
 
     def __init__(self, grace_s: float = 0.0, control: LauncherClient | None = None) -> None:
-        self.number, self.whole_job, self.is_drain = 0, False, False
-        self._grace_s, self._control = grace_s, control
+        self.number = 0
+        self.whole_job = False
+        self.is_drain = False
+        self._grace_s = grace_s
+        self._control = control
         self._signalled_at = self._failed_at = inf
         self.is_training = self._closed = False
         self._wake: Callable[[], object] = lambda: None
@@ -68,7 +71,8 @@ class SignalWatch:
         """Ask the job to save and stop. It takes no lock, so a signal handler or any thread may call it."""
         self.whole_job = self.whole_job or whole_job
         if not self.number:
-            self._signalled_at, self.number = monotonic(), number
+            self._signalled_at = monotonic()
+            self.number = number
             self._wake()
 
     def announcement(self, number: int, pipeline: int | None) -> str:
@@ -131,7 +135,8 @@ class SignalWatch:
     def _on_push(self, message: ControlMessage) -> None:
         if message.get("type") == PREEMPT:
             if "drain_s" in message:
-                self.is_drain, self._grace_s = True, float(message["drain_s"])
+                self.is_drain = True
+                self._grace_s = float(message["drain_s"])
             self.request(int(message["signal"]), whole_job=bool(message["whole_job"]))
         elif _is_end(message):
             os._exit(128 + (self.number or signal.SIGTERM))

@@ -56,7 +56,8 @@ def has_own_gpu(environment: Mapping[str, str]) -> bool:
     binding = environment.get("SLURMD_TRES_BIND") or environment.get("SLURM_GPU_BIND") or ""
     if "none" in binding:
         return False
-    visible, on_node = environment.get("CUDA_VISIBLE_DEVICES"), _count(environment, "SLURM_GPUS_ON_NODE") or 0
+    visible = environment.get("CUDA_VISIBLE_DEVICES")
+    on_node = _count(environment, "SLURM_GPUS_ON_NODE") or 0
     one_of_many = bool(visible) and "," not in str(visible) and on_node >= max(2, local_step_tasks(environment))
     per_task = "SLURM_GPUS_PER_TASK" in environment or "gpu" in environment.get("SLURM_TRES_PER_TASK", "")
     return per_task or one_of_many

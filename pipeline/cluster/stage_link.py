@@ -29,7 +29,8 @@ class StageLink:
     """
 
     def __init__(self, world: World) -> None:
-        self.rank, self.size = world.stage, world.num_stages
+        self.rank = world.stage
+        self.size = world.num_stages
         self._where = f"pipeline {world.pipeline}"
         world.barrier(CONNECTING)
         store = AuthenticatedStore(world.store_of_pipeline("link"), world.job_key or b"")

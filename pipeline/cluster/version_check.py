@@ -48,7 +48,8 @@ class VersionChecker:
             known = self._launcher
         else:
             known = self._first = self._first or hello
-        here, there = known.get("edition"), hello.get("edition")
+        here = known.get("edition")
+        there = hello.get("edition")
         if here == there:
             return None
         return (

@@ -171,18 +171,26 @@ class World:
     def __init__(
         self, me: RankInfo, placement: Placement, *, timeout_s: float, control: LauncherConnection | None = None
     ) -> None:
-        self.identity, self.placement, self.timeout_s = me, placement, timeout_s
-        self.rank, self.size = me.rank, me.size
-        self.local_rank, self.local_size = me.local_rank, me.local_size
-        self.host, self.launcher, self.mpi = me.host, me.launcher, me.mpi
+        self.identity = me
+        self.placement = placement
+        self.timeout_s = timeout_s
+        self.rank = me.rank
+        self.size = me.size
+        self.local_rank = me.local_rank
+        self.local_size = me.local_size
+        self.host = me.host
+        self.launcher = me.launcher
+        self.mpi = me.mpi
         self._workers = placement.workers()
         self.pipeline, self.stage = self._workers[me.rank].pipeline, self._workers[me.rank].stage
-        self.num_stages, self.num_pipelines = placement.depths[self.pipeline], placement.num_pipelines
+        self.num_stages = placement.depths[self.pipeline]
+        self.num_pipelines = placement.num_pipelines
         self.rows_per_stage = placement.rows_of(self.pipeline)
         self.last_worker = self.num_stages - 1  # holds the model's last stage; a `Worker` sets it from its plan
         self.address = os.environ.get("HETURUN_ADDRESS") or "127.0.0.1"
         provisional = layout_device(placement, me.rank)  # until `select_device` has checked it
-        self.device, self.shares_gpu = provisional.device, provisional.shared
+        self.device = provisional.device
+        self.shares_gpu = provisional.shared
         self.device_option: str | None = None  # the value of --device
         self._device_selected = False
         self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
@@ -224,7 +232,8 @@ class World:
         if "HETURUN_ELSEWHERE" in os.environ and option != "cpu":  # a dry run for another host, with other GPUs
             return
         choice = choose_device(option, self.placement, self.identity)
-        self.device, self.shares_gpu = choice.device, choice.shared
+        self.device = choice.device
+        self.shares_gpu = choice.shared
         if choice.warning and not quiet:
             logger.warning(choice.warning)
         if choice.info and not quiet:
@@ -303,7 +312,8 @@ class World:
         self.address = choose_address(os.environ, networks(), one_host=self.identity.one_host, towards=None)
         if self.identity.threads:
             return
-        row, store = [self.rank_of(self.pipeline, stage) for stage in range(self.num_stages)], None
+        row = [self.rank_of(self.pipeline, stage) for stage in range(self.num_stages)]
+        store = None
         if self.control is None:
             peers = dict(enumerate(self._rendezvous_job(None)))
             store = PrefixStore(f"pipeline {self.pipeline}", self.store)
@@ -372,7 +382,8 @@ class World:
         self._rendezvous = rendezvous  # the reference keeps the store alive
         if self.counts_runs:
             keep_serving(self.identity, rendezvous)
-        self.address, self.job_key = rendezvous.address, rendezvous.key
+        self.address = rendezvous.address
+        self.job_key = rendezvous.key
         attempt = "0"
         if self.identity.external_store:  # torchrun's store outlives a restart
             rounds = PrefixStore(f"heturun/rounds{run}", rendezvous.store)
@@ -493,7 +504,8 @@ class World:
         """Turn a failed wait for `ranks` into a `PeerLost` that names the ranks that have not reached this point."""
         key = f"at/{what}/{len(ranks)}/"
         self._visits[key] += 1
-        visit, store = self._visits[key], self._pipeline_store if self.store is None else self.store
+        visit = self._visits[key]
+        store = self._pipeline_store if self.store is None else self.store
         try:
             if store is not None:
                 store.set(f"{key}{self.rank}", str(visit))
@@ -571,8 +583,10 @@ def agree_on_round(store: Any, rank: int, size: int, *, timeout_s: float, name: 
 
 def _announce(store: Any, size: int, timeout_s: float, name: Callable[[Sequence[int]], str]) -> str:
     """Answer every rank's newest request until all have confirmed the round."""
-    agreed, deadline = secrets.token_hex(8), ProgressDeadline(timeout_s)
-    missing, answered = list(range(1, size)), set[str]()
+    agreed = secrets.token_hex(8)
+    deadline = ProgressDeadline(timeout_s)
+    missing = list(range(1, size))
+    answered = set[str]()
     while missing := [rank for rank in missing if not store.check([f"confirmed/{agreed}/{rank}"])]:
         if deadline.expired():
             raise PeerLost(f"{name(missing)} {'has' if len(missing) == 1 else 'have'} not joined after {timeout_s:g} s")
@@ -597,7 +611,8 @@ def barrier(group: Any, timeout_s: float) -> None:
         RuntimeError: a rank has gone away, or none has made progress for `timeout_s`. The group is then unusable.
     """
     peers = range(1, group.size()) if group.rank() == 0 else range(1)
-    token, errors = torch.zeros(1, dtype=torch.uint8, device="cpu"), list[RuntimeError]()
+    token = torch.zeros(1, dtype=torch.uint8, device="cpu")
+    errors = list[RuntimeError]()
 
     def meet() -> None:
         try:
@@ -607,7 +622,8 @@ def barrier(group: Any, timeout_s: float) -> None:
         except RuntimeError as error:
             errors.append(error)
 
-    deadline, thread = ProgressDeadline(timeout_s), threading.Thread(target=meet, name="barrier", daemon=True)
+    deadline = ProgressDeadline(timeout_s)
+    thread = threading.Thread(target=meet, name="barrier", daemon=True)
     thread.start()
     try:
         thread.join(deadline.poll_s)

@@ -24,7 +24,8 @@ class AveragingGroup:
     """
 
     def __init__(self, rank: int, ranks: tuple[int, ...], group: dist.ProcessGroup | None) -> None:
-        self.rank, self.ranks = rank, ranks
+        self.rank = rank
+        self.ranks = ranks
         self._group = None if group is None else weakref.ref(group)
 
     @property
@@ -106,7 +107,8 @@ def make_averaging_group(rank: int, world_size: int, group: Sequence[int] | dist
         if world_size != 1:
             raise UserError(f"world_size is {world_size} but there is no process group; call init_process_group first")
         return AveragingGroup(rank, (rank,), None)
-    global_rank, ranks = dist.get_rank(), _ranks(group)
+    global_rank = dist.get_rank()
+    ranks = _ranks(group)
     if global_rank not in ranks:
         raise UserError(
             f"group {list(ranks)} does not contain this process, rank {global_rank}; only its members may call this"

@@ -11,7 +11,8 @@ def replicas(me: RankInfo, *, gpus: int) -> Placement:
 
     A process knows only how many others share its host, not which ranks they are, so only its own position is exact.
     """
-    kind, shared = ("gpu" if gpus else "cpu"), me.local_size > gpus
+    kind = "gpu" if gpus else "cpu"
+    shared = me.local_size > gpus
     here = [Device(me.host, kind, number % max(1, gpus), shared) for number in range(me.local_size)]
     mine = here.pop(me.local_rank)
     elsewhere = [Device(f"other host {number}", kind, 0) for number in range(me.size - me.local_size)]

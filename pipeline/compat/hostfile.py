@@ -40,7 +40,8 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     Raises:
         UserError: a line is malformed, or the file has no slots or too many.
     """
-    entries, total = [], 0
+    entries = []
+    total = 0
     try:
         for number, line in content_lines(text):
             entry = _entry(line.strip()) if len(line) <= _LONGEST_LINE else None
@@ -63,7 +64,8 @@ def parse_hostfile(text: str) -> list[HostEntry]:
 
 def _entry(line: str) -> HostEntry | None:
     name, *rest = line.split(maxsplit=1)
-    host, options = _HOST.fullmatch(name), "".join(rest)
+    host = _HOST.fullmatch(name)
+    options = "".join(rest)
     if host is None:
         return None
     sge = _SGE.fullmatch(options)

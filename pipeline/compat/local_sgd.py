@@ -121,7 +121,8 @@ class LocalSGD(torch.optim.Optimizer):
         # No super().__init__(): it would make param groups and hooks of its own.
         self.local_optimizer = local_optimizer
         self.step_counter = 0
-        self._group, self._schedule = peers, schedule
+        self._group = peers
+        self._schedule = schedule
         self._momentum = _choice(arguments, "momentum", MOMENTUM_POLICIES)
         self._buffers = tuple(arguments.get("buffers", ()))
         self._outer = _outer_rule(arguments)

@@ -77,10 +77,12 @@ class JournalFile:
         self._close_file()
         if self._lock is not None:
             os.close(self._lock)
-        self._lock, self._usable = None, False
+        self._lock = None
+        self._usable = False
 
     def _close_file(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             file.close()
 

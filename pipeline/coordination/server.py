@@ -154,7 +154,8 @@ class Coordinator:
 
     def run(self, *, for_ever: bool = False) -> None:
         """Serve until every worker has left or is lost and silent; with `for_ever`, until `end` or a signal."""
-        state_machine, expected = self._state_machine, time.monotonic()
+        state_machine = self._state_machine
+        expected = time.monotonic()
         self._admit()  # a ZeroMQ descriptor is edge-triggered, so drain the sockets first
         self._report_rejected_clients()
         while not (self._ended or (state_machine.over and not for_ever)):
@@ -184,7 +185,9 @@ class Coordinator:
 
     def _receive(self) -> bool:
         """Handle up to `BATCH` messages; return whether the socket is drained."""
-        receive, handle, clock = self._router.recv_multipart, self._state_machine.handle, time.monotonic
+        receive = self._router.recv_multipart
+        handle = self._state_machine.handle
+        clock = time.monotonic
         for _ in range(BATCH):
             try:
                 frames = receive(zmq.NOBLOCK)
@@ -264,7 +267,8 @@ class Coordinator:
         if self._state_machine.stopped is not None and self.on_stopped is not None:
             self.on_stopped(self._state_machine.stopped)
             self.on_stopped = None
-        before, self._lost_servers = self._lost_servers, self._state_machine.lost_servers
+        before = self._lost_servers
+        self._lost_servers = self._state_machine.lost_servers
         for number in before ^ self._lost_servers:
             self.on_server(SERVER_LOST if number in self._lost_servers else SERVER_RETURNED, number)
         for note in self._state_machine.take_notes():
@@ -314,7 +318,8 @@ def _end_on_signals(coordinator: Coordinator) -> HelperSignals:
 
 def _journalled() -> CoordinatorStateMachine | None:
     """Return a state machine with a journal, if heturun names one; a replacement recovers its state from it."""
-    directory, replaces = os.environ.get(JOURNAL_VARIABLE), os.environ.get("HETURUN_INCARNATION", "0") != "0"
+    directory = os.environ.get(JOURNAL_VARIABLE)
+    replaces = os.environ.get("HETURUN_INCARNATION", "0") != "0"
     if not directory:
         return None
     try:
@@ -329,7 +334,8 @@ def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, 
     signals.on_push(message)
     if message.get("type") == "probe":
         coordinator.probe()
-    pipeline, incarnation = message.get("pipeline"), message.get("incarnation")
+    pipeline = message.get("pipeline")
+    incarnation = message.get("incarnation")
     if message.get("type") == "lost" and isinstance(pipeline, int) and isinstance(incarnation, int | None):
         coordinator.lost(pipeline, str(message.get("message")), incarnation)
 

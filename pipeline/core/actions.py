@@ -87,7 +87,8 @@ class Op(str, Enum):
 
     def __new__(cls, letters: str, traits: Traits = _NO_TRAITS) -> Op:
         op = str.__new__(cls, letters)
-        op._value_, op.traits = letters, traits
+        op._value_ = letters
+        op.traits = traits
         return op
 
     FORWARD = "F", Traits(computes=True, slowed=True, begins_graph=True, box=Box("forward", "#0072b2"))

@@ -82,7 +82,8 @@ class Attempt:
     @classmethod
     def from_json(cls, text: str) -> Attempt:
         """Parse the result of `to_json`, or raise `ValueError`."""
-        values, names = parse_json(text), {each.name for each in fields(cls)}
+        values = parse_json(text)
+        names = {each.name for each in fields(cls)}
         is_known = isinstance(values, dict) and {"number", "job"} <= values.keys() <= names
         _expect(is_known, "attempt", values, f"an object of {', '.join(sorted(names))}")
         given: dict[str, Any] = {name: tuple(each) if isinstance(each, list) else each for name, each in values.items()}

@@ -38,7 +38,8 @@ class Logger:
     """Wrapper of a `logging.Logger` that prints its records if the application has no handler for them."""
 
     def __init__(self, name: str, *, rank_zero_only: bool) -> None:
-        self._name, self._rank_zero_only = name, rank_zero_only
+        self._name = name
+        self._rank_zero_only = rank_zero_only
 
     def debug(self, message: str, *args: object, extra: Mapping[str, Any] | None = None) -> None:
         self._log(logging.DEBUG, message, args, extra)
@@ -61,7 +62,9 @@ class Logger:
         if level < threshold or level <= logger.manager.disable or logger.disabled:
             return
         caller = sys._getframe(2)  # `findCaller` counts frames differently before Python 3.11
-        path, line, function = caller.f_code.co_filename, caller.f_lineno, caller.f_code.co_name
+        path = caller.f_code.co_filename
+        line = caller.f_lineno
+        function = caller.f_code.co_name
         record = logger.makeRecord(logger.name, level, path, line, message, args, None, function, extra)
         if any(each.handlers for each in configured):
             logger.handle(record)

@@ -101,7 +101,8 @@ def _line_in(path: Path, error: Exception) -> str:
     """Return ", line N" if the error arose in the file `path`, else ""."""
     if isinstance(error, SyntaxError):
         return f", line {error.lineno}"
-    lines, step = [], error.__traceback__
+    lines = []
+    step = error.__traceback__
     while step is not None:
         if step.tb_frame.f_code.co_filename == str(path):
             lines.append(step.tb_lineno)

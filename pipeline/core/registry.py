@@ -33,7 +33,8 @@ class FilteredNames(Collection[str], Generic[E]):
     """
 
     def __init__(self, table: Mapping[str, E], predicate: Callable[[E], bool]) -> None:
-        self._table, self._predicate = table, predicate
+        self._table = table
+        self._predicate = predicate
 
     @override
     def __iter__(self) -> Iterator[str]:

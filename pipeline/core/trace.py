@@ -50,7 +50,9 @@ class Recorder:
 
     def __init__(self, *, pipeline: int, stage: int, steps: int, actions: int = 0) -> None:
         self._rank = (pipeline, stage)
-        self._steps, self._actions, self._kept = steps, actions, 0
+        self._steps = steps
+        self._actions = actions
+        self._kept = 0
         self._done: deque[list[tuple[Any, float, float]]] = deque()
         self._current: list[tuple[Any, float, float]] = []
 

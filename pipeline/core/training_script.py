@@ -200,13 +200,15 @@ class ApiCall(NamedTuple):
 def read_api_call(path: Path) -> ApiCall:
     """Read the keyword arguments of the API call in a script."""
     tree = _parse(path) or ast.Module([], [])
-    imports, constants = _imports(tree), _constants(tree)
+    imports = _imports(tree)
+    constants = _constants(tree)
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
     call = next((node for node in calls if _resolved(node.func, imports) in API_CALLS), None)
     if call is None:
         return ApiCall({}, ["**"], has_own_flags=True, reads_command_line=True)
     given = {each.arg or "**": each.value for each in call.keywords}
-    keywords, unknown = {}, []
+    keywords = {}
+    unknown = []
     for name, node in given.items():
         try:
             value = ast.literal_eval(constants.get(node.id, node) if isinstance(node, ast.Name) else node)
@@ -293,7 +295,8 @@ def _used_names(path: Path, function: str | None, visited: set[tuple[Path, str |
     for node in ast.walk(scope):
         if not isinstance(node, ast.Name | ast.Attribute) or node in fixed_calls:
             continue
-        first, name = ast.unparse(node).partition(".")[0], _resolved(node, imports)
+        first = ast.unparse(node).partition(".")[0]
+        name = _resolved(node, imports)
         yield name
         module, _, member = name.rpartition(".")
         if first in imports and module and not name.startswith(("pipeline.", "heturun.")):

@@ -35,10 +35,13 @@ def test_io(
     begin = last = time_s = now()
     total = since = 0
     for batch, tensors in feed:
-        total, since, time_s = total + len(tensors[0]), since + len(tensors[0]), now()
+        total = total + len(tensors[0])
+        since = since + len(tensors[0])
+        time_s = now()
         if batch % disp_batches == 0:
             say(f"Batch [{batch}]\tSpeed: {since / max(time_s - last, 1e-9):.2f} samples/sec")
-            last, since = time_s, 0
+            last = time_s
+            since = 0
         if time_s - begin >= seconds:
             break
     speed = total / max(time_s - begin, 1e-9)
@@ -53,7 +56,8 @@ class _InputsAndTargets:
     """Concatenates the inputs and the targets of each sample."""
 
     def __init__(self, inputs: Samples, targets: Samples) -> None:
-        self._inputs, self._targets = inputs, targets
+        self._inputs = inputs
+        self._targets = targets
 
     def __len__(self) -> int:
         return len(self._inputs)

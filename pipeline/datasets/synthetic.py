@@ -20,7 +20,8 @@ from pipeline.loading.loader import Key
 
 IGNORE = -1  # the label of a token that is not to be predicted, as in pipeline/datasets/nlp/bert_shards.py
 PAD, UNK, CLS, SEP, MASK, FIRST_WORD = range(6)
-_TRAIN, _VAL = 0, 1
+_TRAIN = 0
+_VAL = 1
 
 
 def load_images(options: Options) -> Splits:
@@ -97,13 +98,16 @@ class CountingSequences:
     def draw(self, index: int) -> tuple[Tensor, Tensor, int, int]:
         """(tokens (length,), masked (length,) bool, position of the first [SEP], next sentence label)."""
         generator = generator_for(self.seed, 1 + self.part, index)
-        words, middle = self.vocab_size - FIRST_WORD, self.length // 2
+        words = self.vocab_size - FIRST_WORD
+        middle = self.length // 2
         first, jump = torch.randint(words, (2,), generator=generator).tolist()
         not_next = int(torch.randint(2, (), generator=generator))
         counted = first + torch.arange(self.length)
         counted[middle + 1 :] += jump * not_next - 1
         tokens = counted % words + FIRST_WORD
-        tokens[0], tokens[middle], tokens[-1] = CLS, SEP, SEP
+        tokens[0] = CLS
+        tokens[middle] = SEP
+        tokens[-1] = SEP
         masked = (torch.rand(self.length, generator=generator) < 0.15) & (tokens >= FIRST_WORD)
         masked[1] |= not masked.any()
         return tokens, masked, middle, not_next

@@ -54,12 +54,14 @@ class RandomResizedCrop:
         for _ in range(10):
             area = height * width * _uniform(*self.scale, generator)
             shape = math.exp(_uniform(low, high, generator))
-            w, h = round(math.sqrt(area * shape)), round(math.sqrt(area / shape))
+            w = round(math.sqrt(area * shape))
+            h = round(math.sqrt(area / shape))
             if 0 < w <= width and 0 < h <= height:
                 top = _integer(height - h + 1, generator)
                 return top, _integer(width - w + 1, generator), h, w
         shape = min(max(width / height, self.ratio[0]), self.ratio[1])
-        w, h = min(width, round(height * shape)), min(height, round(width / shape))
+        w = min(width, round(height * shape))
+        h = min(height, round(width / shape))
         return (height - h) // 2, (width - w) // 2, h, w
 
 
@@ -133,7 +135,8 @@ class BatchNormaliser:
         self._mean, self._std = (
             torch.tensor(each, dtype=torch.float32).view(3, 1, 1).to(device) for each in (mean, std)
         )
-        self._scale, self._device = scale, device
+        self._scale = scale
+        self._device = device
 
     def __call__(self, pixels: Tensor) -> Tensor:
         return pixels.to(self._device, non_blocking=True).float().mul_(self._scale).sub_(self._mean).div_(self._std)

@@ -61,11 +61,15 @@ class BatchSource:
         name = "data" if split == TRAIN else "val"
         if isinstance(data, DataLoader):  # one for validation: the caller has taken that for training apart
             loaded = unwrap_loader(data, name=name)
-            data, collator = held_out_samples(loaded, seed), collator.with_function(loaded.collate)
+            data = held_out_samples(loaded, seed)
+            collator = collator.with_function(loaded.collate)
         data = _as_dataset(data, name)
         if is_stream(data):
             data = StreamReader(data, seed) if split == TRAIN else validation_samples(data, seed)
-        self._data, self._collator, self._seed, self._split = data, collator, seed, split
+        self._data = data
+        self._collator = collator
+        self._seed = seed
+        self._split = split
         self.stream = isinstance(data, StreamReader)
         self.reader = data if self.stream else None
 
@@ -369,7 +373,8 @@ class _MicrobatchReader:
     """Reads the inputs (half 0) and the weights (half 1) of micro-batches, once where a process needs both."""
 
     def __init__(self, source: BatchSource, data: UserData) -> None:
-        self.source, self._data = source, data
+        self.source = source
+        self._data = data
         self._kept = KeptHalves()
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:

@@ -68,7 +68,8 @@ def load_user_dataset(given: str, options: Options) -> Splits:
         val = None if made.val is None else _split(given, made.val, options.seed, VALIDATION)
         return Splits(_split(given, made.train, options.seed, TRAIN), val)
     train, held_out = _train_and_validation(given, made, options.warn)
-    first, second = _split(given, train, options.seed, TRAIN), None
+    first = _split(given, train, options.seed, TRAIN)
+    second = None
     if held_out is not None and options.validation:
         if is_stream(held_out):
             held_out = validation_samples(held_out, options.seed)
@@ -118,7 +119,8 @@ def _split(given: str, data: Any, seed: int, split: int) -> Split:
         inputs = _seeded(data.inputs, seed, split)
         targets = _seeded(data.targets, seed, split)
         return dataclasses.replace(data, inputs=inputs, targets=targets)
-    declared, stream = _declared_classes(data), is_stream(data)
+    declared = _declared_classes(data)
+    stream = is_stream(data)
     data = StreamReader(data, seed) if stream else data
     with seeded_for_sample(seed, split, 0):
         _check_first_sample(given, data)
@@ -160,7 +162,8 @@ def _check_first_sample(given: str, data: Any) -> None:
         "give a data set, or two, whose samples are (input, label) or a dict of both, with tensors as inputs, or Splits"
     )
     try:
-        _, (inputs, labels) = len(data), _as_pair(data[0])
+        _ = len(data)
+        (inputs, labels) = _as_pair(data[0])
     except (TypeError, ValueError, IndexError, KeyError, NotImplementedError) as error:
         cause = f"{type(error).__name__}: {error}"
         raise UserError(f"--dataset {given} gives {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
@@ -201,7 +204,9 @@ class PairReader:
     """
 
     def __init__(self, pairs: Pairs, seed: int, split: int) -> None:
-        self._pairs, self._seed, self._split = pairs, seed, split
+        self._pairs = pairs
+        self._seed = seed
+        self._split = split
         self._kept = KeptHalves()  # by epoch, index and half
 
     def __len__(self) -> int:

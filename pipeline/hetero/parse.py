@@ -213,7 +213,9 @@ class _Arguments:
     """An entry's arguments, validated as they are read."""
 
     def __init__(self, entry: _Entry, kind: _RuleKind) -> None:
-        self.given, self._text, self._example = entry.arguments, entry.text, kind.example
+        self.given = entry.arguments
+        self._text = entry.text
+        self._example = kind.example
         for key in kind.needs:
             if key not in self.given:
                 raise self.error(f"{key} is missing")
@@ -281,7 +283,8 @@ def _slow(a: _Arguments) -> Slow:
 
 
 def _window(a: _Arguments) -> Slow:
-    start_s, stop_s = a.number("start"), a.number("stop")
+    start_s = a.number("start")
+    stop_s = a.number("stop")
     if stop_s <= start_s:
         raise a.error(f"it stops at {stop_s:g} and starts at {start_s:g}")
     return Slow(a.selector(), a.number("factor", least=1.0), start_s, stop_s)

@@ -47,7 +47,8 @@ class PreemptibleMachine:
         trained: Callable[[], object] = lambda: None,
     ) -> None:
         self._lifetime = profile.lifetime(where, int(environ.get("HETURUN_INCARNATION", "0")))
-        self._end, self._wait = end, wait
+        self._end = end
+        self._wait = wait
         self._trained = trained if profile.leaving else lambda: None
         if threads and profile.leaving:
             raise UserError(

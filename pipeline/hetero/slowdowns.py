@@ -360,7 +360,8 @@ class Slowdowns:
             return 0.0
         firsts = [slow.first_s() for slow in self.slowdowns]
         for where in places:
-            lifetime, stream = self.lifetime(where, 0), (self.seed, _SPELLS)
+            lifetime = self.lifetime(where, 0)
+            stream = (self.seed, _SPELLS)
             firsts += [] if lifetime is None else [lifetime.stays_s]
             firsts += [where.pipeline * rule.lasts_s for rule in self.turns if rule.selector.includes(where)]
             spells = enumerate(self.spells)

@@ -44,9 +44,13 @@ class Straggler:
         waited: Callable[[], float] = lambda: 0.0,
         earlier_s: float = 0.0,
     ) -> None:
-        self._profile, self._place, self._seed = profile, place, seed
+        self._profile = profile
+        self._place = place
+        self._seed = seed
         self._clock: Clock = clock or SpinClock()
-        self._began, self._waited, self._earlier_s = began, waited, earlier_s
+        self._began = began
+        self._waited = waited
+        self._earlier_s = earlier_s
         self._settle = synchronize or (lambda: None)
         self._stretches = profile.stretches(place)
 

@@ -53,13 +53,17 @@ class ThrottledTransport:
         now_ns: Callable[[], int] = time.time_ns,
         wait: Callable[[float], object] = time.sleep,
     ) -> None:
-        self._inner, self._device = inner, device or HOST
+        self._inner = inner
+        self._device = device or HOST
         self._outgoing = {to: rate for (source, to), rate in limits.items() if source == stage}
         self._incoming = frozenset(source for source, to in limits if to == stage)
         self._free_ns = dict.fromkeys(self._outgoing, 0)  # when each link's queue will be empty
         self._stamp_bytes = 0
-        self._synchronize, self._now_ns, self._wait = synchronize, now_ns, wait
-        self._rate, self._began_ns = rate or (lambda to, at_s: self._outgoing[to]), now_ns()
+        self._synchronize = synchronize
+        self._now_ns = now_ns
+        self._wait = wait
+        self._rate = rate or (lambda to, at_s: self._outgoing[to])
+        self._began_ns = now_ns()
         self.limited = True
 
     @property

@@ -38,7 +38,8 @@ class SegmentBatches:
     first: int
 
     def __iter__(self) -> Iterator[int]:
-        k, parts = self.first, self.plan.microbatches
+        k = self.first
+        parts = self.plan.microbatches
         while self.batch_indices.batch_index(k) is not None:
             yield from range(k * parts, (k + 1) * parts)
             k += 1

@@ -22,7 +22,8 @@ from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.loading.sampler import TrainSampler
 from pipeline.transport.protocol import Transport
 
-END, ABANDONED = -1, -2
+END = -1
+ABANDONED = -2
 UNNUMBERED = 0  # the micro-batch tag of all messages: those of an earlier generation may be about any batch
 REMEMBERED = 256  # how many recent indices are kept
 
@@ -31,8 +32,10 @@ class BatchDispatcher:
     """One stage's view of the dispatched batch indices. They may be queried in any order, and all stages agree."""
 
     def __init__(self, ask: ClientApi, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
-        self._client, self._transport = ask, transport
-        self._stage, self._stages = stage, stages
+        self._client = ask
+        self._transport = transport
+        self._stage = stage
+        self._stages = stages
         # Stage 0 announces a batch before it starts the previous one; the last stage needs all batches of an update.
         self._ahead = 0 if stage else accumulate if stages > 1 else accumulate - 1
         self._segment = 0
@@ -45,7 +48,9 @@ class BatchDispatcher:
 
     def begin(self, segment: int, k: int) -> None:
         """Start a segment whose first batch is this pipeline's batch `k`."""
-        self._segment, self._next, self.end = segment, k, None
+        self._segment = segment
+        self._next = k
+        self.end = None
         self._requests.clear()
 
     def part(self, k: int) -> None:
@@ -64,7 +69,8 @@ class BatchDispatcher:
             return
         batch_index = self._request(k) if self._stage == 0 else self._receive(k)
         if batch_index < 0:
-            self.end, self.abandoned = k, batch_index == ABANDONED
+            self.end = k
+            self.abandoned = batch_index == ABANDONED
         else:
             self._known[k] = batch_index
             self._known.pop(k - REMEMBERED, None)

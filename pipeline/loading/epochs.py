@@ -93,7 +93,8 @@ class StepSchedule:
         epoch, rest = divmod(updates - self.shift, self.updates_per_epoch)
         first = epoch * self.batches_per_epoch
         if epoch == self._resumed_epoch:
-            first, rest = self.start, updates - self.made
+            first = self.start
+            rest = updates - self.made
         return min(first + rest * self.accumulate, (epoch + 1) * self.batches_per_epoch)
 
     def updates_after(self, batches: int) -> int:
@@ -148,7 +149,9 @@ class StepSchedule:
 
     def next_sync_point(self, batches: int) -> int:
         """Return the first batch count after `batches` at which the pipeline must be drained."""
-        updates, shift, total = self.updates_after(batches), self.shift, self.total_updates
+        updates = self.updates_after(batches)
+        shift = self.shift
+        total = self.total_updates
         pause = self._next_pause(batches) if self.pause_every else total
         intervals = [every for every in (self.checkpoint_every, self._validation_interval) if every]
         while updates < total:
@@ -178,7 +181,8 @@ class Segments:
     @cached_property
     def sync_points(self) -> tuple[int, ...]:
         """The batch counts, per pipeline, at which segments end."""
-        sync_points, at = [], self.step_schedule.start
+        sync_points = []
+        at = self.step_schedule.start
         while at < self.step_schedule.total_batches:
             at = self.step_schedule.next_sync_point(at)
             sync_points.append(at)
@@ -213,7 +217,8 @@ class Segments:
 
     def checkpoints(self, segment: int) -> bool:
         """Whether a checkpoint follows a segment: by the schedule, or because the segment was ended early for one."""
-        schedule, batches = self.step_schedule, self.sync_points[segment]
+        schedule = self.step_schedule
+        batches = self.sync_points[segment]
         start = self.sync_points[segment - 1] if segment else schedule.start
         return schedule.checkpoints(batches) or batches < schedule.next_sync_point(start)
 
@@ -227,15 +232,18 @@ class Segments:
         epoch, within = divmod(batch, self.step_schedule.batches_per_epoch)
         first = epoch * self.global_batches_per_epoch
         if epoch == self._resumed_epoch:
-            first, within = self._first, batch - self.step_schedule.start
+            first = self._first
+            within = batch - self.step_schedule.start
         return min(first + within * self.pipelines, (epoch + 1) * self.global_batches_per_epoch)
 
     def batch(self, batch_index: int) -> int:
         """Return the batch of the schedule that a global index belongs to."""
         epoch, within = divmod(batch_index, self.global_batches_per_epoch)
-        first, per_epoch = epoch * self.step_schedule.batches_per_epoch, self.step_schedule.batches_per_epoch
+        first = epoch * self.step_schedule.batches_per_epoch
+        per_epoch = self.step_schedule.batches_per_epoch
         if epoch == self._resumed_epoch:
-            first, within = self.step_schedule.start, batch_index - self._first
+            first = self.step_schedule.start
+            within = batch_index - self._first
         return min(first + within // self.pipelines, (epoch + 1) * per_epoch - 1)
 
     @property

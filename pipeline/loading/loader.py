@@ -413,9 +413,13 @@ class TargetSupply:
         shares: Callable[[int], bool] = lambda microbatch: True,
         copies: Callable[[int], int] = lambda microbatch: 1,
     ) -> None:
-        self._feed, self._criterion = feed, criterion
-        self._ends_update, self._device = ends_update, device
-        self._shared, self._shares, self._copies = shared, shares, copies
+        self._feed = feed
+        self._criterion = criterion
+        self._ends_update = ends_update
+        self._device = device
+        self._shared = shared
+        self._shares = shares
+        self._copies = copies
         self._ready: dict[int, Tensors] = {}
         self._counts: Tensors = ()
 

@@ -49,7 +49,9 @@ class LoadingMonitor:
     """
 
     def __init__(self, *, workers: int, busy_s: Callable[[], float], now: Callable[[], float] = perf_counter) -> None:
-        self._workers, self._busy_s, self._now = workers, busy_s, now
+        self._workers = workers
+        self._busy_s = busy_s
+        self._now = now
         self._warned = False
         self._start_s = self._start_busy_s = self._waited_s = 0.0
         self._count = 0
@@ -67,7 +69,8 @@ class LoadingMonitor:
 
     def _start_window(self) -> None:
         self._start_s, self._start_busy_s = self._now(), self._busy_s()
-        self._waited_s, self._count = 0.0, 0
+        self._waited_s = 0.0
+        self._count = 0
 
     def _add_wait(self, seconds: float) -> None:
         self._waited_s += seconds

@@ -58,7 +58,8 @@ def shares(labels: Tensor, count: int, *, how: str, seed: int) -> list[Tensor]:
         return list(torch.argsort(labels, stable=True)[: size * count].view(count, size))
     _, kinds, sizes = np.unique(labels.numpy(), return_inverse=True, return_counts=True)
     rng = np.random.default_rng(draw(seed))
-    free, found = np.ones(len(labels), dtype=bool), []
+    free = np.ones(len(labels), dtype=bool)
+    found = []
     for _ in range(count):
         weights = (rng.dirichlet([alpha] * len(sizes)) + FEWEST) / sizes
         # exponential race: weighted sampling
@@ -73,7 +74,8 @@ class InterleavedOrder:
     """An epoch order that takes one batch from each shard in turn."""
 
     def __init__(self, shares: Sequence[Tensor], *, batch_size: int) -> None:
-        self._shares, self._batch_size = shares, batch_size
+        self._shares = shares
+        self._batch_size = batch_size
         self._last: dict[int, Tensor] = {}  # epoch -> order, for two epochs, because the loader prefetches
 
     def __call__(self, size: int, *, epoch: int, seed: int) -> Tensor:

@@ -248,7 +248,8 @@ class TrainSampler:
         epoch, within = divmod(batch, self.batches_per_epoch)
         start_position = 0
         if epoch == self.start_position.epoch and self.start_position.samples:
-            start_position, within = self.start_position.samples, batch - self.first_batch
+            start_position = self.start_position.samples
+            within = batch - self.first_batch
         return start_position + within * self._global_batch
 
     def epoch(self, batch: int) -> int:

@@ -68,7 +68,8 @@ class StreamReader:
     """
 
     def __init__(self, stream: Iterable[Any], seed: int) -> None:
-        self._stream, self._seed = stream, seed
+        self._stream = stream
+        self._seed = seed
         try:
             self._size = len(stream)  # type: ignore[arg-type]
         except (TypeError, NotImplementedError):
@@ -77,7 +78,8 @@ class StreamReader:
         self._failed = False  # the last read raised, after which a generator seems to have ended
         self._epoch = self._next = self._passes = 0
         self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with their bytes
-        self._bytes, self._most_bytes = 0, WINDOW_BYTES
+        self._bytes = 0
+        self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
         self._first_state = self._state()
         self._bookmarks: deque[Bookmark] = deque(maxlen=0)
@@ -102,7 +104,8 @@ class StreamReader:
             behind = self._epoch * self._size + self._next - position
             if behind > len(self._recent) and position:  # the start is read again after the first checks
                 self._most_bytes *= 2
-            failed, self._failed = self._failed, True
+            failed = self._failed
+            self._failed = True
             if self._iterator is None or failed or behind > len(self._recent) or epoch > self._epoch + 1:
                 self._recent.clear()
                 self._bytes = 0
@@ -151,9 +154,12 @@ class StreamReader:
         with generator_lock():
             if self._stateful is None or self._tried_bookmark:  # workers that are threads share a reader
                 return True
-            self._tried_bookmark, self._loaded = True, mark
+            self._tried_bookmark = True
+            self._loaded = mark
             self._recent.clear()
-            self._epoch, self._next, self._bytes = mark.epoch, mark.next, 0
+            self._epoch = mark.epoch
+            self._next = mark.next
+            self._bytes = 0
             try:
                 self._begin_pass(mark.passes, mark)
                 following = [_checksum(self.read(mark.epoch, mark.next + n)) for n in range(len(mark.following))]
@@ -184,7 +190,8 @@ class StreamReader:
 
     def _take_and_mark(self) -> Any:
         """Return the next sample; take a bookmark before it if one is due, and note its checksum in the last one."""
-        marks, started = self._bookmarks, perf_counter()
+        marks = self._bookmarks
+        started = perf_counter()
         if not marks.maxlen or self._stateful is None:
             return self._take()
         last = marks[-1] if marks and marks[-1].epoch == self._epoch and marks[-1].next <= self._next else None
@@ -202,7 +209,8 @@ class StreamReader:
         return sample
 
     def _begin_epoch(self, epoch: int) -> None:
-        self._epoch, self._next = epoch, 0
+        self._epoch = epoch
+        self._next = 0
         self._begin_pass(epoch)
 
     def _begin_pass(self, number: int, mark: Bookmark | None = None) -> None:
@@ -253,7 +261,8 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     Raises:
         UserError: it is endless, or too large to hold.
     """
-    samples, total = list[Any](), 0
+    samples = list[Any]()
+    total = 0
     with seeded_for_sample(seed, VALIDATION, 0):
         for sample in stream:
             samples.append(_copy_of(sample))

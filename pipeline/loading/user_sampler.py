@@ -67,9 +67,13 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
         raise UserError(f"{name} is a DataLoader with batch_size=None; give one that collates single samples")
     _check_sampler(batches)
     if type(batches) is BatchSampler:
-        sampler, size, drop_last = batches.sampler, batches.batch_size, batches.drop_last
+        sampler = batches.sampler
+        size = batches.batch_size
+        drop_last = batches.drop_last
     else:
-        sampler, size, drop_last = (flat := _FlatBatches(batches)), flat.batch_size, False
+        sampler = _FlatBatches(batches)
+        size = sampler.batch_size
+        drop_last = False
     is_shuffled = type(sampler) is RandomSampler and not sampler.replacement and sampler.generator is None
     if is_stream(data.dataset) or (is_shuffled and not drop_last and len(sampler) == len(data.dataset)):  # type: ignore[arg-type]
         sampler = None
@@ -111,7 +115,8 @@ class _FlatBatches:
                 f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; expected one size, apart "
                 "from the last batch; give the order as sampler=, with batch_size="
             )
-        self.batch_size, self._size = sizes[-1], sum(sizes)
+        self.batch_size = sizes[-1]
+        self._size = sum(sizes)
 
     def set_epoch(self, epoch: int) -> None:
         getattr(self._batches, "set_epoch", lambda epoch: None)(epoch)
@@ -140,7 +145,10 @@ class SamplerOrder:
     def __init__(
         self, sampler: Any, samples: int, *, seed: int, multiple: int | None = None, first_epoch: int = 0
     ) -> None:
-        self._sampler, self._samples, self._seed, self._next = sampler, samples, seed, first_epoch
+        self._sampler = sampler
+        self._samples = samples
+        self._seed = seed
+        self._next = first_epoch
         self._name = type(sampler).__name__
         self._fixed: dict[int, Tensor] = {}  # shared between the ranks, or restored
         self._drawn: dict[int, Tensor] = {}  # the latest few
@@ -235,7 +243,8 @@ class SamplerOrder:
                     "indices are too many to send; seed its generator alike on all ranks, and do not shard by rank"
                 )
         elif epochs and 2 * self.size <= self._samples + 1 and (self.size + 1) * ranks > self._samples:
-            mine, theirs = self._draw(epochs[0]), self._fixed[epochs[0]]
+            mine = self._draw(epochs[0])
+            theirs = self._fixed[epochs[0]]
             are_disjoint = max(mine.max(), theirs.max()) < self._samples and not torch.isin(mine, theirs).any()
             by_chance = math.prod(max(0.0, 1 - self.size / (self._samples - n)) for n in range(self.size))
             if are_disjoint and by_chance < _CHANCE:

@@ -63,7 +63,8 @@ class _InChunks(torch.autograd.Function):
         ctx: Any, hidden: Tensor, weight: Tensor, bias: Any, labels: Tensor, losses: TokenLosses, size: int
     ) -> Tensor:
         ctx.save_for_backward(hidden, weight, bias, labels)
-        ctx.losses, ctx.size = losses, size
+        ctx.losses = losses
+        ctx.size = size
         chunks = zip(torch.split(hidden, size), torch.split(labels, size), strict=True)
         return torch.cat([losses(F.linear(rows, weight, bias), wanted) for rows, wanted in chunks])
 

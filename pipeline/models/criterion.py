@@ -178,7 +178,9 @@ class BertPretraining:
         return (labels != self.ignore).sum().float()
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
-        (scores, sentence, *_), (labels, follows, *_), (masked, samples) = outputs, targets, counts
+        (scores, sentence, *_) = outputs
+        (labels, follows, *_) = targets
+        (masked, samples) = counts
         scores, labels = scores.flatten(0, -2), labels.flatten()  # (batch * seq, vocab), (batch * seq,)
         follows = follows.flatten()
         lm = F.cross_entropy(scores.float(), labels, reduction="sum", ignore_index=self.ignore)
@@ -199,7 +201,8 @@ class BertPretraining:
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         samples = sums.get("samples", 0.0)
         masked = max(sums.get("masked", 0.0), 1.0) if samples else 0.0  # the loss is 0 if nothing was masked
-        lm, ns = mean_of(sums, "lm", masked), mean_of(sums, "ns", samples)
+        lm = mean_of(sums, "lm", masked)
+        ns = mean_of(sums, "ns", samples)
         hits = {"acc": mean_of(sums, "correct", masked), "ns_acc": mean_of(sums, "ns_correct", samples)}
         return {"loss": lm + ns, "lm": lm, "ns": ns, **hits}
 

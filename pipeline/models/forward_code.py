@@ -68,7 +68,8 @@ def _names(block: nn.Module) -> set[str]:
 @lru_cache(maxsize=1024)
 def _names_of_class(kind: type) -> frozenset[str]:
     """Return the names used in `forward` and `train`, and in the methods that these refer to."""
-    found, pending = set[str](), ["forward", "train"]
+    found = set[str]()
+    pending = ["forward", "train"]
     while pending:
         method = pending.pop()
         for base in kind.__mro__:

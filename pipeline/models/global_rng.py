@@ -16,7 +16,8 @@ _thread = threading.local()  # `spare`: a NumPy generator that is not in use
 @contextmanager
 def forked_generators() -> Iterator[None]:
     """Restore the global generators after the body, which must seed them. Fast enough to be used per sample."""
-    torch_state, python_state = torch.default_generator.get_state(), random.getstate()
+    torch_state = torch.default_generator.get_state()
+    python_state = random.getstate()
     # Swapping NumPy's generator is much faster than copying its state.
     numpy_generator = np.random.mtrand.get_bit_generator()
     spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
@@ -55,7 +56,8 @@ def kept_torch_generators(device: torch.device) -> Iterator[None]:
 @contextmanager
 def kept_generators(device: torch.device) -> Iterator[None]:
     """Restore all global generators after the body."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
     try:
         with kept_torch_generators(device):
             yield

@@ -16,7 +16,8 @@ def hidden_matrices(model: LayeredModel) -> frozenset[str]:
     A layer's weight has "weight" in its attribute's name, unlike a free parameter such as a table of positions.
     """
     model = (model.in_blocks() or model) if isinstance(model, CutModel) else model
-    names, found = defaultdict[int, set[str]](set), set[str]()
+    names = defaultdict[int, set[str]](set)
+    found = set[str]()
     for block, skeleton in zip(model.blocks, model.skeletons, strict=True):
         for local, parameter in skeleton.named_parameters(remove_duplicate=False):
             path, _, attribute = local.rpartition(".")

@@ -119,7 +119,8 @@ class LayeredModel:
     @cached_property
     def _outline(self) -> _Outline:
         twins: Any = WeakIdKeyDictionary()
-        skeletons, prebuilt = [], self.instance is not None
+        skeletons = []
+        prebuilt = self.instance is not None
         with torch.random.fork_rng(devices=()):
             for block in self.blocks:
                 module = _build_cheaply(block)

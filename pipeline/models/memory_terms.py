@@ -48,7 +48,8 @@ def block_memory(costs: Sequence[BlockCost], *, recompute: bool) -> list[BlockMe
     """
     found = []
     for index, cost in enumerate(costs):
-        trained, activations = cost.trained_bytes, cost.activation_bytes or 0
+        trained = cost.trained_bytes
+        activations = cost.activation_bytes or 0
         kept = min(activations, cost.output_bytes) if recompute and index < len(costs) - 1 else activations
         workspace = max(0, (cost.workspace_bytes or 0) - trained) + activations - kept
         found.append(BlockMemory(cost.parameter_bytes, trained, min(trained, cost.largest_bytes), kept, workspace))

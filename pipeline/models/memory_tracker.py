@@ -77,7 +77,8 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
             self._see_storage(each.untyped_storage(), counts=counts)
 
     def _see_storage(self, storage: torch.UntypedStorage, *, counts: bool) -> None:
-        key, size = storage._cdata, storage.nbytes() * counts
+        key = storage._cdata
+        size = storage.nbytes() * counts
         if key in self._known:
             return
         self._known.add(key)

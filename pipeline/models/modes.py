@@ -12,7 +12,8 @@ _PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")  # who
 
 def all_modules(model: nn.Module) -> list[nn.Module]:
     """Return `model.modules()` in another order, several times as fast; for what runs at every step."""
-    found, seen = [model], {id(model), id(None)}
+    found = [model]
+    seen = {id(model), id(None)}
     for module in found:
         for child in module._modules.values():
             if id(child) not in seen:

@@ -13,7 +13,8 @@ from pipeline.models.profile_file import BlockCost
 if TYPE_CHECKING:  # the launcher plans without torch
     from pipeline.models.layered import LayeredModel
 
-BALANCED, REFERENCE = "balanced", "reference"
+BALANCED = "balanced"
+REFERENCE = "reference"
 
 
 def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1, why: str = "") -> None:
@@ -124,7 +125,10 @@ def _unit(stages_per_worker: int) -> str:
 def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, unit: str) -> tuple[int, ...]:
     given = f"--partition {spec}"
     counts = _parse(spec)
-    rows, stages, body, blocks = sum(rows_per_stage), len(rows_per_stage), model.num_body, len(model.blocks)
+    rows = sum(rows_per_stage)
+    stages = len(rows_per_stage)
+    body = model.num_body
+    blocks = len(model.blocks)
     if len(counts) not in (rows, stages):
         wanted = f"{rows} (one per {unit})" + (f" or {stages} (one per stage)" if stages != rows else "")
         raise UserError(f"{given} has {len(counts)} counts; this layout needs {wanted}")

@@ -90,7 +90,9 @@ class Probe(TorchFunctionMode):
 
     def __init__(self, model: nn.Module, device: torch.device, code: Mapping[str, Any] | None = None) -> None:
         super().__init__()
-        self.model, self.device, self._code = model, device, code
+        self.model = model
+        self.device = device
+        self._code = code
         self.written: set[int] = set()
         self.in_float32 = False
         self.substitutes: Mapping[int, Tensor] = {}
@@ -122,8 +124,11 @@ class Probe(TorchFunctionMode):
 
     def _take_stock(self) -> dict[int, _Original]:
         members = {id(each) for each in (*self.model.parameters(), *self.model.buffers())}
-        found, budget = {}, COPY_BUDGET
-        self._large, self._attached, attached = stand_ins.large_matrices(self.model), {}, {}
+        found = {}
+        budget = COPY_BUDGET
+        self._large = stand_ins.large_matrices(self.model)
+        self._attached = {}
+        attached = {}
         if self.substitutes:  # they take the place of all stand-ins
             self._large = {}
         for each in attached_tensors(self.model):
@@ -134,7 +139,8 @@ class Probe(TorchFunctionMode):
             each for each in (attached | self.reachable.tensors).values() if not is_lazy(each[1]) and each[1].is_leaf
         ]
         for name, tensor in sorted(tensors, key=lambda each: each[1].numel()):
-            is_member, value = id(tensor) in members, tensor.data
+            is_member = id(tensor) in members
+            value = tensor.data
             device = self.device if is_member or tensor.is_cuda else tensor.device
             is_plain = type(value) is Tensor and value.layout is torch.strided and not tensor.is_inference()
             is_plain &= not (value.is_quantized or value.is_nested or (value.is_meta and not is_member))
@@ -261,7 +267,8 @@ class Probe(TorchFunctionMode):
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function_name(function)
+        kwargs = kwargs or {}
+        name = function_name(function)
         if name in METADATA or name in GRAD_FLAGS:
             return function(*args, **kwargs)
         if self._sketched and stand_ins.is_sketched(function, self._sketched, args):

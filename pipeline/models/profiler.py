@@ -48,7 +48,8 @@ class _AsAStage(nn.Module):
 
     def __init__(self, model: LayeredModel, index: int, module: nn.Module) -> None:
         super().__init__()
-        self.block, self._index = module, index
+        self.block = module
+        self._index = index
         self._last = index == len(model.blocks) - 1
         self._call = caller(module, sequential=model.blocks[index].sequential)
 
@@ -135,7 +136,8 @@ def _measure_blocks(
     """Pass `tensors` through the blocks; `measure` gives the outputs and cost of each that repeats no earlier one."""
     costs: list[BlockCost] = []
     for index, built in enumerate(blocks):
-        block, module = model.blocks[index], _AsAStage(model, index, built).train()
+        block = model.blocks[index]
+        module = _AsAStage(model, index, built).train()
         if (earlier := model.repeated_block(index)) is not None:
             tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
         else:
@@ -163,7 +165,8 @@ def measure_passes(
     measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
 ) -> list[Sequence[BlockCost]]:
     """Call `measure` with 0, 1, ... up to `most` times; no further pass starts after `for_s` seconds."""
-    end_s, passes = clock() + for_s, [measure(0)]
+    end_s = clock() + for_s
+    passes = [measure(0)]
     while len(passes) < most and clock() < end_s:
         passes.append(measure(len(passes)))
     return passes
@@ -239,7 +242,10 @@ class SizeProbe:
         *,
         sample_elements: int = 0,
     ) -> None:
-        self._model, self._device, self._autocast, self._sample_elements = model, device, autocast, sample_elements
+        self._model = model
+        self._device = device
+        self._autocast = autocast
+        self._sample_elements = sample_elements
         self._measured: dict[int, tuple[list[BlockCost], dict[str, list[int]]]] = {}
 
     def sizes(self, batch: int, *, is_linear: bool = True) -> list[BlockCost]:
@@ -248,8 +254,10 @@ class SizeProbe:
             return self._measure(max(batch, round(batch * batch * self._sample_elements / self._elements(batch))))[0]
         if batch <= 3 and self._elements(batch) >= batch * self._sample_elements:
             return self._measure(batch)[0]
-        (small, before), (large, after) = self._measure(2), self._measure(3)
-        two, three = self._elements(2), self._elements(3)
+        (small, before) = self._measure(2)
+        (large, after) = self._measure(3)
+        two = self._elements(2)
+        three = self._elements(3)
         if three <= two:  # the batch has no rows to repeat
             return large
         further = (max(batch * self._sample_elements, batch * three / 3) - three) / (three - two)
@@ -260,12 +268,11 @@ class SizeProbe:
         found = []
         for index, (one, other) in enumerate(zip(small, large, strict=True)):
             name = small[index if (earlier := self._model.repeated_block(index)) is None else earlier].name
-            first, second = before[name], after[name]
+            first = before[name]
+            second = after[name]
             peak = max(map(extend, first, second)) if len(first) == len(second) else extend(max(first), max(second))
-            kept, output = (
-                extend(one.activation_bytes, other.activation_bytes),
-                extend(one.output_bytes, other.output_bytes),
-            )
+            kept = extend(one.activation_bytes, other.activation_bytes)
+            output = extend(one.output_bytes, other.output_bytes)
             found.append(
                 replace(other, output_bytes=output, activation_bytes=kept, workspace_bytes=max(0, peak - kept))
             )
@@ -276,7 +283,9 @@ class SizeProbe:
 
     def _measure(self, batch: int) -> tuple[list[BlockCost], dict[str, list[int]]]:
         if batch not in self._measured:
-            model, device, histories = self._model, self._device, dict[str, list[int]]()
+            model = self._model
+            device = self._device
+            histories = dict[str, list[int]]()
             with kept_generators(device), model.scratch(device) as blocks:
                 costs = _sizes_of_blocks(model, blocks, _sample(model, batch, device), self._autocast, None, histories)
             self._measured[batch] = costs, histories
@@ -320,8 +329,10 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
 def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
     weights = _weight_bytes(module)
     each = [_bytes([parameter]) for parameter in module.parameters() if parameter.requires_grad]
-    large, total = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES], _bytes(outputs)
-    wide, half = _bytes(x for x in large if x.itemsize > 2), _bytes(x for x in large if x.itemsize == 2)
+    large = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES]
+    total = _bytes(outputs)
+    wide = _bytes(x for x in large if x.itemsize > 2)
+    half = _bytes(x for x in large if x.itemsize == 2)
     return BlockCost(
         name, 0.0, 0.0, total, weights, kept, more, max(each, default=0), frozen_bytes=weights - sum(each) or None,
         output_float32=None if wide + half == total else wide / total, output_float16=half / total if half else None,
@@ -337,7 +348,8 @@ def _update_s(
         return 0.0
     for _, parameter in trained:
         parameter.grad = torch.ones_like(parameter)
-    step, ends = make_step(trained), []
+    step = make_step(trained)
+    ends = []
     for _ in range(1 + repeats):
         step()
         ends.append(clock())
@@ -407,7 +419,8 @@ def _memory(
     with LiveBytes(*inputs, *module.parameters(), *module.buffers()) as live:
         ends = [tensor for tensor in _forward(module, inputs, autocast, loss)[1] if tensor.requires_grad]
         kept = live.now
-        gradients, edges = [torch.ones_like(tensor) for tensor in ends], list(map(get_gradient_edge, ends))
+        gradients = [torch.ones_like(tensor) for tensor in ends]
+        edges = list(map(get_gradient_edge, ends))
         del ends  # autograd alone decides how long it needs them
         if edges:  # not autograd.grad, which the reentrant torch.utils.checkpoint refuses
             torch.autograd.backward(edges, gradients)
@@ -464,7 +477,8 @@ def load_profile(
     expected = conditions_of(model, batch=batch, device=device, autocast=autocast)
     found = sorted(profile.all_devices, key=lambda each: each.conditions != expected)  # the first that fits, if any
     for field in fields(Conditions):
-        measured, wanted = getattr(found[0].conditions, field.name), getattr(expected, field.name)
+        measured = getattr(found[0].conditions, field.name)
+        wanted = getattr(expected, field.name)
         if measured != wanted:
             raise _mismatch(path, f"{field.name} {measured}, not {wanted}")
     measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in found[0].costs)

@@ -74,7 +74,8 @@ class Reachable:
         self.arrays: dict[int, tuple[str, np.ndarray[Any, Any]]] = {}
         self.long_lists: dict[int, tuple[str, list[Any]]] = {}
         self.modules: dict[int, tuple[str, nn.Module]] = {}
-        self._functions, self._libraries = functions, libraries
+        self._functions = functions
+        self._libraries = libraries
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
         pending = deque((name, part, 0) for name, part in (() if model is None else model.named_modules()))
@@ -341,7 +342,8 @@ class _GeneratorState:
             state = generator.bit_generator.state
             self.restore = partial(setattr, generator.bit_generator, "state", state)
         elif isinstance(generator, random.SystemRandom):
-            state, self.restore = None, lambda: None
+            state = None
+            self.restore = lambda: None
         elif isinstance(generator, random.Random):
             state = generator.getstate()
             self.restore = partial(generator.setstate, state)

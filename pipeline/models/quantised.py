@@ -166,7 +166,9 @@ def set_scales(layer: Any, scales: Mapping[str, Tensor]) -> None:
     """Give a layer these scales, in new objects: a shallow copy of the layer shares the present ones."""
     weight = layer.weight
     if _is_int8(layer):
-        layer.state, weight.CB, weight.SCB = copy.copy(layer.state), None, None
+        layer.state = copy.copy(layer.state)
+        weight.CB = None
+        weight.SCB = None
         layer.state.CB, layer.state.SCB = weight.data, scales["SCB"].to(weight.device, copy=True)
     else:
         from bitsandbytes.functional import QuantState
@@ -206,7 +208,8 @@ class Quantisation(NamedTuple):
         options = {"blocksize": self.blocksize, "quant_type": self.kind, "quant_storage": getattr(torch, self.storage)}
         parts = [functional.quantize_4bit(each, **options) for each in torch.split(value.view(-1), SLICE)]
         state = parts[0][1]
-        state.shape, state.absmax = value.shape, torch.cat([each.absmax for _, each in parts])
+        state.shape = value.shape
+        state.absmax = torch.cat([each.absmax for _, each in parts])
         if self.nested:
             state.nested, state.offset = True, state.absmax.mean()
             state.absmax, state.state2 = functional.quantize_blockwise(
@@ -238,7 +241,8 @@ def quantisation_of(layer: Any) -> tuple[Quantisation, torch.Size, torch.dtype]:
     shape = torch.Size((layer.out_features, layer.in_features)[:: -1 if transposed else 1])
     if _is_int8(layer):
         return Quantisation("int8", transposed), shape, getattr(layer, "source_dtype", torch.float16)
-    state, storage = layer.weight.quant_state, str(layer.weight.dtype).removeprefix("torch.")
+    state = layer.weight.quant_state
+    storage = str(layer.weight.dtype).removeprefix("torch.")
     return Quantisation(state.quant_type, transposed, state.blocksize, state.nested, storage), shape, state.dtype
 
 

@@ -77,7 +77,8 @@ def sketch(
     function: Callable[..., Any], name: str, inputs: Tensor, weight: Tensor, *rest: Any, **kwargs: Any
 ) -> Tensor:
     """Return the result of such a call, without reading the weight."""
-    (rows, columns), dtype = weight.shape, weight.dtype
+    (rows, columns) = weight.shape
+    dtype = weight.dtype
     if function is functional.linear:
         result = _linear(name, inputs, rows, dtype, rest[0] if rest else kwargs.get("bias"))
     else:

@@ -82,7 +82,8 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
         if tensor.is_meta == value.is_meta and not is_wrapper(value):
             tensor.data = value
             return
-        hooks, accumulation_hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+        hooks = tensor._backward_hooks
+        accumulation_hooks = tensor._post_accumulate_grad_hooks
         # Not torch.utils.swap_tensors, which refuses a tensor with a weak reference, as an RNN's weights have.
         torch._C._swap_tensor_impl(tensor, value.data.requires_grad_(tensor.requires_grad))
         if hooks is not None:

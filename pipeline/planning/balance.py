@@ -53,7 +53,8 @@ class LayoutCosts:
 
     def __init__(self, problem: Problem, assignment: Assignment) -> None:
         (strategy,) = problem.strategies
-        self._tables, self._assignment = CostTables(problem, strategy), assignment
+        self._tables = CostTables(problem, strategy)
+        self._assignment = assignment
         self._times = self._tables.slowest_times(assignment)
         self._blocks = problem.kinds[0].costs[strategy.microbatches]
         self._spec = strategy.spec(len(assignment) // strategy.stages_per_worker)
@@ -84,7 +85,8 @@ class LayoutCosts:
 
     def stages(self, counts: Sequence[int]) -> tuple[StageCost, ...]:
         """Return the cost of each stage of a partition, on the slowest of its devices."""
-        tables, found = self._tables, []
+        tables = self._tables
+        found = []
         averaging = tables.averaging(len(self._assignment[0]))
         for stage, (i, j) in enumerate(stage_ranges(counts)):
             parts = np.stack([tables.passes(stage, len(counts)), tables.updates, averaging], axis=-1)[:, i, j]

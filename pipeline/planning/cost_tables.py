@@ -62,14 +62,16 @@ class CostTables:
 
     def __init__(self, problem: Problem, strategy: Strategy) -> None:
         parts = strategy.microbatches
-        self.problem, self.strategy = problem, strategy
+        self.problem = problem
+        self.strategy = strategy
         blocks = problem.kinds[0].costs[parts]
         self.seconds = np.stack(
             [_spans([b.forward_s + b.backward_s for b in kind.costs[parts]], np.inf) for kind in problem.kinds]
         )
         known = [b if b.activation_bytes is not None else replace(b, activation_bytes=b.output_bytes) for b in blocks]
         terms = block_memory(known, recompute=problem.recompute)
-        self.weights, self.kept = _spans([each.weights for each in terms]), _spans([each.kept for each in terms])
+        self.weights = _spans([each.weights for each in terms])
+        self.kept = _spans([each.kept for each in terms])
         self._gradients = _spans([each.trained for each in terms])
         self._largest = _largest([each.largest for each in terms])
         self.entering = np.array([problem.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
@@ -95,8 +97,10 @@ class CostTables:
         key = stages, replicas > 1
         if key not in self._needs:
             versions, in_flight, split = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            sync, trained = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT, self.trained
-            entering, leaving = self.entering[:, None], self.entering[None, :]
+            sync = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT
+            trained = self.trained
+            entering = self.entering[:, None]
+            leaving = self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
@@ -113,10 +117,13 @@ class CostTables:
 
     def held(self, stages: int) -> list[tuple[int, int, int]]:
         """Return each stage's peak number of weight versions, of micro-batches in flight, and of half-run backwards."""
-        schedule, count, full = self.strategy.definition, self.strategy.microbatches, 2 * stages
+        schedule = self.strategy.definition
+        count = self.strategy.microbatches
+        full = 2 * stages
         if count <= 2 * full or schedule.name not in SCHEDULES:
             return _held(schedule, stages, count)
-        some, more = np.array(_held(schedule, stages, full)), np.array(_held(schedule, stages, full + 1))
+        some = np.array(_held(schedule, stages, full))
+        more = np.array(_held(schedule, stages, full + 1))
         return list(map(tuple, (some + (more - some) * (count - full)).tolist()))  # linear once the pipe is full
 
     def passes(self, stage: int, stages: int) -> Floats:
@@ -139,7 +146,8 @@ class CostTables:
 
     def _recomputed_of(self, stages: int) -> set[int]:
         if stages not in self._recomputed:
-            strategy, schedule = self.strategy, self.strategy.definition
+            strategy = self.strategy
+            schedule = self.strategy.definition
             spec = PipelineSpec(
                 stages=stages, stages_per_worker=strategy.stages_per_worker, microbatches=strategy.microbatches
             )
@@ -167,13 +175,16 @@ class CostTables:
 
     def _stage_times(self, assignment: Assignment, *, distinct: bool, replicas: int = 0) -> Floats:
         """Return `stage_times`; with `distinct`, only for one of the pipelines that have equal devices and links."""
-        stages, replicas, devices = len(assignment), replicas or len(assignment[0]), self.problem.devices
+        stages = len(assignment)
+        replicas = replicas or len(assignment[0])
+        devices = self.problem.devices
         hosts = [[devices[number][0].host for number in row] for row in assignment]
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
         messages = self.message_times(hosts) * self.strategy.steps(stages)  # (boundary, pipeline, block behind it)
         if distinct:
             alike = {(kinds[:, each].tobytes(), messages[:, each].tobytes()): each for each in range(replicas)}
-            kinds, messages = kinds[:, list(alike.values())], messages[:, list(alike.values())]
+            kinds = kinds[:, list(alike.values())]
+            messages = messages[:, list(alike.values())]
         times = np.stack([self.busy(stage, stages, replicas=replicas)[row] for stage, row in enumerate(kinds)])
         if self.problem.message_s is not free_links and len(hosts[0]) > 1 and not self.strategy.compressed:
             times = self._with_exchange(times, hosts, kinds)
@@ -284,7 +295,8 @@ class CostTables:
     def line(self, source: str, to: str) -> tuple[float, float]:
         """Return a link's seconds for the first byte and per byte. Its model is linear, so two samples determine it."""
         if (source, to) not in self._lines:
-            first, large = self.problem.message_s(source, to, 1), self.problem.message_s(source, to, LARGE_BYTES)
+            first = self.problem.message_s(source, to, 1)
+            large = self.problem.message_s(source, to, LARGE_BYTES)
             self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
         return self._lines[source, to]
 

@@ -119,7 +119,8 @@ def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequenc
     """Return a device's memory: as configured, or as measured. CPU workers share their host's."""
     if offer.memory_gb is not None:
         return offer.memory_gb * GB
-    host, on_cores = offer.device.host, like[0].conditions.device == CPU
+    host = offer.device.host
+    on_cores = like[0].conditions.device == CPU
     known = [each.memory_bytes for each in like if each.memory_bytes and (each.host == host or not on_cores)]
     if not known:
         return inf

@@ -79,10 +79,14 @@ def best_chain(
     )
     for number, options in enumerate(stages):
         plan, option = _pairs(plans.ends, options, max_pairs)
-        used, ends = plans.used[plan] + options.taken[option], options.ends[option]
+        used = plans.used[plan] + options.taken[option]
+        ends = options.ends[option]
         left = len(stages) - 1 - number
         fits = (used <= available).all(1) & (ends <= num_blocks - left if left else ends == num_blocks)
-        plan, option, used, ends = plan[fits], option[fits], used[fits], ends[fits]
+        plan = plan[fits]
+        option = option[fits]
+        used = used[fits]
+        ends = ends[fits]
         times = np.maximum(plans.times[plan], options.times[option])
         speeds = speed(times)
         promise = np.minimum(speeds, at_most(used, ends)) if left else speeds
@@ -100,10 +104,12 @@ def best_chain(
 
 def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices]:
     """Return the indices of all (plan, option) pairs in which the option starts where the plan ends."""
-    first, last = np.searchsorted(options.starts, ends, "left"), np.searchsorted(options.starts, ends, "right")
+    first = np.searchsorted(options.starts, ends, "left")
+    last = np.searchsorted(options.starts, ends, "right")
     many = last - first
     tried = max(1, int(np.searchsorted(np.cumsum(many), most)))
-    first, many = first[:tried], many[:tried]
+    first = first[:tried]
+    many = many[:tried]
     plan = np.repeat(np.arange(len(many)), many)
     before = np.cumsum(many) - many
     return plan, np.arange(len(plan)) + np.repeat(first - before, many)
@@ -134,7 +140,8 @@ def balanced_partition(times: Floats) -> tuple[int, ...] | None:
 
 def _best_partition(costs: Floats, join: Callable[[Floats, Floats], Floats]) -> tuple[float, tuple[int, ...]]:
     """Minimise the `join` (maximum or sum) of the stages' costs (stage, i, j); return it and the stage ends."""
-    best, came = np.full(costs.shape[1], np.inf), []
+    best = np.full(costs.shape[1], np.inf)
+    came = []
     best[0] = 0.0
     for stage in costs:
         through = join(best[:, None], stage)

@@ -55,7 +55,8 @@ def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:
     >>> without(["--a", "1", "--b=2", "--c"], ["--a", "--b"])
     ['--c']
     """
-    left, skipped = [], False
+    left = []
+    skipped = False
     for argument in argv:
         if not skipped and argument.partition("=")[0] not in names:
             left.append(argument)
@@ -69,11 +70,13 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
         f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
     ]
     for number, plan in enumerate(plans, 1):
-        proposal, strategy = plan.proposal, plan.proposal.strategy
+        proposal = plan.proposal
+        strategy = plan.proposal.strategy
         split = f" of {_microbatches(proposal)} micro-batches" if strategy.microbatches > 1 else ""
         memory = human_bytes(max(plan.memory_bytes), binary=True)
         shape = depths_text(proposal.depths) + f" x {proposal.num_pipelines}" * (len(set(proposal.depths)) == 1)
-        what, outer = f"{shape}, {_partitions(proposal)}", dict(strategy.options).get("outer", "fragments")
+        what = f"{shape}, {_partitions(proposal)}"
+        outer = dict(strategy.options).get("outer", "fragments")
         sync = strategy.synchroniser + f" with {outer}" * bool(strategy.options)
         sizes = f", batch sizes {','.join(map(str, proposal.batch_sizes))}" if proposal.batch_sizes else ""
         lines.append(
@@ -116,7 +119,8 @@ def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     lines = ['"""Layouts that heturun plan has made, the best first. In a table, a row is a stage."""', ""]
     lines += ["from pipeline.placement import pipelines, rcpu, rgpu", ""]
     for number, plan in enumerate(plans, 1):
-        by_pipeline, is_table = [each.devices for each in plan.proposal.pipelines], len(set(plan.proposal.depths)) == 1
+        by_pipeline = [each.devices for each in plan.proposal.pipelines]
+        is_table = len(set(plan.proposal.depths)) == 1
         opening, closing = ("[", "]") if is_table else ("pipelines(", ")")
         lines.append(f"plan_{number} = {opening}  # {plan.samples_per_s:.4g} samples/s predicted")
         for row in zip(*by_pipeline, strict=True) if is_table else by_pipeline:

@@ -38,7 +38,8 @@ def interleaved(
     """
     if stages_per_worker == 1:
         return proposal
-    strategy, rows = replace(proposal.strategy, stages_per_worker=stages_per_worker), proposal.assignment
+    strategy = replace(proposal.strategy, stages_per_worker=stages_per_worker)
+    rows = proposal.assignment
     spec = strategy.spec(len(rows))
     by_stage = tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages))
 
@@ -51,6 +52,7 @@ def interleaved(
     start = replace(proposal, strategy=strategy, counts=found.counts)
     if not spec.v_shaped:
         return start
-    times, is_bound = StepTimes(problem, strategy, rows), fits(start)
+    times = StepTimes(problem, strategy, rows)
+    is_bound = fits(start)
     counts = times.improved(start.counts, lambda each: not is_bound or fits(replace(start, counts=each)))
     return replace(start, counts=counts)

@@ -47,7 +47,10 @@ class LayoutTimes:
     """
 
     def __init__(self, problem: Problem, strategy: Strategy, *, total: int | None = None, alone: int = 1) -> None:
-        self.problem, self.strategy, self.total, self._alone = problem, strategy, total, alone
+        self.problem = problem
+        self.strategy = strategy
+        self.total = total
+        self._alone = alone
         self.tables = cache(self._tables)
         self._costs = self.tables(strategy.microbatches)
         self.signature = cache(self._signature)
@@ -57,7 +60,9 @@ class LayoutTimes:
 
     def _tables(self, microbatches: int) -> CostTables:
         """Return the tables for batches of this many micro-batches; memory is bounded as for one stage per worker."""
-        problem, strategy, parts = self.problem, self.strategy, self.strategy.microbatches
+        problem = self.problem
+        strategy = self.strategy
+        parts = self.strategy.microbatches
         count, size = (microbatches, 1) if strategy.definition.splits_batches else (1, microbatches)
         kinds = tuple(replace(kind, costs={count: resized(kind.costs[parts], size)}) for kind in problem.kinds)
         if strategy.stages_per_worker > 1:
@@ -82,7 +87,9 @@ class LayoutTimes:
 
     def work(self, devices: Sequence[int], counts: Sequence[int]) -> list[PipelineTime]:
         """Return how long each worker of a pipeline computes: its passes, and its optimiser step."""
-        costs, passes, updates = self._costs, [0.0] * len(devices), [0.0] * len(devices)
+        costs = self._costs
+        passes = [0.0] * len(devices)
+        updates = [0.0] * len(devices)
         for stage, (worker, kind, i, j) in enumerate(self._stages(devices, counts)):
             again = costs.repeats(stage, len(counts))
             passes[worker] += float(costs.seconds[kind, i, j] + again * costs.forwards[kind, i, j])

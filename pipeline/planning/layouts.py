@@ -63,7 +63,8 @@ def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[A
 
 def _paired(hosts: Sequence[Sequence[int]], stages: int) -> list[int]:
     """Pair the fastest host with the slowest, half a pipeline from each; an odd host in the middle stays alone."""
-    half, found = max(1, stages // 2), list[int]()
+    half = max(1, stages // 2)
+    found = list[int]()
     for at in range(-(-len(hosts) // 2)):
         pair = [list(hosts[-1 - at]), list(hosts[at]) if at < len(hosts) // 2 else []]
         while any(pair):

@@ -49,12 +49,14 @@ def fastest(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | Non
     enough = (each for each in dict.fromkeys(layouts) if len(each) >= times.problem.min_pipelines)
     divided = filter(None, map(times.with_shares, enough))
     bounds = [(_discounted(times.speed_bound(layout), layout), layout) for layout in divided]
-    best, best_merit = None, 0.0
+    best = None
+    best_merit = 0.0
     for bound, layout in sorted(bounds, key=lambda each: -each[0]):
         if bound <= best_merit:
             break
         if (found := merit(times, layout)) > best_merit and times.load(layout) <= 1:
-            best, best_merit = tuple(sorted(layout, key=lambda each: min(each.devices))), found
+            best = tuple(sorted(layout, key=lambda each: min(each.devices)))
+            best_merit = found
     return best
 
 
@@ -81,7 +83,8 @@ def _discounted(speed: float, layout: Pipelines) -> float:
 
 def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:
     """Return these devices with the best partition that all pipelines share, or None if the model does not fit."""
-    strategy, tables = times.strategy, times.tables(times.typical_share(len(assignment[0])))
+    strategy = times.strategy
+    tables = times.tables(times.typical_share(len(assignment[0])))
     if len(assignment) * strategy.stages_per_worker > times.problem.num_blocks:
         return None
     found = even(tables, assignment)
@@ -95,7 +98,9 @@ def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:
 
 def _rectangles(times: LayoutTimes) -> Iterator[Pipelines]:
     """Yield the first devices in their order, the regular layouts of the fastest, and the largest."""
-    problem, number, total = times.problem, len(times.problem.devices), times.total
+    problem = times.problem
+    number = len(times.problem.devices)
+    total = times.total
     largest = sorted(range(number), key=lambda each: -problem.kind_of(each).memory_bytes)
     for stages in range(times.strategy.min_stages, _most_stages(times) + 1):
         widths = range(min(number // stages, total or number), 0, -1)
@@ -107,7 +112,8 @@ def _rectangles(times: LayoutTimes) -> Iterator[Pipelines]:
 
 
 def _most_stages(times: LayoutTimes) -> int:
-    problem, strategy = times.problem, times.strategy
+    problem = times.problem
+    strategy = times.strategy
     most = min(len(problem.devices), problem.num_blocks // strategy.stages_per_worker)
     return replace(strategy, microbatches=times.typical_share(1)).most_stages(most)
 
@@ -116,7 +122,8 @@ class Packer:
     """Finds the best single pipelines, and the best ways to combine them."""
 
     def __init__(self, times: LayoutTimes) -> None:
-        self._times, self._problem = times, times.problem
+        self._times = times
+        self._problem = times.problem
         self._partitions: dict[object, tuple[int, ...] | None] = {}
         self._whole_speed = sum(map(self._problem.speed_of, range(len(self._problem.devices))))
 
@@ -132,7 +139,8 @@ class Packer:
 
     def _pipeline(self, devices: tuple[int, ...], *, replicas: int) -> tuple[float, PipelinePlan] | None:
         """Return the speed and the plan of the fastest pipeline of all these devices, in one of a few orders."""
-        times, problem = self._times, self._problem
+        times = self._times
+        problem = self._problem
         if not times.strategy.min_stages <= len(devices) <= _most_stages(times):
             return None
         share = times.typical_share(replicas)
@@ -171,7 +179,8 @@ class Packer:
 
     def _groups(self) -> list[list[list[int]]]:
         """Return groups of classes of interchangeable devices; the fastest hosts come first, and stay together."""
-        classes, speeds = defaultdict[tuple[str, int], list[int]](list), Counter[str]()
+        classes = defaultdict[tuple[str, int], list[int]](list)
+        speeds = Counter[str]()
         for number, (device, kind) in enumerate(self._problem.devices):
             classes[device.host, kind].append(number)
             speeds[device.host] += self._problem.speed_of(number)  # type: ignore[assignment]
@@ -195,7 +204,8 @@ class Packer:
             best[whole] = {}
             for part in product(*(range(count + 1) for count in whole)):
                 if part in single:
-                    (speed, plan), rest = single[part], tuple(map(sub, whole, part))
+                    (speed, plan) = single[part]
+                    rest = tuple(map(sub, whole, part))
                     devices = tuple(classes[each][rest[each] + at] for each, at in map(place.__getitem__, plan.devices))
                     for rest_speed, others in best[rest].values():
                         _keep(best[whole], speed + rest_speed, (*others, PipelinePlan(devices, plan.counts)))

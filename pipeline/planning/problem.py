@@ -105,7 +105,8 @@ class Strategy:
 
     def spec(self, workers: int) -> PipelineSpec:
         """Return the spec of one batch on this many workers."""
-        each, v_shaped = self.stages_per_worker, self.definition.v_shaped and self.stages_per_worker > 1
+        each = self.stages_per_worker
+        v_shaped = self.definition.v_shaped and self.stages_per_worker > 1
         return PipelineSpec(
             stages=workers * each, stages_per_worker=each, v_shaped=v_shaped, microbatches=self.microbatches
         )

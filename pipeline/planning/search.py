@@ -78,7 +78,8 @@ def search(problem: Problem, *, kept: int = KEPT) -> list[Proposal]:
 
     The list is empty if the model does not fit into the devices' memory.
     """
-    best, promising = _Best(kept), list[tuple[float, _LayoutSize]]()
+    best = _Best(kept)
+    promising = list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
         if task.limit > best.to_beat(task):
             found = [
@@ -104,7 +105,8 @@ def best_partition(problem: Problem, strategy: Strategy, assignment: Assignment)
 
 def _tasks(problem: Problem) -> list[_LayoutSize]:
     """Return all layout sizes, the highest bounds and the fewest stages first."""
-    number, tasks = len(problem.devices), []
+    number = len(problem.devices)
+    tasks = []
     alone = {
         (strategy.schedule, strategy.microbatches): strategy for strategy in reversed(problem.strategies)
     }.values()  # with one pipeline, synchronisers do not differ
@@ -144,7 +146,8 @@ def even(tables: CostTables, assignment: Assignment) -> Proposal | None:
 
 def _best_partition(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
     """Return the fastest partition if it beats `above`. It may be unbalanced if pipelines run independently."""
-    times, speed = tables.stage_times(assignment), speeds_of(len(assignment[0]), shared=tables.strategy.shared)
+    times = tables.stage_times(assignment)
+    speed = speeds_of(len(assignment[0]), shared=tables.strategy.shared)
     compared = times.max(3, keepdims=True) if tables.strategy.shared else times
     found = best_chain(
         [_rows_of(stage, speed(stage) > above) for stage in compared], tables.problem.num_blocks,
@@ -178,7 +181,10 @@ class FreeAssignment:
     """
 
     def __init__(self, tables: CostTables, stages: int, pipelines: int, *, shared: bool) -> None:
-        self._tables, self._stages, self._pipelines, self._shared = tables, stages, pipelines, shared
+        self._tables = tables
+        self._stages = stages
+        self._pipelines = pipelines
+        self._shared = shared
         self._speed = speeds_of(pipelines, shared=shared)
         problem = self._problem = tables.problem
         self._groups = groups_of(problem, pipelines, most=MAX_CHOICES)
@@ -242,7 +248,8 @@ class FreeAssignment:
 
     def _row(self, groups: Sequence[int], pools: list[list[int]], before: Sequence[int] | None) -> tuple[int, ...]:
         """Take one device per group from `pools`: on its pipeline's previous host, else on the host with most left."""
-        row, host_of = [], self._problem.host_of
+        row = []
+        host_of = self._problem.host_of
         for pipeline, group in enumerate(groups):
             left = Counter(host_of(number) for pool in pools for number in pool)
             beside = None if before is None else host_of(before[pipeline])

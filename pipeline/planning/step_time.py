@@ -32,7 +32,8 @@ class StepTimes:
     """
 
     def __init__(self, problem: Problem, strategy: Strategy, rows: Assignment) -> None:
-        self._problem, self._rows = problem, rows
+        self._problem = problem
+        self._rows = rows
         self._spec = spec = strategy.spec(len(rows))
         found = programs(strategy.definition, spec, range(spec.microbatches))
         self._spans = simulate({(0, worker): iter(actions) for worker, actions in enumerate(found)})  # in causal order
@@ -58,7 +59,8 @@ class StepTimes:
 
     def improved(self, counts: Sequence[int], fits: Callable[[Counts], bool] = lambda counts: True) -> Counts:
         """Move one block at a time between any two stages, while that saves time and the result `fits` into memory."""
-        best, unit = tuple(counts), np.eye(len(counts), dtype=np.int64)
+        best = tuple(counts)
+        unit = np.eye(len(counts), dtype=np.int64)
         moves = np.array([0 * unit[0], *(unit[to] - unit[source] for source, to in permutations(range(len(best)), 2))])
         while True:
             candidates = moves + best
@@ -72,19 +74,22 @@ class StepTimes:
 
     def _run(self, counts: Indices) -> tuple[Floats, Floats]:
         """Return the (partition,) seconds and the (worker, partition) busy seconds of (partition, stage) counts."""
-        spec, ends = self._spec, counts.cumsum(1).T
+        spec = self._spec
+        ends = counts.cumsum(1).T
         starts = ends - counts.T
         clocks, loads = np.zeros((2, spec.workers, len(counts)))
         durations = [self._durations(spec.worker_of(stage), starts[stage], ends[stage]) for stage in range(spec.stages)]
         link_free = defaultdict[tuple[int, int], Floats](lambda: np.zeros(len(counts)))
         arrivals: dict[tuple[MessageKey, int], Floats] = {}
         for _, worker, action, _, _ in self._spans:
-            traits, stage = action.op.traits, action.stage_on(worker)
+            traits = action.op.traits
+            stage = action.stage_on(worker)
             if action.op in durations[stage]:
                 clocks[worker] += durations[stage][action.op]
                 loads[worker] += durations[stage][action.op]
             elif traits.hop:
-                key, link = message_key((0, worker), action), (worker, spec.worker_of(stage + traits.hop))
+                key = message_key((0, worker), action)
+                link = (worker, spec.worker_of(stage + traits.hop))
                 if traits.sends:
                     message_s = self._messages(*link)[starts[key[2]]]
                     link_free[link] = np.maximum(link_free[link], clocks[worker]) + message_s

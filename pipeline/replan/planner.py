@@ -94,7 +94,8 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     if not offers:
         return None
     order = sorted(range(len(offers)), key=lambda each: inf if (rank := offers[each].rank) is None else rank)
-    ordered, first = [offers[each] for each in order], workload.layout
+    ordered = [offers[each] for each in order]
+    first = workload.layout
     ranks = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(workload.memory_bytes)]
     known_load = _Model(workload, ranks, first).load(_running(ranks, first) or ())  # the bound is not tight
     rooms = dict.fromkeys([MAX_LOAD, max(1.0, known_load * 1.001)])
@@ -108,7 +109,8 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
 
 def _best(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
     """Return the fastest layout that takes at most the share `room` of each device's memory."""
-    best, to_beat = None, 0.0
+    best = None
+    to_beat = 0.0
     for schedule in _schedules(workload):
         for number, like in enumerate(_finer(workload, schedule)):
             if number and best is not None and (number > 2 or like.microbatches[0] > PER_DEVICE * len(offers)):
@@ -116,12 +118,14 @@ def _best(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipel
             model = _Model(workload, offers, like, room=room, min_pipelines=min_pipelines)
             found = fastest(model.times, candidates(model.times))
             if found is not None and (speed := merit(model.times, found) * model.samples) > to_beat:
-                best, to_beat = model.forecast(found), speed * CHANGE_GAIN
+                best = model.forecast(found)
+                to_beat = speed * CHANGE_GAIN
     return best
 
 
 def _schedules(workload: Workload) -> list[Layout]:
-    first, other = workload.layout, workload.other_schedule
+    first = workload.layout
+    other = workload.other_schedule
     return [
         first,
         *([first._replace(schedule=other, stages_per_worker=1)] if other not in ("", first.schedule) else []),
@@ -151,7 +155,8 @@ def _in_place(workload: Workload, offers: Sequence[Offer], current: Layout, best
     like = current if SCHEDULES[current.schedule].splits_batches else next(_finer(workload, current))
 
     def moved(devices: Sequence[Offer]) -> tuple[Forecast, float]:
-        model, now = _Model(workload, devices, like, room=room), _Model(workload, devices, current).forecast(running)
+        model = _Model(workload, devices, like, room=room)
+        now = _Model(workload, devices, current).forecast(running)
         recut = fastest(model.times, filter(None, model.recut(running)))
         found = max(now, model.forecast(recut) if recut else now, key=lambda each: each.samples_per_s)
         return found, found.samples_per_s / sum(map(model.times.problem.speed_of, used))
@@ -180,8 +185,11 @@ class _Model:
     def __init__(
         self, workload: Workload, offers: Sequence[Offer], like: Layout, *, room: float = 1.0, min_pipelines: int = 1
     ) -> None:
-        self._workload, self._like, shared = workload, like, workload.strategy.shared
-        schedule, count = SCHEDULES[like.schedule], (sum if shared else max)(like.microbatches)
+        self._workload = workload
+        self._like = like
+        shared = workload.strategy.shared
+        schedule = SCHEDULES[like.schedule]
+        count = (sum if shared else max)(like.microbatches)
         strategy = replace(
             workload.strategy,
             schedule=like.schedule,
@@ -189,7 +197,8 @@ class _Model:
             microbatches=count if schedule.splits_batches else 1,
             min_stages=2 if like.stages_per_worker > 1 and workload.other_schedule else 1,
         )
-        self.samples, self._alone = workload.samples / count, 1 if shared else workload.first_pipelines
+        self.samples = workload.samples / count
+        self._alone = 1 if shared else workload.first_pipelines
         observed = [offer.slowdown for offer in offers if offer.slowdown]
         self._slowdowns = [offer.slowdown or median_low(observed or [1.0]) for offer in offers]
         kinds, devices = self._kinds(offers, strategy.microbatches, room)
@@ -215,8 +224,12 @@ class _Model:
         self, offers: Sequence[Offer], parts: int, room: float
     ) -> tuple[tuple[DeviceKind, ...], tuple[tuple[Device, int], ...]]:
         """Return the kinds of device, and each device with the index of its kind."""
-        workload, profile = self._workload, self._workload.profile
-        benchmarks, speeds, keys, devices = [1.0], [1.0], list[tuple[float, float]](), []
+        workload = self._workload
+        profile = self._workload.profile
+        benchmarks = [1.0]
+        speeds = [1.0]
+        keys = list[tuple[float, float]]()
+        devices = []
         for offer, slowdown in zip(offers, self._slowdowns, strict=True):
             relative = offer.speed / workload.speed if offer.speed and workload.speed else 1.0
             speed = _rounded(_rounded(relative, benchmarks, SAME_BENCHMARK) / slowdown, speeds, SAME_SPEED)
@@ -256,7 +269,8 @@ class _Model:
         return self.times.load(self._as_run(pipelines))
 
     def forecast(self, pipelines: Pipelines) -> Forecast:
-        times, pipelines = self.times, self._as_run(pipelines)
+        times = self.times
+        pipelines = self._as_run(pipelines)
         shares = tuple(each.microbatches // (self._alone if len(pipelines) == 1 else 1) for each in pipelines)
         layout = self._like._replace(partitions=tuple(each.counts for each in pipelines), microbatches=shares)
         offers = tuple(device for each in pipelines for device in each.devices)

@@ -178,7 +178,8 @@ def _read_layout(raw: Any, *, blocks: int) -> Layout:
     partitions = tuple(
         JsonFields({"counts": each}, "layout", ["counts"]).counts("counts") for each in given["partitions"]
     )
-    shares, each = given.counts("microbatches"), _count(given, "stages_per_worker")
+    shares = given.counts("microbatches")
+    each = _count(given, "stages_per_worker")
     if not 0 < len(partitions) == len(shares) <= MAX_WORKERS or not 0 < min(shares) <= sum(shares) <= MAX_MICROBATCHES:
         raise given.error("expected a partition and a number of micro-batches for every pipeline")
     if any(sum(counts) != blocks or 0 in counts or len(counts) % each for counts in partitions):

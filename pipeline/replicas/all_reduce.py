@@ -66,7 +66,8 @@ class GroupSum:
 
     def __init__(self, group: dist.ProcessGroup, timeout: Timeout, *, nccl: bool = False) -> None:
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
-        self._group, self._timeout = weakref.ref(group), timeout
+        self._group = weakref.ref(group)
+        self._timeout = timeout
         # Given a timeout, NCCL would block the host; its watchdog has one.
         self._wait_arguments = () if nccl else (timedelta(seconds=timeout.timeout_s),)
 
@@ -97,7 +98,8 @@ class TorchAllReduce:
         self._works.append(self._sum.start(self.buckets[index]))
 
     def finish(self) -> None:
-        works, self._works = self._works, []
+        works = self._works
+        self._works = []
         for bucket, work in zip(self.buckets, works, strict=True):
             self._sum.wait(work)
             bucket.div_(self._replicas)

@@ -75,7 +75,8 @@ class ThreadRunner:
     """
 
     def __init__(self, what: str, *, longest_s: float) -> None:
-        self._what, self._longest_s = what, longest_s
+        self._what = what
+        self._longest_s = longest_s
         self._queue: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
         DeviceThread(target=self._run, name=what).start()
 

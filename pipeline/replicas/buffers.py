@@ -41,7 +41,8 @@ class SharedBuffers:
     """
 
     def __init__(self, stage: Stage, section: StageSection | None = None) -> None:
-        self._stage, self._part = stage, section or stage
+        self._stage = stage
+        self._part = section or stage
         # Hand-written blocks, such as the LSTM's, keep the state of their own pipeline in non-persistent buffers.
         self._is_cut = any(chunk.segment is not None for chunk in stage.chunks)
         self._has_any = bool(self._homes())
@@ -56,7 +57,8 @@ class SharedBuffers:
         extremes = torch.tensor([digest, -digest], device="cpu")
         dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
         everyone = [mine] if extremes.sum() == 0 else gather_values(mine, group)
-        names, leads = self._to_send(everyone), dist.get_rank(group) == 0
+        names = self._to_send(everyone)
+        leads = dist.get_rank(group) == 0
         if leads:
             message = self._join(values, names)
         else:
@@ -71,7 +73,8 @@ class SharedBuffers:
         if not self._has_any or len(group.members) == 1:
             return True
         leader, *followers = group.members
-        values, leads = self._read(), context.pipeline == leader
+        values = self._read()
+        leads = context.pipeline == leader
         mine = _describe(values)
         pairs = [self._with_peer(peer, group, values, mine) for peer in (followers if leads else [leader])]
         done = [drive_generator(pair, context) for pair in pairs]  # one by one: a lost follower holds up no other
@@ -80,7 +83,8 @@ class SharedBuffers:
     def _with_peer(self, peer: int, group: Group, values: Values, mine: Description) -> CommGenerator[bool]:
         text = torch.frombuffer(bytearray(json.dumps(mine).encode()), dtype=torch.uint8)
         replies = yield Exchange({peer: (text,)}, "buffer descriptions", group.round, group.generations)
-        theirs, leads = parse_json(replies[peer][0].numpy().tobytes()), peer != group.members[0]
+        theirs = parse_json(replies[peer][0].numpy().tobytes())
+        leads = peer != group.members[0]
         names = self._to_send([mine, theirs] if leads else [theirs, mine])
         if names:
             payload = (self._join(values, names),) if leads else ()
@@ -105,7 +109,8 @@ class SharedBuffers:
 
         A non-persistent buffer of unequal shapes is a cache of each replica, such as a table of positions, and stays.
         """
-        homes, names = self._homes(), []
+        homes = self._homes()
+        names = []
         for name, first in everyone[0].items():
             if all(name in each for each in everyone):
                 found = [each[name] for each in everyone]

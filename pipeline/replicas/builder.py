@@ -151,8 +151,11 @@ class ReplicaBuilder:
         on_rejoin: Callable[[], object] = lambda: None,
     ) -> ElasticReplicas:
         """Return the replicas; `on_distance` is called with (update, consensus distance)."""
-        sync, group, options = self.sync, self.group, self.options
-        stages, mixes = group.stages, "parameters" in sync.acts_on
+        sync = self.sync
+        group = self.group
+        options = self.options
+        stages = group.stages
+        mixes = "parameters" in sync.acts_on
         threads = SectionThreads([self.runtime.section_thread("mixing a section") for _ in self.sections[1:]])
         sections = list(zip(self.sections, self.healths, strict=True))
         mixers = [self._make_mixer(*each) for each in sections if mixes]
@@ -213,7 +216,9 @@ class ReplicaBuilder:
         return [ReplicaHealth(self.group.client, weights=each.vector.weights, name=name) for each in self.sections]
 
     def _replica_section(self, section: SectionParts, health: ReplicaHealth) -> ReplicaSection:
-        sync, vector, context = section.sync, section.vector, self.group.context_of(section.endpoint)
+        sync = section.sync
+        vector = section.vector
+        context = self.group.context_of(section.endpoint)
 
         def begin() -> None:
             begin_anew(sync, vector.flat_weights(), vector.parts, context.replica_context)
@@ -239,7 +244,8 @@ class ReplicaBuilder:
 
     def _comm_context(self, endpoint: Endpoint, name: str, *, on_device: bool = False) -> CommContext:
         """Return the context for the rounds of the reducer or a mixer, which may run at the same time."""
-        context, runtime = self._section_context(endpoint), self.runtime
+        context = self._section_context(endpoint)
+        runtime = self.runtime
         if self.sync.uses_servers:
             return context
         carrier = runtime.nccl_carrier(endpoint) if on_device else runtime.shared_memory_carrier(endpoint, name)
@@ -267,7 +273,8 @@ class ReplicaBuilder:
         return stage.wrap_reducer(reducer)
 
     def _make_mixer(self, section: SectionParts, health: ReplicaHealth) -> Mixer | NullMixer:
-        sync, stage = section.sync, self.stage
+        sync = section.sync
+        stage = self.stage
         if isinstance(sync, StreamingDiLoCo):
             return DelayedMixer(
                 section.vector,

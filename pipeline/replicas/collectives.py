@@ -158,7 +158,8 @@ class StaticCollectives:
         if self._connected or world.num_pipelines == 1:
             return
         self._connected = True
-        pipelines, is_rectangle = range(world.num_pipelines), world.placement.is_rectangle
+        pipelines = range(world.num_pipelines)
+        is_rectangle = world.placement.is_rectangle
         for stage in range(world.num_stages) if is_rectangle else ():
             self.replica_group([stage] * world.num_pipelines)
         for end in (0, -1) if is_rectangle and world.num_stages > 1 else (-1,):
@@ -166,7 +167,8 @@ class StaticCollectives:
 
     def replica_group(self, workers: Sequence[int]) -> Any:
         """Return the group of one worker of each pipeline. All ranks must ask for it at first, in the same order."""
-        world, key = self.world, tuple(workers)
+        world = self.world
+        key = tuple(workers)
         if key not in self._replica_groups:
             ranks = [world.rank_of(pipeline, worker) for pipeline, worker in enumerate(workers)]
             self._replica_groups[key] = world.group(ranks, "cpu:gloo,cuda:nccl" if world.uses_nccl else "gloo")
@@ -236,7 +238,9 @@ class StaticCollectives:
 
     def close(self) -> None:
         self.world.close()
-        self._connected, self._replica_groups, self._end_rows = False, {}, {}
+        self._connected = False
+        self._replica_groups = {}
+        self._end_rows = {}
 
     def is_logging_rank(self) -> bool:
         return self.world.pipeline == 0

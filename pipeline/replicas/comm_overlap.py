@@ -45,11 +45,14 @@ class EarlyGradients:
         send: Callable[[Tensor, int], None],
         background: BackgroundRunner,
     ) -> None:
-        self._weights, self._vector, self._send = weights, vector, send
+        self._weights = weights
+        self._vector = vector
+        self._send = send
         self._background = background
         self._parts = vector.parts
         self._indices = {part.name: place for place, part in enumerate(self._parts)}
-        self._flat, self._previous = vector.empty(), vector.empty()
+        self._flat = vector.empty()
+        self._previous = vector.empty()
         self._views = vector.parameters(self._flat)
         self._open = False
         self._missing: set[int] = set()
@@ -85,7 +88,8 @@ class EarlyGradients:
     @torch.no_grad()
     def finish(self) -> Tensor:
         """Wait for the pending sends, and return the whole flat gradient, (weights,); raises their errors."""
-        slots, gradients = self._weights.slots, self._weights.gradients
+        slots = self._weights.slots
+        gradients = self._weights.gradients
         for slot, gradient in zip(slots, gradients, strict=True):
             if self._indices[slot.name] in self._missing:
                 view = self._views[slot.name]
@@ -136,7 +140,8 @@ class IncomingVector:
     @torch.no_grad()
     def put(self, values: Tensor) -> None:
         """Append the next values, (m,). Elements that arrived before are not rewritten: they may be in use."""
-        start, self._offset = self._offset, self._offset + values.numel()
+        start = self._offset
+        self._offset = self._offset + values.numel()
         if self._offset > self._arrived_count:
             self.x[start : self._offset].copy_(values)
             with self._changed:

@@ -73,9 +73,11 @@ class ConsensusProbe:
         first_logs: bool = False,
     ) -> None:
         self._fold = "rows to first" if first_logs else "rows to speaker"
-        self._gather, self._on_distance = gather, report
+        self._gather = gather
+        self._on_distance = report
         self._reads = {pipeline * stages + section: read for section, read in reads.items()}
-        self._every, self._stages = every, stages
+        self._every = every
+        self._stages = stages
         self._last: int | None = None  # the last update that was handled
         self._pending: dict[int, Future[Samples | None]] = {}
 

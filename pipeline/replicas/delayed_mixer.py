@@ -53,8 +53,13 @@ class DelayedMixer(NullMixer):
         health: ReplicaHealth,
     ) -> None:
         super().__init__()
-        self._weights, self._sync, self._comm_context, self._guard = weights, sync, comm_context, guard
-        self._background, self._now, self._health = background, now, health
+        self._weights = weights
+        self._sync = sync
+        self._comm_context = comm_context
+        self._guard = guard
+        self._background = background
+        self._now = now
+        self._health = health
         self._running: deque[tuple[_Round, Future[None]]] = deque()
         sync.lay_out(weights.parts or (Part("x", Size((weights.weights,)), 0),))
 
@@ -65,7 +70,8 @@ class DelayedMixer(NullMixer):
 
     @override
     def mix(self) -> None:
-        started, oldest = self._now(), self.step - self._sync.schedule.overlap
+        started = self._now()
+        oldest = self.step - self._sync.schedule.overlap
         self._finish(lambda each: each.step <= oldest)
         if (fragment := self._sync.due(self.step)) is not None:
             self._finish(lambda _: any(each.fragment is fragment for each, _ in self._running))  # only after a rejoin
@@ -85,14 +91,16 @@ class DelayedMixer(NullMixer):
         self._background.close()
 
     def _start(self, fragment: Fragment) -> None:
-        started, sent = _Round(fragment, self.step, fragment.updates), self._weights.read_parts(fragment.parts)
+        started = _Round(fragment, self.step, fragment.updates)
+        sent = self._weights.read_parts(fragment.parts)
         earlier = self._running[-1][1] if self._running else None
         self._running.append((started, self._background.start(partial(self._run, started, sent, earlier))))
 
     def _run(self, running: _Round, sent: Tensor, earlier: Future[None] | None) -> None:
         if earlier is not None:  # a worker requests one group at a time
             earlier.result()
-        context, sent = self._comm_context, self._health.screen(sent)
+        context = self._comm_context
+        sent = self._health.screen(sent)
         try:
             group = context.record_group(context.groups.ready(running.step, ""))
         except DEFERRED_ERRORS:

@@ -42,7 +42,8 @@ class BatchGate:
     def begin(self, first: int, stop: int) -> None:
         """Start a segment with the batches [first, stop), of which at least one will be trained."""
         with self._lock:
-            self._promised, self._scheduled_stop = first + 1, stop
+            self._promised = first + 1
+            self._scheduled_stop = stop
             self.stop = min(stop, self._cut_at) if self._cut_at > first else stop
 
     def batch_index(self, k: int) -> int | None:
@@ -88,9 +89,13 @@ class EarlyStop:
         due: Callable[[], bool],
         end_of_update: Callable[[int], int],
     ) -> None:
-        self._gate, self._group, self._watch, self._due = gate, group, watch, due
+        self._gate = gate
+        self._group = group
+        self._watch = watch
+        self._due = due
         self._end_of_update = end_of_update
-        self._finished, self._abandoned = threading.Event(), threading.Event()
+        self._finished = threading.Event()
+        self._abandoned = threading.Event()
         self.signalled = False
 
     @contextmanager

@@ -130,20 +130,31 @@ class ElasticReplicas:
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
-        self.segment, self.k, self.writer_pipeline = 0, 0, 0
-        self.reducer, self.mixer, self.sync = reducer, mixer, sections[0].sync
+        self.segment = 0
+        self.k = 0
+        self.writer_pipeline = 0
+        self.reducer = reducer
+        self.mixer = mixer
+        self.sync = sections[0].sync
         self.lost = elastic_group.lost
         self.distance = 0.0  # between this replica and the mean, at the last sync point
-        self._group, self._joined_late = elastic_group, late
+        self._group = elastic_group
+        self._joined_late = late
         self._segments = segments
         self._sampler = plan
         self._microbatches = 1 if plan is None else plan.microbatches  # a caller's loop numbers its own
         self._dispatcher = dispatcher
         self._probe = probe
-        self._sections, self._threads, self._on_rejoin = sections, threads, on_rejoin
-        self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
-        self._timeout_s, self._now, self._pause = timeout_s, now, pause
-        self._interruptible, self._take_groups = interruptible, take_groups
+        self._sections = sections
+        self._threads = threads
+        self._on_rejoin = on_rejoin
+        self._per_replica_momentum = per_replica_momentum
+        self._follows_team_leader = follows_team_leader
+        self._timeout_s = timeout_s
+        self._now = now
+        self._pause = pause
+        self._interruptible = interruptible
+        self._take_groups = take_groups
         self._compares_state = compares_state
         self._compares_frozen = compares_frozen
         self._common_frozen: dict[str, Tensor] = {}  # during the first copy: what no replica needs to be sent
@@ -177,7 +188,8 @@ class ElasticReplicas:
             return
         elastic_group.gather("serving", None, scope="all" if elastic_group.sections else "stage", fold="nothing")
         elastic_group.declare_sections()  # the others' endpoints are known now
-        backoff, copied = self._backoff(), False
+        backoff = self._backoff()
+        copied = False
         is_alike = self._compares_state and self._compare_states()
         while not copied:
             failure = None if is_alike else self._copy_first_replica()
@@ -287,7 +299,8 @@ class ElasticReplicas:
                 self._copy_live_replica(of_segment=welcome.segment)
         if self._begins_after_copy:  # which keeps the outer state that was copied
             self._reset_sync()
-        self.segment, self.k = welcome.segment, welcome.k
+        self.segment = welcome.segment
+        self.k = welcome.k
         self.mixer.step = max(
             self._segments.updates_before(self.segment), welcome.step
         )  # in step with the other replicas
@@ -433,7 +446,8 @@ class ElasticReplicas:
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
         self._group.release_buffers()  # the buffers of updates and of this average differ in size
-        sections, states = self._sections, self._states
+        sections = self._sections
+        states = self._states
         local = [
             each.health.before_round(own.read(), self.mixer.step) for each, own in zip(sections, states, strict=True)
         ]
@@ -460,11 +474,13 @@ class ElasticReplicas:
 
     def _average(self, local: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[int]]:
         """Return each section's mean over the live replicas, and the pipelines that took part."""
-        client, segment = self._group.client, self.segment
+        client = self._group.client
+        segment = self.segment
         for attempt in count():
             tried = self._threads.map(partial(self._try_average, local, attempt), range(len(local)))
             stop = self._learn_end() if self._interruptible else None
-            means, lost = [each.mean for each in tried if each.mean is not None], client.lost_servers
+            means = [each.mean for each in tried if each.mean is not None]
+            lost = client.lost_servers
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
             # spans all stages: none begins the next segment while another still averages.
             complete = len(means) == len(tried) and all(each.lost_servers == lost for each in tried)
@@ -481,7 +497,9 @@ class ElasticReplicas:
 
     def _try_average(self, local: Sequence[Tensor], attempt: int, position: int) -> _AverageResult:
         """Average a section. A plain mean takes the memory of its vector, unless this replica continues with that."""
-        client, x, (endpoint, sync, _, copy_buffers, _) = self._group.client, local[position], self._sections[position]
+        client = self._group.client
+        x = local[position]
+        (endpoint, sync, _, copy_buffers, _) = self._sections[position]
         is_plain = getattr(sync.final_average, "__func__", None) is BaseSynchroniser.final_average
         overwrites = is_plain and sync.at_sync_point == "average"
         if attempt and overwrites:
@@ -510,7 +528,8 @@ class ElasticReplicas:
         self._group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
 
     def next_segment(self) -> None:
-        local, self._local_weights = self._local_weights, None
+        local = self._local_weights
+        self._local_weights = None
         if self._segments.has(self.segment + 1):
             if local is not None:
                 self._write(local)
@@ -584,7 +603,8 @@ class ElasticReplicas:
         client = self._group.client
         if client.fenced or self._group.pipeline != min(client.live, default=0):
             return None
-        self.writer_pipeline, self._writes_alone = self._group.pipeline, True
+        self.writer_pipeline = self._group.pipeline
+        self._writes_alone = True
         step_schedule = self._planned.step_schedule
         return step_schedule.batch_after(step_schedule.updates_after(self._planned.batch(self._last_batch_index)))
 

@@ -142,7 +142,8 @@ class ElasticCollectives:
     is_elastic = True
 
     def __init__(self, world: World, settings: Settings) -> None:
-        self.world, self.settings = world, settings
+        self.world = world
+        self.settings = settings
         self.job = ""
         self.joined_late = False
         self.welcome = Welcome(generation=0, late=False, segment=0, k=0)
@@ -245,10 +246,14 @@ class ElasticCollectives:
 
     def _share_out_servers(self) -> None:
         """Decide which part of each section each parameter server holds, and which servers share this host's memory."""
-        world, kind, group, servers = self.world, self.settings.server_balance, self.elastic_group, self._server_hosts
+        world = self.world
+        kind = self.settings.server_balance
+        group = self.elastic_group
+        servers = self._server_hosts
         local = [server(number) for number, host in enumerate(servers) if host == world.host]
         for endpoint in group.endpoints if servers else ():
-            hosts, workers = self._hosts_of(endpoint), [place.host for place in world.places]
+            hosts = self._hosts_of(endpoint)
+            workers = [place.host for place in world.places]
             given = sharding.shares(kind, servers=servers, stage=hosts, workers=workers)
             name, number = ("section", endpoint.section) if group.sections else ("stage", world.stage)
             if given is None and world.pipeline == 0 and (kind == "local" or number == 0):
@@ -263,13 +268,15 @@ class ElasticCollectives:
 
     def _hosts_of(self, endpoint: Endpoint) -> list[str]:
         """Return the host of an endpoint's section in each pipeline."""
-        world, number = self.world, endpoint.section
+        world = self.world
+        number = endpoint.section
         stages = [world.stage] * world.num_pipelines if number is None else self.elastic_group.sections[number].workers
         return [world.places[world.rank_of(pipeline, stage)].host for pipeline, stage in enumerate(stages)]
 
     def _watch_servers(self) -> None:
         """Start a health check of each replicated server, to detect its loss and its return."""
-        world, limit_s = self.world, self.settings.heartbeat_timeout
+        world = self.world
+        limit_s = self.settings.heartbeat_timeout
         recovery = ServerRecovery(
             self.elastic_group, lambda number: lookup_server(world, world.identity.servers[number][0])
         )
@@ -327,7 +334,8 @@ class ElasticCollectives:
 
     def shared_memory_carrier(self, endpoint: Endpoint, name: str) -> SharedMemoryCarrier | None:
         """Return a new carrier for the rounds of one thread; None if no other replica may share this one's memory."""
-        world, hosts = self.world, self._hosts_of(endpoint)
+        world = self.world
+        hosts = self._hosts_of(endpoint)
         local = {pipeline for pipeline, host in enumerate(hosts) if host == hosts[world.pipeline]} - {world.pipeline}
         if self.settings.no_shared_memory or not local:
             return None

@@ -54,7 +54,8 @@ class SectionGroups:
     """The `Groups` of one section: the coordinator's client, with the section's number in the requests that need it."""
 
     def __init__(self, client: ClientApi, section: int) -> None:
-        self._client, self._section = client, section
+        self._client = client
+        self._section = section
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -82,8 +83,12 @@ class ElasticGroup:
     client: ClientApi
 
     def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, event_log: EventLog) -> None:
-        self.stage, self.pipeline, self.stages, self.event_log = stage, pipeline, stages, event_log
-        self.endpoints, self.sections = [Endpoint(p2p)], Sections()
+        self.stage = stage
+        self.pipeline = pipeline
+        self.stages = stages
+        self.event_log = event_log
+        self.endpoints = [Endpoint(p2p)]
+        self.sections = Sections()
         self.servers: Mapping[Peer, str] = {}
         self.copies = 1
         self.min_slice_bytes = MIN_SLICE_BYTES
@@ -202,7 +207,8 @@ class ElasticGroup:
 
     def update_peers(self) -> None:
         with self._peers_lock:
-            client, servers = self.client, self.live_servers
+            client = self.client
+            servers = self.live_servers
             sought = {
                 returning_server(number): address
                 for number, address in self.sought.items()

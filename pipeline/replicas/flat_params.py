@@ -58,7 +58,8 @@ class StageVector:
         self._statistics = () if not buffers else section.statistics if section else averaged_homes(stage.modules)
         self.slot_numbers = range(len(stage.weights.slots)) if section is None else section.slots
         slots = [stage.weights.slots[number] for number in self.slot_numbers]
-        self._spans, self._is_whole = spans_of(slots), len(slots) == len(stage.weights.slots)
+        self._spans = spans_of(slots)
+        self._is_whole = len(slots) == len(stage.weights.slots)
         self._slots = [replace(slot, offset=slot.offset - self._spans[slot.dtype].start) for slot in slots]
         self._sizes = {dtype: span.stop - span.start for dtype, span in self._spans.items()}
         self._dtype = reduce(torch.promote_types, self._spans, torch.float32)
@@ -114,7 +115,8 @@ class StageVector:
         """
         self._stage.make_writable()
         weights = self._stage.weights
-        (flat,), seed = weights.newest.flats.values(), self._stage.update_seed
+        (flat,) = weights.newest.flats.values()
+        seed = self._stage.update_seed
 
         def replace(slots: Collection[int]) -> None:
             for slot in (weights.slots[number] for number in slots):
@@ -156,10 +158,12 @@ class StageVector:
 
     def _live_parts(self, parts: Sequence[Part]) -> Iterator[tuple[Tensor, int]]:
         """Yield each part's live elements, and the index of the first one within its parameter."""
-        weights, starts = self._stage.weights, {part.name: part.start for part in self.parts}
+        weights = self._stage.weights
+        starts = {part.name: part.start for part in self.parts}
         slots = {slot.name: slot for slot in weights.slots}
         for part in parts:
-            slot, start = slots[part.name], part.start - starts[part.name]
+            slot = slots[part.name]
+            start = part.start - starts[part.name]
             yield weights.newest.flats[slot.dtype].narrow(0, slot.offset + start, part.shape.numel()), start
 
     def flat_weights(self) -> Tensor:
@@ -223,7 +227,8 @@ class StageVector:
 
     def _optimizer_state(self) -> list[Tensor]:
         """Return the momenta, with zeros for a parameter that was not used here yet but may have been elsewhere."""
-        every_leaf, states = self._stage.weights.newest.leaves, self._stage.optimizer_states
+        every_leaf = self._stage.weights.newest.leaves
+        states = self._stage.optimizer_states
         leaves = [every_leaf[number] for number in self.slot_numbers]
         found = [momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
         count = max(map(len, found), default=0)

@@ -53,7 +53,8 @@ class GroupMeanMixer(DirectMixer):
 
     def __init__(self, *values: Any, asks_early: bool, **options: Any) -> None:
         super().__init__(*values, **options)
-        self._asks_early, self._backwards = asks_early, BackwardTimes()
+        self._asks_early = asks_early
+        self._backwards = BackwardTimes()
         self._backward_began: float | None = None
         self._asked_early = False
 
@@ -70,7 +71,8 @@ class GroupMeanMixer(DirectMixer):
             self._backwards.record(self._now() - self._backward_began)
         if not self._asked_early:
             super()._ask()
-        self._backward_began, self._asked_early = None, False
+        self._backward_began = None
+        self._asked_early = False
 
     @override
     def _start(self) -> None:
@@ -78,7 +80,8 @@ class GroupMeanMixer(DirectMixer):
         if not self._weights.is_one_buffer:
             super()._start()
             return
-        asked, self._asked = self._asked, None
+        asked = self._asked
+        self._asked = None
         self._health.before_round(self._weights.flat_weights(), self.step)
         try:
             group = context.record_group(asked or context.groups.ready(self.step))
@@ -99,7 +102,8 @@ class GroupMeanMixer(DirectMixer):
     def _average_in_place(self, x: Tensor, group: Group) -> None:
         """Replace x with the group's mean; if that raises, x is unchanged."""
         context = self._comm_context
-        carrier, slices = context.carrier, context.slices_of(x)
+        carrier = context.carrier
+        slices = context.slices_of(x)
         if isinstance(carrier, SharedMemoryCarrier) and len(slices) == 1:
             carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
             return

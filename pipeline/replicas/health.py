@@ -42,7 +42,9 @@ class ReplicaHealth:
     """
 
     def __init__(self, client: ClientApi | None = None, *, weights: int = 0, name: str = "") -> None:
-        self._client, self._weights, self._name = client, weights, name
+        self._client = client
+        self._weights = weights
+        self._name = name
         self._stride = max(1, weights // COORDINATES) | 1  # odd, so that it does not stay in one column of a matrix
         self._last: Tensor | None = None  # sampled weights after the last round
         self._step = 0  # of that round
@@ -79,13 +81,15 @@ class ReplicaHealth:
         """Return `screen(x)` for the weights after update `step`, and warn if they have jumped."""
         if self._client is None:
             return x
-        sample, updates = self._sample(x), max(1, step - self._step)
+        sample = self._sample(x)
+        updates = max(1, step - self._step)
         last = sample if self._last is None else self._last
         measures = x[: self._weights].sum().float(), torch.dist(sample, last), torch.linalg.vector_norm(last)
         total, distance, norm = torch.stack(measures).tolist()  # one wait for a GPU
         if not isfinite(total) and not self.may_share(x):
             return self.screen(x)
-        self._last, self._step = sample, step
+        self._last = sample
+        self._step = step
         if last is not sample and not self._client.fenced:
             usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
             if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:

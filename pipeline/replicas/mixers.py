@@ -73,9 +73,15 @@ class Mixer:
         settle: Callable[[], object] = lambda: None,
         health: ReplicaHealth = NO_CHECKS,
     ) -> None:
-        self._settle, self._health = settle, health
-        self._weights, self._sync, self._comm_context, self._guard = weights, sync, comm_context, guard
-        self._background, self._momentum, self._now = background, momentum or KeepMomentum(), now
+        self._settle = settle
+        self._health = health
+        self._weights = weights
+        self._sync = sync
+        self._comm_context = comm_context
+        self._guard = guard
+        self._background = background
+        self._momentum = momentum or KeepMomentum()
+        self._now = now
         self._policy = TIMINGS[sync.timing]
         self.step = 0
         self._rate = 0.0  # of the last update
@@ -189,7 +195,10 @@ class Mixer:
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def _start(self) -> None:
-        step, rate, asked, self._asked = self.step, self._rate, self._asked, None
+        step = self.step
+        rate = self._rate
+        asked = self._asked
+        self._asked = None
         scope = self._sync.scope(step)
         if scope is None:
             return
@@ -207,7 +216,8 @@ class Mixer:
         return self._x
 
     def _run_round(self, x: Tensor, step: int, rate: float, scope: str, asked: Future[Group] | None) -> None:
-        group, x = None, self._health.before_round(x, step)
+        group = None
+        x = self._health.before_round(x, step)
         if self._sync.partners != "none":
             try:
                 group = self._comm_context.record_group(asked or self._comm_context.groups.ready(step, scope))
@@ -233,7 +243,8 @@ class Mixer:
 
     def _adopt(self) -> None:
         self._raise_error()
-        result, self._result = self._result, None
+        result = self._result
+        self._result = None
         if result is not None:
             with self._guard:
                 self._weights.write(result)
@@ -243,7 +254,8 @@ class Mixer:
     def _correct(self) -> None:
         self._raise_error()
         with self._lock:
-            correction, self._correction = self._correction, None
+            correction = self._correction
+            self._correction = None
         if correction is not None:
             with self._guard:
                 self._weights.add(correction)
@@ -254,7 +266,8 @@ class Mixer:
     def _raise_error(self) -> None:
         """Raise the error of the last round, if it has ended with one."""
         if self._round is not None and self._round.done():
-            generator, self._round = self._round, None
+            generator = self._round
+            self._round = None
             generator.result()
 
     def _add(self, delta: Tensor, step: int) -> None:
@@ -266,7 +279,8 @@ class Mixer:
         if self._published is not None:
             self._published = self._published + delta
         if self._correction is None:
-            self._correction, self._since = delta, step
+            self._correction = delta
+            self._since = step
         else:
             self._correction = self._correction + delta
 
@@ -300,12 +314,12 @@ class ReceivingMixer(Mixer):
 
     @override
     def mix(self) -> None:
-        started, step, rate = self._now(), self.step, self._rate
+        started = self._now()
+        step = self.step
+        rate = self._rate
         x = self._read_weights()  # waits for the weights that are still arriving
-        arriving, generator = (
-            IncomingVector(x[: self._weights.weights]),
-            self._sync.mix(x, step, None, learning_rate=rate),
-        )
+        arriving = IncomingVector(x[: self._weights.weights])
+        generator = self._sync.mix(x, step, None, learning_rate=rate)
         arriving.fill_with(
             lambda: arriving.complete(drive_generator(generator, self._comm_context, arriving)), self._background
         )

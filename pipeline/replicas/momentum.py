@@ -49,7 +49,8 @@ class ResetMomentum(KeepMomentum):
     """Clears the momentum after mixing."""
 
     def __init__(self, stage: Stage, section: StageSection | None = None) -> None:
-        self._stage, self._slots = stage, None if section is None else section.slots
+        self._stage = stage
+        self._slots = None if section is None else section.slots
 
     @override
     def mixed(self, learning_rate: float) -> None:
@@ -60,7 +61,9 @@ class QuasiGlobalMomentum:
     """Quasi-global momentum for a stage whose optimiser is SGD; `momentum` is b."""
 
     def __init__(self, stage: Stage, section: StageSection | None = None, *, momentum: float) -> None:
-        self._stage, self._vector, self._b = stage, StageVector(stage, section), momentum
+        self._stage = stage
+        self._vector = StageVector(stage, section)
+        self._b = momentum
         self._x = self._vector.empty()
         self._m: Sequence[Tensor | None] = ()
 
@@ -76,9 +79,11 @@ class QuasiGlobalMomentum:
         if learning_rate == 0 or not self._m:
             return  # the weights have not moved
         direction = self._vector.parameters((self._x - self._vector.flat_weights()).div_(learning_rate))
-        slots, states = self._stage.weights.slots, self._stage.optimizer_states
+        slots = self._stage.weights.slots
+        states = self._stage.optimizer_states
         for number, m in zip(self._vector.slot_numbers, self._m, strict=True):
-            slot, state = slots[number], states[number]
+            slot = slots[number]
+            state = states[number]
             if BUFFER in state:
                 state[BUFFER].copy_(direction[slot.name]).mul_(1 - self._b)
                 if m is not None:
@@ -89,14 +94,17 @@ class DecayFirstReducer:
     """Adds L2 weight decay to this replica's gradients before `reducer` combines them; otherwise it is `reducer`."""
 
     def __init__(self, reducer: SynchroniserReducer, stage: Stage, *, weight_decay: float) -> None:
-        self._reducer, self._stage, self._weight_decay = reducer, stage, weight_decay
+        self._reducer = reducer
+        self._stage = stage
+        self._weight_decay = weight_decay
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._reducer, name)
 
     def finish(self) -> None:
         """A parameter that was not used here gets its decay too, so that the mean has all of it if another used it."""
-        weights, everywhere = self._stage.weights, self._stage.options.decay_norm_and_bias
+        weights = self._stage.weights
+        everywhere = self._stage.options.decay_norm_and_bias
         unused = set()
         for index, (gradient, leaf) in enumerate(zip(weights.gradients, weights.newest.leaves, strict=True)):
             if everywhere or leaf.dim() > 1:

@@ -96,7 +96,8 @@ class GradientReducer:
         )
         last = next(each.group for each in reversed(sections) if each.group is not None)
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
-        self._weights, self._group = weights, weakref.ref(last)
+        self._weights = weights
+        self._group = weakref.ref(last)
         self._replicas = dist.get_world_size(last)
         self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
         self._all_reduces: list[AllReduce] = []
@@ -119,7 +120,8 @@ class GradientReducer:
             weights.on_gradient(index, partial(self._arrived, index))
 
     def _connect(self, section: ReducedSection, buckets: Sequence[_Bucket], timeout_s: float) -> None:
-        specs, device = [bucket.spec for bucket in buckets], self._weights.device
+        specs = [bucket.spec for bucket in buckets]
+        device = self._weights.device
         timeout = Timeout(timeout_s, section.description)
         shared = section.rendezvous and section.rendezvous.connect(specs, timeout, on_cpu=device.type == "cpu")
         if section.group is None or not specs:
@@ -142,7 +144,8 @@ class GradientReducer:
             bucket.missing = set(bucket.indices)
 
     def _arrived(self, index: int, leaf: Tensor) -> None:
-        number, gradient = self._location[index][0], leaf.grad
+        number = self._location[index][0]
+        gradient = leaf.grad
         if self._open and number < self._started:
             raise UserError(
                 f"{self._weights.slots[index].name} got a second gradient in one backward, after its all-reduce had "
@@ -170,7 +173,8 @@ class GradientReducer:
         return view
 
     def _view(self, index: int) -> Tensor:
-        slot, (number, offset) = self._weights.slots[index], self._location[index]
+        slot = self._weights.slots[index]
+        (number, offset) = self._location[index]
         _, all_reduce, number = self._buckets[number]
         return all_reduce.buckets[number].as_strided(slot.shape, slot.stride, offset)
 
@@ -216,7 +220,8 @@ class GradientReducer:
 
     def close(self) -> None:
         """Release the buckets; later backwards through the model leave their gradients where they are."""
-        self.uses_shared_memory, self._flags = False, []
+        self.uses_shared_memory = False
+        self._flags = []
         while self._all_reduces:
             self._all_reduces.pop().close()
 
@@ -237,7 +242,8 @@ def _make_buckets(slots: Sequence[Slot], own: Sequence[int], late: frozenset[str
 
 
 def _make_bucket(indices: list[int], slots: Sequence[Slot], *, flags: int) -> _Bucket:
-    offsets, size = [], 0
+    offsets = []
+    size = 0
     for index in indices:
         offsets.append(size)
         size += slots[index].size
@@ -289,11 +295,16 @@ class SynchroniserReducer:
     ) -> None:
         self._health = health
         self._parts = vector.parts if find_unused_parameters else ()
-        self._uneven, self._ends_epoch = uneven, ends_epoch
-        self._weights, self._vector, self._sync, self._comm_context = weights, vector, sync, comm_context
+        self._uneven = uneven
+        self._ends_epoch = ends_epoch
+        self._weights = weights
+        self._vector = vector
+        self._sync = sync
+        self._comm_context = comm_context
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
-        self._background_runner, self._now = background_runner, now
+        self._background_runner = background_runner
+        self._now = now
         self._group: Group | None = None  # of the current update
         self._combined: Group | None = None  # of the last one
         self.bytes_sent = 0  # the peer-to-peer transport counts them
@@ -326,7 +337,9 @@ class SynchroniserReducer:
             group = self._join_for_counts()
         if group is None or len(group.members) == 1 or self._comm_context.groups.fenced:
             return counts
-        members, generations, flat = group.members, group.generations, torch.stack(counts)
+        members = group.members
+        generations = group.generations
+        flat = torch.stack(counts)
         try:
             return tuple(
                 self._comm_context.communicator.average(flat, members, group.round, part=1, generations=generations)
@@ -354,13 +367,16 @@ class SynchroniserReducer:
 
     def finish(self, decay_only: Collection[str] = ()) -> None:
         """Leave the combined gradients in `weights.gradients`. Those in `decay_only` hold only weight decay here."""
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         if self._sync.requests_own_group:
             group = None  # it joins a group itself, after its push
         elif group is None:
             group = self._join()
-        started, self._combined = self._now(), group
-        slots, gradients = self._weights.slots, self._weights.gradients
+        started = self._now()
+        self._combined = group
+        slots = self._weights.slots
+        gradients = self._weights.gradients
         present = {slots[n].name: g for n in self._vector.slot_numbers if (g := gradients[n]) is not None}
         flat = self._health.screen(self._vector.joined(present)) if self._early is None else self._early.finish()
         unused = [part for part in self._parts if part.name not in present or part.name in decay_only]
@@ -379,11 +395,13 @@ class SynchroniserReducer:
 
     def take_group(self) -> Group | None:
         """Return the group that combined the last update's gradients, unless it was taken already."""
-        group, self._combined = self._combined, None
+        group = self._combined
+        self._combined = None
         return group
 
     def _set_gradients(self, combined: Tensor, unused: Collection[str]) -> None:
-        parts, weights = self._vector.parameters(combined), self._weights
+        parts = self._vector.parameters(combined)
+        weights = self._weights
         for number in self._vector.slot_numbers:
             slot = weights.slots[number]
             weights.gradients[number] = None if slot.name in unused else parts[slot.name].to(slot.dtype)
@@ -420,7 +438,8 @@ class SynchroniserReducer:
         return flat
 
     def _join(self) -> Group | None:
-        started, step = self._now(), self._step
+        started = self._now()
+        step = self._step
         scope = self._sync.scope(step)
         if scope is None or self._sync.partners == "none":
             return None

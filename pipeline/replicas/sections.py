@@ -78,7 +78,10 @@ class SectionReducer:
     def __init__(
         self, reducers: Sequence[Reducer], threads: SectionThreads, *, stats: MixStats, now: Callable[[], float]
     ) -> None:
-        self._reducers, self._threads, self._stats, self._now = reducers, threads, stats, now
+        self._reducers = reducers
+        self._threads = threads
+        self._stats = stats
+        self._now = now
 
     def share(self, counts: Tensors) -> Tensors:
         """Average over the last section, which every last stage holds."""
@@ -123,8 +126,13 @@ class SectionMixer:
         stats: MixStats,
         now: Callable[[], float],
     ) -> None:
-        self._mixers, self._last_first, self._sync, self._threads = mixers, mixers[::-1], sync, threads
-        self._in_turn, self._stats, self._now = in_turn, stats, now
+        self._mixers = mixers
+        self._last_first = mixers[::-1]
+        self._sync = sync
+        self._threads = threads
+        self._in_turn = in_turn
+        self._stats = stats
+        self._now = now
 
     @property
     def step(self) -> int:

@@ -45,7 +45,8 @@ class StaticReplicas:
             (pipelines, ...). Training continues from them, so that its result does not depend on such an interruption.
     """
 
-    segment, writer_pipeline = 0, 0
+    segment = 0
+    writer_pipeline = 0
     lost: tuple[int, ...] = ()
 
     def __init__(
@@ -60,11 +61,15 @@ class StaticReplicas:
         shared_memory: bool = True,
         has_shares: bool = False,
     ) -> None:
-        self._collectives, self._stage, self._shared_memory = collectives, stage, shared_memory
-        self._pipelines, self._has_shares = collectives.world.num_pipelines, has_shares
+        self._collectives = collectives
+        self._stage = stage
+        self._shared_memory = shared_memory
+        self._pipelines = collectives.world.num_pipelines
+        self._has_shares = has_shares
         self._segments = segments
         self._sampler = plan
-        self.gate, world = BatchGate(), collectives.world
+        self.gate = BatchGate()
+        world = collectives.world
         self._all_sections = sections if self._pipelines > 1 else Sections()
         for section in self._all_sections:
             collectives.replica_group(section.workers)
@@ -72,7 +77,8 @@ class StaticReplicas:
         self._sections = split_stage(stage, held) if held else ()
         self._buffers = [SharedBuffers(stage, each) for each in self._sections]
         self.unaveraged: dict[str, Tensor] = {}
-        self.reducer, self.mixer = self._make_reducer(late), NoMixer()
+        self.reducer = self._make_reducer(late)
+        self.mixer = NoMixer()
 
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
         if self._pipelines == 1:
@@ -81,7 +87,8 @@ class StaticReplicas:
         for each in self._sections if world.uses_nccl else ():  # NCCL sets up now, not amid the transfers of a step
             dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(each))
         is_by_stage = all(set(each.workers) == {each.number} for each in self._all_sections)
-        held, reduced = {each.section.number: each for each in self._sections}, []
+        held = {each.section.number: each for each in self._sections}
+        reduced = []
         for number in held if is_by_stage else range(len(self._all_sections)):  # each is a rendezvous of all ranks
             own = held.get(number)
             rendezvous = HostRendezvous.of(world, stage=number if own else -1, enabled=self._shared_memory)
@@ -151,7 +158,8 @@ class StaticReplicas:
         """Take the first pipeline's `num_batches_tracked`, as a resumed run does."""
         homes = dict.fromkeys(home for home in section.homes().values() if home.attribute == "num_batches_tracked")
         if counters := [home.buffer for home in homes if home.buffer is not None]:
-            flat, group = torch.stack(counters), self._group(section)
+            flat = torch.stack(counters)
+            group = self._group(section)
             dist.broadcast(flat, src=dist.get_global_rank(group, 0), group=group)
             for counter, value in zip(counters, flat, strict=True):
                 counter.data.copy_(value)

@@ -52,7 +52,8 @@ DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
 
 UNGUARDED = nullcontext()
 NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
-MIN_SLICE_BYTES, MAX_SLICE_BYTES = 4 << 20, 64 << 20
+MIN_SLICE_BYTES = 4 << 20
+MAX_SLICE_BYTES = 64 << 20
 PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
 
 
@@ -222,7 +223,8 @@ class CommContext:
         self._check_live()
         if isinstance(request, Broadcast):
             group = request.group
-            members, generations = group.members, group.generations
+            members = group.members
+            generations = group.generations
             return carrier.broadcast_from(request.x, members, group.round, request.root, generations=generations)
         generations = request.generations
         received = carrier.exchange(request.payloads, request.stream, request.number, generations=generations)

@@ -61,7 +61,8 @@ class UnusedParameters:
 
     def _average(self, request: Average) -> CommGenerator[Tensor]:
         """Appends 1 for each used parameter and 0 for each other: the mean is 0 only where nobody used it."""
-        count, used = request.x.numel(), request.x.new_ones(len(self._parts))
+        count = request.x.numel()
+        used = request.x.new_ones(len(self._parts))
         if self._unused:
             used[sorted(self._unused)] = 0
         mean: Tensor = yield request._replace(x=torch.cat((request.x, used)))
@@ -88,7 +89,8 @@ class UnusedParameters:
         """Restore that state for the parameters that no replica used, so that `sync` skips them like the optimiser."""
         if not self._unused:
             return
-        state, changed = sync.state(), set[str]()
+        state = sync.state()
+        changed = set[str]()
         for key, part in product(state, self.parts):
             now = _slice_of(state[key], part)
             before = self._saved[key, part] if (key, part) in self._saved else torch.zeros_like(now)

@@ -21,7 +21,8 @@ class DivergenceCheck:
     """
 
     def __init__(self, policy: str, recover: Callable[[], bool] = lambda: False) -> None:
-        self._policy, self._recover = policy, recover
+        self._policy = policy
+        self._recover = recover
         self._first = 0.0  # the update of the first of them
         self._bad = 0  # consecutive non-finite losses
 

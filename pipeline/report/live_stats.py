@@ -52,10 +52,12 @@ def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
     """
     if len(marks) < 2:
         return None
-    first, last = marks[0], marks[-1]
+    first = marks[0]
+    last = marks[-1]
     late = now - last.time > 2 * max(later.time - earlier.time for earlier, later in pairwise(marks))
     seconds = (now if late else last.time) - first.time
-    updates, busy_s = last.updates - first.updates, last.busy_s - first.busy_s
+    updates = last.updates - first.updates
+    busy_s = last.busy_s - first.busy_s
     if seconds <= 0 or updates == 0:
         return None
     return RecentThroughput(
@@ -79,11 +81,14 @@ class LiveStats:
     """
 
     def __init__(self, spent: Callable[[], tuple[float, float]], *, now: Callable[[], float]) -> None:
-        self._spent, self._now = spent, now
+        self._spent = spent
+        self._now = now
         self._marks: tuple[Mark, ...] = ()  # replaced as a whole, so that other threads can read it without a lock
-        self._stopped_at, self._stood_s = now(), 0.0
+        self._stopped_at = now()
+        self._stood_s = 0.0
         self._due = 0.0
-        self.trains, self.updates = False, 0
+        self.trains = False
+        self.updates = 0
 
     def begin(self, samples: int) -> None:
         """Start or resume the clock; `samples` is the total so far."""
@@ -94,7 +99,8 @@ class LiveStats:
 
     def stop(self) -> None:
         """Pause the clock for a sync point."""
-        self._stopped_at, self.trains = self._now(), False
+        self._stopped_at = self._now()
+        self.trains = False
 
     def updated(self, samples: int) -> None:
         """Count an update; `samples` is the total so far."""

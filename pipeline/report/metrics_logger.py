@@ -63,7 +63,8 @@ class Window:
     def take(self) -> WindowValues:
         """Return everything added since the last call. Waits for the device once per name."""
         self._read_waiting()
-        read, self._read = self._read, {}
+        read = self._read
+        self._read = {}
         return WindowValues(read)
 
     def _read_waiting(self) -> None:
@@ -93,7 +94,8 @@ class Losses:
     """
 
     def __init__(self, means: Callable[[Sums], Mapping[str, float]], *, open_updates: int = 1024) -> None:
-        self._means, self._most = means, open_updates
+        self._means = means
+        self._most = open_updates
         self._settled: list[tuple[float, float]] = []
         self._open: dict[float, dict[str, float]] = {}  # update -> sums that may still grow
         self._stride = 1  # updates between two settled points
@@ -121,7 +123,9 @@ class Losses:
 
     def restore(self, points: Iterable[tuple[float, float]]) -> None:
         """Continue from the points of a checkpoint."""
-        self._settled, self._open, self._stride = list(points), {}, 1
+        self._settled = list(points)
+        self._open = {}
+        self._stride = 1
 
 
 class Traffic(NamedTuple):
@@ -148,7 +152,8 @@ class MetricsLogger:
         writers: tuple[ScalarWriter, ...] = (),
         sdpipe: bool = True,
     ) -> None:
-        self._criterion, self._sdpipe = criterion, sdpipe
+        self._criterion = criterion
+        self._sdpipe = sdpipe
         self._first_epoch = 0 if sdpipe else 1
         self._is_logging_rank = is_logging_rank
         self._writers = writers
@@ -208,7 +213,8 @@ class MetricsLogger:
 
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """Log the end of an epoch; `sums` covers all its batches on all replicas."""
-        means, number = self._criterion.means(sums), epoch + self._first_epoch
+        means = self._criterion.means(sums)
+        number = epoch + self._first_epoch
         self.info(self._criterion.log_format.train.format(epoch=number, lr=lr, seconds=seconds, **means))
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})

@@ -106,7 +106,8 @@ def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, 
     """
     names = {stepsize: f"{stepsize:.2g}" + (", the best" if stepsize == best else "") for stepsize in found}
     curves = {names[stepsize]: [1.0, *distances] for stepsize, distances in found.items()}
-    thick, measured = None if best is None else names[best], "consensus distance, relative to round 0"
+    thick = None if best is None else names[best]
+    measured = "consensus distance, relative to round 0"
     draw_convergence(path, curves, best=thick, title=title, names="step size", measured=measured)
 
 
@@ -173,7 +174,8 @@ def smooth(values: Sequence[float], *, window: int | None = None) -> list[float]
     counts = [0, *accumulate(finite)]
     means = []
     for middle in range(len(values)):
-        start, end = max(0, middle - half), min(len(values), middle + half + 1)
+        start = max(0, middle - half)
+        end = min(len(values), middle + half + 1)
         count = counts[end] - counts[start]
         means.append((sums[end] - sums[start]) / count if count else math.nan)
     return means
@@ -203,7 +205,8 @@ def _number_boxes(
     axes: Any, boxes: Sequence[Span], ranks: Sequence[tuple[int, int]], first: float, ms_per_pixel: float, *, ink: str
 ) -> None:
     for span in boxes:
-        text, width_ms = number(span.action), 1e3 * (span.end - span.start)
+        text = number(span.action)
+        width_ms = 1e3 * (span.end - span.start)
         if text and width_ms > ms_per_pixel * (6 * len(text) + 3):
             middle_ms = 1e3 * ((span.start + span.end) / 2 - first)
             style = {"ha": "center", "va": "center", "color": ink, "fontsize": 7, "clip_on": True}

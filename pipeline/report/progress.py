@@ -69,10 +69,13 @@ class BarProgress:
 class NotebookProgress:
     """Rewrites one line of a cell's output, which needs no widgets; at most every `INTERVAL_S`."""
 
-    INTERVAL_S, WIDTH = 0.25, 30
+    INTERVAL_S = 0.25
+    WIDTH = 30
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream, self._line, self._due = stream, "", 0.0
+        self._stream = stream
+        self._line = ""
+        self._due = 0.0
 
     def show(self, done: int, total: int, text: str) -> None:
         bar = "━" * (self.WIDTH * done // max(1, total))

@@ -43,7 +43,8 @@ def write_recording(folder: str | Path, recording: Recording) -> Path:
     Raises:
         UserError: it cannot be written.
     """
-    report, folder = recording.report, Path(folder)
+    report = recording.report
+    folder = Path(folder)
     path = folder / NAMES.replace("*", "{}").format(report.pipeline, report.stage)
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -76,7 +77,8 @@ def _read(path: Path) -> Recording:
     try:
         values = parse_json(path.read_text(encoding="utf-8"))
         check_format(values, newest=RECORDING_FORMAT, file=path)
-        clock, within_s = values["clock"], values["clock"]["within_s"]
+        clock = values["clock"]
+        within_s = values["clock"]["within_s"]
         return Recording(
             RankReport.from_values(values["report"]),
             HostClock(float(clock["behind_s"]), math.inf if within_s is None else float(within_s)),

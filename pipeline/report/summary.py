@@ -135,7 +135,9 @@ def summary_table(reports: Sequence[RankReport], *, compact: bool = False, witho
 
     table = Table(title="Summary", title_justify="left", show_footer=True)
     if compact:
-        table.box, table.pad_edge, table.collapse_padding = None, False, True
+        table.box = None
+        table.pad_edge = False
+        table.collapse_padding = True
     shown = [column not in without for column in _COLUMNS]
     for column, total in compress(zip(_COLUMNS, _total_cells(reports), strict=True), shown):
         heading = column.split()[-1] if compact else column

@@ -80,7 +80,8 @@ class MLflow:
     def __init__(self) -> None:
         self._mlflow = import_module("mlflow")
         active = self._mlflow.active_run()
-        self._id, self._is_own = active.info.run_id if active else os.environ.get("MLFLOW_RUN_ID"), active is None
+        self._id = active.info.run_id if active else os.environ.get("MLFLOW_RUN_ID")
+        self._is_own = active is None
 
     def open(self, run: str, name: str, config: Mapping[str, Any]) -> None:
         client = self._client = self._mlflow.MlflowClient()
@@ -97,7 +98,8 @@ class MLflow:
         client.log_batch(self._id, params=new)
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
-        now, metric = int(1000 * time()), self._mlflow.entities.Metric
+        now = int(1000 * time())
+        metric = self._mlflow.entities.Metric
         named = {"".join(c if c.isalnum() or c in "_-. /" else "_" for c in key): each for key, each in values.items()}
         self._client.log_batch(self._id, metrics=[metric(key, value, now, step) for key, value in named.items()])
 

@@ -121,8 +121,10 @@ class AsynchronousExchange:
     in_step = False
 
     def __init__(self, post: Reporter, is_logging_rank: Callable[[], bool]) -> None:
-        self._post, self._is_logging_rank = post, is_logging_rank
-        self.total, self.total_at_logging_rank = post.sum_over_pipelines, post.sum_to_logging_rank
+        self._post = post
+        self._is_logging_rank = is_logging_rank
+        self.total = post.sum_over_pipelines
+        self.total_at_logging_rank = post.sum_to_logging_rank
 
     def share(self, own: list[Row]) -> list[Row]:
         if not self._is_logging_rank():
@@ -171,11 +173,18 @@ class TrainingLog:
     ) -> None:
         self._on_window = on_window
         self._grad_norm: float | None = None  # of the last update
-        self._settings, self._step_schedule, self._is_logging_rank = settings, step_schedule, is_logging_rank
-        self._listeners, self._length = listeners, length
-        self._rate, self._clock, self._progress = rate, clock, progress
-        self._busy_s, self._device = busy_s, device
-        self._names, self._means = criterion.names, criterion.means
+        self._settings = settings
+        self._step_schedule = step_schedule
+        self._is_logging_rank = is_logging_rank
+        self._listeners = listeners
+        self._length = length
+        self._rate = rate
+        self._clock = clock
+        self._progress = progress
+        self._busy_s = busy_s
+        self._device = device
+        self._names = criterion.names
+        self._means = criterion.means
         self._watch = DivergenceCheck(settings.nan, recover)
         means = tuple(criterion.means({}))
         writers = [
@@ -216,7 +225,8 @@ class TrainingLog:
 
     def joined(self) -> None:
         """Discard the open window after this pipeline has (re)joined, since its speed would be wrong."""
-        self._since, self._window = None, []
+        self._since = None
+        self._window = []
         self._read(check=False)  # these losses are of the weights that it had before
         self._watch.reset()
 
@@ -230,7 +240,8 @@ class TrainingLog:
 
         The job has reached the global batch `batch_index`, which is `batches` in the step schedule.
         """
-        due, self._grad_norm = self._note(batches, sums), grad_norm
+        due = self._note(batches, sums)
+        self._grad_norm = grad_norm
         self._reached_batch = max(self._reached_batch, batch_index + 1)
         if self._since is None:
             self._since, self._window_start = self._reached_batch, self._clock()
@@ -258,7 +269,8 @@ class TrainingLog:
         self._exchange()
         done = self._listeners.total_at_logging_rank({f"samples_of_pipeline_{pipeline}": samples})
         self._exchange()  # the others' rows were sent before their part of the sum
-        self._batches, self._reached_batch = batches, batch_index
+        self._batches = batches
+        self._reached_batch = batch_index
         if self._ends_epoch(batches):
             if (
                 self._since is not None
@@ -267,7 +279,8 @@ class TrainingLog:
                 and batches > self._last_line_batch
             ):
                 self._end_window(batches)
-            since, self._mixed = mixed_since(self._mixed, mixing), mixing
+            since = mixed_since(self._mixed, mixing)
+            self._mixed = mixing
             self._close_epoch(batches, {**since, **dict(sorted(done.items()))})
 
     def _ends_epoch(self, batches: int) -> bool:
@@ -284,9 +297,11 @@ class TrainingLog:
             self._own_writer.write("update", done)
         if len(self._updates) >= READ_EVERY:
             self._read()
-        before, self._batches = self._batches, max(batches, self._batches)
+        before = self._batches
+        self._batches = max(batches, self._batches)
         self._show_progress(self._batches)
-        every, per_epoch = self._settings.disp_batches, self._step_schedule.batches_per_epoch
+        every = self._settings.disp_batches
+        per_epoch = self._step_schedule.batches_per_epoch
         return line_due(before, self._batches, every=every, per_epoch=per_epoch)
 
     def _read(self, *, check: bool = True) -> None:
@@ -309,7 +324,8 @@ class TrainingLog:
     def _exchange(self) -> None:
         """Add the newly known rows of all pipelines to the window."""
         self._read()
-        own, self._own = self._own, []
+        own = self._own
+        self._own = []
         for update, sums in self._listeners.share(own):
             self._window.append((update, sums))
             self.log.losses.add(update, sums)
@@ -317,13 +333,17 @@ class TrainingLog:
     def _end_window(self, batches: int) -> None:
         assert self._since is not None
         samples = sum(self._length(batch_index) for batch_index in range(self._since, self._reached_batch))
-        self._since, self._last_line_batch = self._reached_batch, batches
+        self._since = self._reached_batch
+        self._last_line_batch = batches
         self._close_window(batches, samples)
 
     def _close_window(self, batches: int, samples: float) -> None:
         """Log the window, in which all pipelines together trained `samples`."""
-        now, busy, rows = self._clock(), self._busy_s(), self._window
-        seconds, update = now - self._window_start, self._step_schedule.updates_after(batches)
+        now = self._clock()
+        busy = self._busy_s()
+        rows = self._window
+        seconds = now - self._window_start
+        update = self._step_schedule.updates_after(batches)
         names = dict.fromkeys(name for _, row in rows for name in row)
         sums = {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
         more = {} if self._grad_norm is None else {"grad_norm": self._grad_norm}
@@ -342,7 +362,9 @@ class TrainingLog:
             printed=tuple(more) if self._settings.task == FIT else (),
             **more,
         )
-        self._window_start, self._window_busy, self._window = now, busy, []
+        self._window_start = now
+        self._window_busy = busy
+        self._window = []
         self._on_window(batches, values)
 
     def _close_epoch(self, batches: int, extra: Mapping[str, float] = MappingProxyType({})) -> None:
@@ -364,10 +386,8 @@ class TrainingLog:
 
     def sent(self, batches: int, more: Mapping[str, float]) -> None:
         """Log the `bytes` and `payload_bytes` that all workers have sent to replicas since the last sync point."""
-        epoch, update = (
-            (batches - 1) // self._step_schedule.batches_per_epoch,
-            self._step_schedule.updates_after(batches),
-        )
+        epoch = (batches - 1) // self._step_schedule.batches_per_epoch
+        update = self._step_schedule.updates_after(batches)
         self.log.traffic(epoch=epoch, update=update, more=Traffic(more["bytes"], more["payload_bytes"]))
 
     def validated(self, batches: int, sums: dict[str, float], metrics: Mapping[str, Any]) -> None:
@@ -486,7 +506,8 @@ class LoggingRankWriter:
     def __init__(
         self, is_logging_rank: Callable[[], bool], open_writers: Callable[[bool], tuple[ScalarWriter, ...]]
     ) -> None:
-        self._is_logging_rank, self._open = is_logging_rank, open_writers
+        self._is_logging_rank = is_logging_rank
+        self._open = open_writers
         self._events = 0
         self._writers: tuple[ScalarWriter, ...] | None = None
 

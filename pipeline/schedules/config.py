@@ -28,7 +28,8 @@ FLUSHING = FilteredNames(SCHEDULES, lambda schedule: schedule.flushes)
 DEFAULT_MICROBATCHES = 4
 STALE_SCHEDULES = ("pipedream", "hetpipe")
 RISKY_STALENESS = 3  # updates between a forward and its backward on the first stage
-SAFE_MOMENTUM, SAFE_LEARNING_RATE = 0.5, 0.01
+SAFE_MOMENTUM = 0.5
+SAFE_LEARNING_RATE = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)

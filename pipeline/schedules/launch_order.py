@@ -82,7 +82,8 @@ def most_received_ahead(programs: Sequence[Program], worker: int, spec: Pipeline
 
 class _VirtualPipeline:
     def __init__(self, programs: Sequence[Program], spec: PipelineSpec) -> None:
-        self._spec, self._now = spec, 0
+        self._spec = spec
+        self._now = 0
         self.workers = [_OrderedWorker(number, actions) for number, actions in enumerate(programs)]
         self._exchanges = Counter[tuple[int, int]]()  # so far, by pair
 
@@ -123,7 +124,8 @@ class _VirtualPipeline:
             for other in [self.workers[peer] for peer in sorted(one.queued)]:
                 if other.busy_until > self._now:
                     continue
-                there, back = one.queued.pop(other.number), other.queued.pop(one.number, [])
+                there = one.queued.pop(other.number)
+                back = other.queued.pop(one.number, [])
                 other.arrived.update(Partner(one.number, channel) for channel in there)
                 one.arrived.update(Partner(other.number, channel) for channel in back)
                 one.peak_arrived |= one.arrived

@@ -249,7 +249,9 @@ def v_order(worker: int, spec: PipelineSpec, batch: list[int], *, split: bool = 
 
     With W workers, each holds at most 2 W forwards of its two stages, as much as the first worker does under 1F1B.
     """
-    down, up, rest = worker, spec.stages - 1 - worker, spec.workers - worker
+    down = worker
+    up = spec.stages - 1 - worker
+    rest = spec.workers - worker
     # f, b, w: the next forward, backward and weight gradients of the earlier stage; F, B, W: those of the later one
     warm_up = "f" * (2 * rest - 1) + "Ff" * worker + "FBW" * rest
     steady = "fbwFBW" * max(spec.workers - 1, len(batch) - spec.workers)

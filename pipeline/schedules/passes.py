@@ -181,7 +181,8 @@ def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link
 
 def _version_of_each_forward(order: Iterable[Action]) -> Iterator[int]:
     """Yield the number of updates that each forward's weights include."""
-    updates, kept = 0, None
+    updates = 0
+    kept = None
     for action in order:
         if action.op is Op.UPDATE:
             updates += 1

@@ -126,7 +126,8 @@ def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mappin
     >>> max_in_flight(SCHEDULES["1f1b"], PipelineSpec(stages=4, microbatches=8), 1)
     {1: 3}
     """
-    now, most = Counter[int](), Counter[int]()
+    now = Counter[int]()
+    most = Counter[int]()
     for action in schedule.order(worker, spec, range(spec.microbatches * spec.stages)):
         stage = action.stage_on(worker)
         now[stage] += action.op.traits.begins_graph - action.op.traits.makes_input_gradients
@@ -141,7 +142,8 @@ def recomputed_stages(schedule: Schedule, spec: PipelineSpec, worker: int) -> se
 
 def peak_versions(order: Iterable[Action]) -> int:
     """Return the peak number of weight versions on a worker: those in flight, a kept one, and the newest."""
-    current, peak = 0, 1
+    current = 0
+    peak = 1
     kept: list[int] = []  # at most one
     version_of: dict[tuple[int, int | None], int] = {}
     for op, microbatch, stage in order:

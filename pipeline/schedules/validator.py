@@ -111,7 +111,8 @@ class _Run:
         for section in reversed(sections.held_by(*worker.place)):
             arrived = self.collectives.setdefault((op, section.number, worker.reductions), {})
             if worker.place not in arrived:
-                arrived[worker.place], self.moving = ready, True
+                arrived[worker.place] = ready
+                self.moving = True
             if len(arrived) < len(section.workers):
                 return None
             ready = max(arrived.values())
@@ -217,7 +218,8 @@ def _common(action: Action) -> int:
 def message_key(place: WorkerId, action: Action) -> MessageKey:
     """Return the key that a send shares with its receive; a boundary has the number of the stage after it."""
     pipeline, worker = place
-    traits, stage = action.op.traits, action.stage_on(worker)
+    traits = action.op.traits
+    stage = action.stage_on(worker)
     boundary = max(stage, stage + traits.hop) if traits.hop else action.link
     return pipeline, traits.sends or traits.receives, boundary
 

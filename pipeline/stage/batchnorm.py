@@ -46,7 +46,8 @@ class DeferredBatchNorm(_BatchNorm):
         count = values.numel() // values.shape[1]
         dimensions = [n for n in range(values.dim()) if n != 1]
         variance, mean = torch.var_mean(values, dimensions, correction=0)
-        difference, total = mean - self._mean, self._count + count
+        difference = mean - self._mean
+        total = self._count + count
         self._deviations.add_(variance * count + difference.square() * self._count * (count / total))
         self._mean.add_(difference * (count / total))
         self._count.copy_(total)
@@ -81,7 +82,8 @@ def defer_batch_norm(module: nn.Module) -> nn.Module:
 def _defer(norm: _NormBase) -> None:
     was_training = norm.training
     norm.train()
-    is_frozen, norm.training = not norm.training, was_training
+    is_frozen = not norm.training
+    norm.training = was_training
     if is_frozen or norm.running_mean is None:  # its own `train` freezes the statistics
         return
     kind: Any = type(norm)

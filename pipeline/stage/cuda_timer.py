@@ -50,8 +50,11 @@ class CudaTimer:
         end_step: Callable[[], object],
         now: Callable[[], float] = perf_counter,
     ) -> None:
-        self._stamp, self._synchronize, self._now = stamp, synchronize, now
-        self._record, self._end_step = record, end_step
+        self._stamp = stamp
+        self._synchronize = synchronize
+        self._now = now
+        self._record = record
+        self._end_step = end_step
         self._waiting: deque[tuple[Action | None, StreamEvent | None]] = deque()
         self._last: StreamEvent | None = None
         self._time_s = 0.0  # of `_last`

@@ -185,8 +185,11 @@ class Executor:
         clock: CudaTimer | None = None,
         run_ahead: RunAheadLimit | None = None,
     ) -> None:
-        self.stage, self.transport, self.hooks = stage, transport, hooks
-        self.position, self.workers = position, spec.workers
+        self.stage = stage
+        self.transport = transport
+        self.hooks = hooks
+        self.position = position
+        self.workers = spec.workers
         self.reducer = reducer or NoReducer()
         self.mixer = mixer or NoMixer()
         self._links = spec.links
@@ -259,7 +262,8 @@ class Executor:
     def evaluate_parts(self, programs: Iterable[Program]) -> dict[str, float]:
         """Like `evaluate`, for several programs in turn; each is requested when the one before it has ended."""
         self.stage.train(False)
-        kept, busy_s = self.stage.take_sums(), self._busy_s
+        kept = self.stage.take_sums()
+        busy_s = self._busy_s
         try:
             for program in programs:
                 self._run(program, self._evaluation)
@@ -271,7 +275,8 @@ class Executor:
         return {key: float(value) for key, value in sums.items()}
 
     def _run(self, program: Program, handlers: Handlers) -> None:
-        record, updated = self.hooks.record, self.hooks.updated
+        record = self.hooks.record
+        updated = self.hooks.updated
         update = Op.UPDATE  # an enum lookup is slow in older versions of Python
         begin = self.flight_recorder.started.append
         for action in self._run_exchanges(program) if self._ordered else self._post_receives(program):
@@ -292,7 +297,8 @@ class Executor:
 
     def _after_waiting(self, action: Action, start: float) -> float:
         """Return the action's start without its wait for weights, which is recorded as a separate span."""
-        waited_s, self.stage.waited_s = self.stage.waited_s, 0.0
+        waited_s = self.stage.waited_s
+        self.stage.waited_s = 0.0
         if waited_s and self.hooks.record is not None:
             self.hooks.record(action._replace(op=Op.PACE), start, start + waited_s)
         return start + waited_s
@@ -356,7 +362,8 @@ class Executor:
         _, microbatch, stage = action
         buffers = self._buffers[stage]
         targets, counts = buffers.targets.pop(microbatch, ((), None))
-        inputs, is_empty = buffers.inputs.pop(microbatch), self.hooks.is_empty
+        inputs = buffers.inputs.pop(microbatch)
+        is_empty = self.hooks.is_empty
         outputs: Tensors = ()
         if is_empty is not None and is_empty(microbatch):
             self._empty.add((microbatch, stage))

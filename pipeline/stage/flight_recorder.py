@@ -17,7 +17,8 @@ class FlightRecorder:
     """
 
     def __init__(self, worker: int, spec: PipelineSpec) -> None:
-        self._worker, self._spec = worker, spec
+        self._worker = worker
+        self._spec = spec
         self.started: deque[tuple[Action | None, float]] = deque(maxlen=RECENT_ACTIONS + 1)
 
     def status(self, now: float) -> WorkerStatus:
@@ -33,7 +34,8 @@ class FlightRecorder:
 
     def waits_for(self, action: Action) -> str:
         """Return whom this action waits for; "" if it is local."""
-        traits, spec = action.op.traits, self._spec
+        traits = action.op.traits
+        spec = self._spec
         partner = spec.partner(action, self._worker)
         if partner is not None or traits.is_exchange:
             worker = action.peer if partner is None else partner.worker

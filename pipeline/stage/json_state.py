@@ -102,7 +102,8 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
     if tag == "object":
         return _decode_registered(*content, like=like)
     if tag == "tensor":
-        values, dtype = decode(content[2]), dtype_named(content[0])
+        values = decode(content[2])
+        dtype = dtype_named(content[0])
         is_binary = isinstance(values, bytes)
         flat = torch.frombuffer(bytearray(values), dtype=dtype) if is_binary else torch.tensor(values, dtype=dtype)
         return flat.reshape(content[1]).to(like.device if isinstance(like, Tensor) and not like.is_meta else device)
@@ -118,7 +119,8 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
             object.__setattr__(record, name, decode(each, like=getattr(record, name, None), device=device))
         return record
     if tag in ("dict", "counter"):
-        own, pairs = like if isinstance(like, dict) else {}, [(decode(key), each) for key, each in content]
+        own = like if isinstance(like, dict) else {}
+        pairs = [(decode(key), each) for key, each in content]
         found = {key: decode(each, like=own.get(key), device=device) for key, each in pairs}
         if isinstance(like, defaultdict):
             return defaultdict(like.default_factory, found)

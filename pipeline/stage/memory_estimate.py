@@ -162,7 +162,8 @@ def _held(
     recompute: bool,
 ) -> dict[int, _HeldStage]:
     """Return a worker's stages, by number."""
-    found, terms = {}, block_memory(costs, recompute=recompute)
+    found = {}
+    terms = block_memory(costs, recompute=recompute)
     for stage in spec.stages_of(worker).values():
         start = sum(counts[:stage])
         blocks = costs[start : start + counts[stage]]
@@ -177,10 +178,13 @@ def _candidate_peaks(
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
     persistent = set(held) if spec.replicas > 1 else set()  # the buckets of a reduction are the gradients
-    in_flight, postponed, with_gradients = Counter[int](), Counter[int](), set(persistent)
+    in_flight = Counter[int]()
+    postponed = Counter[int]()
+    with_gradients = set(persistent)
     waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
     for action in updates_of(schedule, spec, worker, feed):
-        stage, traits = action.stage_on(worker), action.op.traits
+        stage = action.stage_on(worker)
+        traits = action.op.traits
         if traits.makes_input_gradients or traits.ends_graph:
             (in_flight if traits.makes_input_gradients else postponed)[stage] -= 1
         others = sum(waiting[each] * count for each, count in in_flight.items())

@@ -150,7 +150,11 @@ class _Call:
     def __init__(
         self, layer: Layer, function: Callable[..., Any], given: Any, copies: Any, device: torch.device
     ) -> None:
-        self._layer, self._function, self._given, self._copies, self._device = layer, function, given, copies, device
+        self._layer = layer
+        self._function = function
+        self._given = given
+        self._copies = copies
+        self._device = device
         objects = {str(n): each for n, each in enumerate(tree_leaves(given)) if not isinstance(each, nn.Module)}
         self._objects = Reachable(None, objects, functions=False, libraries=True).holders  # such as a cache
         generators = (*generators_of(device), random._inst, np.random.mtrand._rand)
@@ -162,7 +166,8 @@ class _Call:
 
     def __call__(self, anchor: Tensor) -> Any:
         if self._given is not None:
-            (args, kwargs), self._given = self._given, None
+            (args, kwargs) = self._given
+            self._given = None
             return self._function(*args, **kwargs)
         with self._layer.context(), kept_generators(self._device), ExitStack() as stack:
             for restore in self._save():

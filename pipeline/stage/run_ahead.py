@@ -28,12 +28,15 @@ class RunAheadLimit:
     """
 
     def __init__(self, record_event: Callable[[], Any], waiter: DeviceWaiter, limit: int = MAX_QUEUED_FORWARDS) -> None:
-        self._record_event, self._waiter, self._limit = record_event, waiter, limit
+        self._record_event = record_event
+        self._waiter = waiter
+        self._limit = limit
         self._unfinished: deque[Any] = deque()
 
     def wrap(self, handlers: Handlers) -> Handlers:
         """Return `handlers` with a forward that observes the limit."""
-        forward, unfinished = handlers[Op.FORWARD], self._unfinished
+        forward = handlers[Op.FORWARD]
+        unfinished = self._unfinished
 
         def limited_forward(action: Action) -> None:
             while unfinished and unfinished[0].query():

@@ -43,7 +43,8 @@ class StageSection:
 
         A frozen tied weight is in every section that uses it, since its copies are never sent within a pipeline.
         """
-        slot_of, own = self.stage.weights.slot_of, {id(each) for _, _, each in parameter_refs(self.modules)}
+        slot_of = self.stage.weights.slot_of
+        own = {id(each) for _, _, each in parameter_refs(self.modules)}
         keeps = {name: id(each) in own for name, _, each in parameter_refs(self.stage.modules)}
         keeps |= {name: slot in self.slots for name, slot in slot_of.items()}
         keeps |= {name.removeprefix("model."): name not in self.foreign for name in self.stage.homes()}
@@ -55,7 +56,8 @@ class StageSection:
 
     def describe(self) -> list[str]:
         """Return a line for each parameter and statistic; replicas can only be combined if all lines agree."""
-        slots, names = self.stage.weights.slots, {home: name for name, home in find_homes(self.modules).items()}
+        slots = self.stage.weights.slots
+        names = {home: name for name, home in find_homes(self.modules).items()}
         lines = [
             f"{each.name} of shape {tuple(each.shape)}, strides {each.stride}, {each.dtype}"
             for each in (slots[slot] for slot in self.slots)
@@ -67,7 +69,8 @@ class StageSection:
 def split_stage(stage: Stage, sections: Sequence[Section]) -> tuple[StageSection, ...]:
     """Divide a worker's stage into the sections that it holds."""
     blocks = {block.index: (block.prefix, block.module) for chunk in stage.chunks for block in chunk.blocks}
-    slot_of, all_homes = stage.weights.slot_of, find_homes(stage.modules)
+    slot_of = stage.weights.slot_of
+    all_homes = find_homes(stage.modules)
     section_of = {block: section.number for section in sections for block in section.blocks}
     owners: dict[int | Home, int] = {}  # slot or statistic -> the section of its first block
     for index, block in blocks.items():

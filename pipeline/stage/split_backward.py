@@ -59,7 +59,8 @@ class _Group:
 
     def accumulate(self) -> None:
         """Call the forks again, and pass their results on to the weights."""
-        edges, gradients = [], []
+        edges = []
+        gradients = []
         for fork, entering, versions in self.calls:
             if _versions(entering) != versions:
                 raise UserError(
@@ -130,7 +131,8 @@ def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Seq
         The rest of that backward.
     """
     roots = [get_gradient_edge(output).node for output in outputs]
-    graph, rest = _graph_from(roots), WeightGradients()
+    graph = _graph_from(roots)
+    rest = WeightGradients()
     is_plain = any(_NEEDS_PLAIN_BACKWARD.search(kind.__name__) for kind in set(map(type, graph)))
     groups = [] if is_plain or not can_split() else _groups(graph, _input_path(graph, inputs), roots)
     waiting = {group for group in groups if _can_wait(group)}
@@ -184,7 +186,8 @@ def _groups(graph: Graph, path: Collection[Node], roots: Collection[Node]) -> li
                 neighbours.setdefault(child, []).append(node)
     groups = []
     while neighbours:
-        group, pending = _Group(), [next(reversed(neighbours))]
+        group = _Group()
+        pending = [next(reversed(neighbours))]
         while pending:
             node = pending.pop()
             if node not in neighbours:

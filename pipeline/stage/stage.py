@@ -67,7 +67,8 @@ class _RunningSums:
             self.values[key] = self.values[key] + value if key in self.values else value
 
     def take(self) -> dict[str, Tensor]:
-        result, self.values = self.values, {}
+        result = self.values
+        self.values = {}
         return result
 
 
@@ -99,13 +100,17 @@ class Stage:
         options: StageOptions | None = None,
     ) -> None:
         self.options = options or StageOptions()
-        self.device, self.chunks, self.ties = device, chunks, tuple(ties)
+        self.device = device
+        self.chunks = chunks
+        self.ties = tuple(ties)
         self._all_ties = (*ties, *other_ties)
         self.modules = [module for chunk in chunks for module in chunk.modules]
         instance = instance_of(module for _, module in self.modules)
-        self._instance, outer = instance, {} if instance is None else instance.outer_state()
+        self._instance = instance
+        outer = {} if instance is None else instance.outer_state()
         self._outer_homes = {name: Home(*home) for name, home in outer.items()}
-        self.origins, self._undo = Origins({} if instance is None else instance.loaded), ExitStack()
+        self.origins = Origins({} if instance is None else instance.loaded)
+        self._undo = ExitStack()
         if instance is not None and instance.recipe.in_place:
             instance.recipe.cleanup.callback(self.close)
         for chunk in chunks:
@@ -195,7 +200,8 @@ class Stage:
         """
         names = self._parameters_of(may_recompute) | self._parameters_of(may_be_sparse)
         names |= {tie.owner_name for tie in self._all_ties if not tie.frozen}
-        slot_of, slots = self.weights.slot_of, self.weights.slots
+        slot_of = self.weights.slot_of
+        slots = self.weights.slots
         late = self._local_ties.slots | {slot_of[name] for name in names if name in slot_of}
         return frozenset(slots[slot].name for slot in late)
 
@@ -272,7 +278,8 @@ class Stage:
 
     def _repeating_units(self, local: Chunk, entry: InFlight) -> AbstractContextManager[Any]:
         """Context of a backward, in which torch.utils.checkpoint may rewind the generators and run units again."""
-        stack, repeats = ExitStack(), entry.seeds is not None and entry.seeds.in_checkpoints
+        stack = ExitStack()
+        repeats = entry.seeds is not None and entry.seeds.in_checkpoints
         if entry.recomputation is not None:
             stack.callback(entry.recomputation.close)
             stack.enter_context(self._statistics_lock)
@@ -315,9 +322,11 @@ class Stage:
         with self._statistics_lock:
             restore = state.save()
             entry.rewind()
-            sums, self._sums = self._sums, _RunningSums()
+            sums = self._sums
+            self._sums = _RunningSums()
             entry.outputs = self._compute(local, microbatch, entry, entry.inputs)
-            self._sums, entry.rewind = sums, None
+            self._sums = sums
+            entry.rewind = None
             restore()
 
     def _compute(self, local: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
@@ -423,7 +432,8 @@ class Stage:
 
     def unscale_and_clip(self, squared: float) -> bool:
         """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
-        finite, self.grad_norm = math.isfinite(squared), math.sqrt(squared)
+        finite = math.isfinite(squared)
+        self.grad_norm = math.sqrt(squared)
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
             factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
@@ -466,7 +476,8 @@ class Stage:
 
     def _step_built_in(self, learning_rate: float) -> None:
         weights = self.weights
-        leaves, gradients = weights.newest.leaves, tuple(weights.gradients)
+        leaves = weights.newest.leaves
+        gradients = tuple(weights.gradients)
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
         if weights.pending is None:
@@ -575,7 +586,8 @@ class Stage:
 
     def add_tied_gradient(self, name: str, gradient: Tensor) -> None:
         """Add the gradient of a tied parameter's copy, which is empty if it has none; after the last, run its hooks."""
-        weights, slot = self.weights, self.weights.slot_of[name]
+        weights = self.weights
+        slot = self.weights.slot_of[name]
         if gradient.numel():
             weights.add_gradient(slot, gradient)
         self._tied_gradients[name] += 1
@@ -618,7 +630,8 @@ class Stage:
 
     def model_state(self, *, strict: bool = False) -> dict[str, Tensor]:
         """Return views of the state dict, keyed by 'model.' + the name in the whole model; see `read_homes`."""
-        weights, leaves = self.weights, self.weights.newest.leaves
+        weights = self.weights
+        leaves = self.weights.newest.leaves
         with self._statistics_lock:
             state = model_state(self.modules, self._aliases, strict=strict)
         # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.

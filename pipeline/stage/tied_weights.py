@@ -66,7 +66,8 @@ class BorrowedParameter:
 
     def take_gradient(self) -> Tensor:
         """Return and clear the accumulated gradient; an empty tensor if there is none."""
-        gradient, self.gradient = self.gradient, None
+        gradient = self.gradient
+        self.gradient = None
         return self.leaf.new_empty(0) if gradient is None else gradient.to_dense()
 
 
@@ -108,7 +109,8 @@ class LocalTies:
         self.slots = {slot for slot, count in users.items() if count > 1} - {weights.slot_of[name] for name in lent}
         small = {slot for slot in self.slots if weights.parameters[slot].nbytes <= MAX_SEPARATE_BYTES}
         self._parts: list[dict[int, Tensor | None]] = [dict.fromkeys(slots & small) for slots in used]
-        self._weights, self._is_complete = weights, True
+        self._weights = weights
+        self._is_complete = True
 
     @contextmanager
     def accumulating(self, stage: int) -> Iterator[None]:
@@ -152,5 +154,6 @@ def run_hooks(parameter: nn.Parameter, gradient: Tensor) -> Tensor | None:
     parameter.grad = gradient
     for hook in list((parameter._post_accumulate_grad_hooks or {}).values()):
         hook(parameter)
-    result, parameter.grad = parameter.grad, None
+    result = parameter.grad
+    parameter.grad = None
     return result

@@ -55,7 +55,8 @@ class DeferredUpdate:
 
     def __init__(self, count: int, ready: ForParameters, change: ForParameters) -> None:
         self._pending = set(range(count))
-        self._ready, self._change = ready, change
+        self._ready = ready
+        self._change = change
         self._lock = RLock()
 
     @property
@@ -226,7 +227,8 @@ class Weights:
 
     def _take_coming(self) -> ForParameters:
         """Consume `coming`, and return a function that waits for the data of the given slots."""
-        coming, self.pending = self.pending or (lambda count: None), None
+        coming = self.pending or (lambda count: None)
+        self.pending = None
         stops = [slot.offset + slot.size for slot in self.slots]
         return lambda slots: coming(max((stops[slot] for slot in slots), default=0))
 
@@ -253,7 +255,8 @@ class Weights:
 
     def drop(self) -> None:
         """Release the kept version, if there is one, and give forwards the newest again."""
-        kept, self._kept = self._kept, None
+        kept = self._kept
+        self._kept = None
         if kept is not None:
             self.release(kept)
 
@@ -313,7 +316,8 @@ class Weights:
         """After a backward, take the accumulated gradients back from the parameters."""
         gradients = self.gradients
         for index, parameter in enumerate(self.parameters):
-            gradient, parameter.grad = parameter.grad, None
+            gradient = parameter.grad
+            parameter.grad = None
             if gradient is not None and gradient.is_sparse:
                 gradient = gradient.to_dense()
             gradients[index] = gradient
@@ -403,7 +407,9 @@ def _lay_out(
     slots: list[Slot] = []
     ends: dict[torch.dtype, int] = {}
     for key, (name, parameter) in first.items():
-        size, dtype, offset = parameter.numel(), parameter.dtype, ends.get(parameter.dtype, 0)
+        size = parameter.numel()
+        dtype = parameter.dtype
+        offset = ends.get(parameter.dtype, 0)
         slots.append(Slot(name, tuple(homes[key]), parameter.shape, _dense_stride(parameter), dtype, offset, size))
         ends[dtype] = _padded(offset + size)
     return tuple(slots)

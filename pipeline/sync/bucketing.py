@@ -23,7 +23,8 @@ class BucketedSynchroniser(OldSynchroniserNames):
     """Proxy of `sync` that merges adjacent parameters into buckets of at least `least` elements."""
 
     def __init__(self, sync: BaseSynchroniser, least: int) -> None:
-        self._sync, self._least = sync, least
+        self._sync = sync
+        self._least = least
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)

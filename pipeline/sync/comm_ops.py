@@ -237,7 +237,8 @@ def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
     Raises:
         GroupBroken: the first such error, after all operations have run.
     """
-    results, errors = [], []
+    results = []
+    errors = []
     for operation in operations:
         try:
             results.append((yield from operation))

@@ -96,7 +96,8 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_single_choice()
-        sync, ignored = self.synchroniser, self.ignored_options()
+        sync = self.synchroniser
+        ignored = self.ignored_options()
         if self.unequal_batches or self.microbatch_counts:
             self._check_shares()
         for each in flags_of(type(self)):
@@ -264,7 +265,8 @@ class AveragingConfig(ReplicaConfig):
 
     @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
-        sync, ignored = self.synchroniser, super().ignored_options()
+        sync = self.synchroniser
+        ignored = super().ignored_options()
         if self.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in caf1492
             ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or leave it out"
         if self.sync_momentum == "reset" and self.overlap_sync and sync == "preduce":
@@ -525,14 +527,16 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
 
     @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
-        sync, ignored = self.synchroniser, super().ignored_options()
+        sync = self.synchroniser
+        ignored = super().ignored_options()
         has_overlap = sync == "osgp" or is_plugin(sync) or self.outer in ("diloco", "sparseloco")
         if self.overlap_steps == 1 and not has_overlap:  # 1 was the default up to 3f12d12
             ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; leave it out"
         return ignored
 
     def _check_streaming(self) -> None:
-        given, steps = self._streaming_options()[0], resolve_local_steps("local_sgd", self.local_steps)
+        given = self._streaming_options()[0]
+        steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.outer not in ("diloco", "sparseloco"):
             raise UserError(f"{given} with --local-sgd needs --outer diloco or --outer sparseloco")
         for name in ("fragments", "overlap_steps"):

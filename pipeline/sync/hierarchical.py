@@ -34,7 +34,8 @@ class HierarchicalSynchroniser(OldSynchroniserNames):
     """Proxy that runs `sync` between teams of `size` replicas."""
 
     def __init__(self, sync: BaseSynchroniser, size: int) -> None:
-        self._sync, self._size = sync, size
+        self._sync = sync
+        self._size = size
         self.acts_on: frozenset[ActsOn] = sync.acts_on | {"gradients"}
         # Mates know each other without a coordinator.
         self.requests_own_group = sync.requests_own_group or "gradients" not in sync.acts_on
@@ -106,7 +107,8 @@ class HierarchicalSynchroniser(OldSynchroniserNames):
         one.
         """
         context = yield from locate()
-        mine, generation = context.pipeline, sum(context.generations.get(mate, 0) for mate in payloads)
+        mine = context.pipeline
+        generation = sum(context.generations.get(mate, 0) for mate in payloads)
         count = self._exchange_counts.get((generation, what), 0) + 1
         others = {mate: payload for mate, payload in payloads.items() if mate != mine}
         incoming = yield from exchange(others, f"{what} of a team", (generation << 32) + count)

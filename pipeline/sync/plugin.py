@@ -26,7 +26,9 @@ class _WithDefaults:
     """Proxy of `sync`, which has the members in `defined` under the names given there; `defaults` has the others."""
 
     def __init__(self, sync: object, defined: Mapping[str, str], defaults: type[BaseSynchroniser]) -> None:
-        self._sync, self._defined, self._defaults = sync, defined, defaults
+        self._sync = sync
+        self._defined = defined
+        self._defaults = defaults
 
     def __getattr__(self, name: str) -> Any:
         member = NEW_NAME.get(name, name)

@@ -434,7 +434,9 @@ def sync_for_kvstore(kvstore: str, *, compressed: bool = False) -> str:
 
 def chosen(given: Given) -> str:
     """Return the synchroniser that the options select. As in SDPipe, `--preduce --adpsgd` means AD-PSGD."""
-    sync, kvstore, schedule = given("sync"), given("kvstore"), given("pipeline")
+    sync = given("sync")
+    kvstore = given("kvstore")
+    schedule = given("pipeline")
     if sync:
         return canonical_sync_name(str(sync))
     switches = [name for name in SWITCHES if given(name)]

@@ -76,7 +76,8 @@ class NumpySlot:
     __slots__ = ("_array", "_idle_holders", "_layout", "flat", "more", "request", "tensor")
 
     def __init__(self, layout: Layout) -> None:
-        self._layout, self._array = layout, np.empty(layout.nbytes, dtype=np.uint8)
+        self._layout = layout
+        self._array = np.empty(layout.nbytes, dtype=np.uint8)
         self.request: Any = None
         self.more: tuple[Any, ...] = ()
         self.tensor = self.fresh()
@@ -116,8 +117,10 @@ class SlotRing:
         discard: Callable[[ReceiveSlot], object] = lambda slot: None,
         make: Callable[[Layout], ReceiveSlot] | None = None,
     ) -> None:
-        self.layout, self._make_slot = layout, make or best_slot_type()
-        self._prepare, self._discard = prepare, discard
+        self.layout = layout
+        self._make_slot = make or best_slot_type()
+        self._prepare = prepare
+        self._discard = discard
         self._slots: deque[ReceiveSlot] = deque()
 
     def __len__(self) -> int:
@@ -162,7 +165,8 @@ class BufferPool:
             if len(self._rings) > MAX_CACHED_SIZES:
                 self._rings.popitem(last=False)
             ring = self._rings[nbytes]
-            slots, taken = len(ring), ring.take().fresh()
+            slots = len(ring)
+            taken = ring.take().fresh()
             if len(ring) > slots:
                 self._evict()
             return taken

@@ -34,7 +34,10 @@ class CompressedTransport:
         peers: Collection[int],
         exact_inputs: Callable[[Tensors], int] = lambda tensors: 0,
     ) -> None:
-        self._inner, self._codec, self._peers, self._exact_inputs = inner, codec, peers, exact_inputs
+        self._inner = inner
+        self._codec = codec
+        self._peers = peers
+        self._exact_inputs = exact_inputs
         self._lossless = False
 
     @property

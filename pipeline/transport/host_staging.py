@@ -34,10 +34,12 @@ class StagedTransport(BaseTransport):
     """Wraps `inner`, a transport for host tensors, and returns received tensors on `device`."""
 
     def __init__(self, inner: Transport, device: torch.device, waiter: DeviceWaiter = DEFAULT_WAITER) -> None:
-        self._inner, self._device = inner, device
+        self._inner = inner
+        self._device = device
         self._stream: Any = _stream(device)  # to the host
         self._inbound: Any = _stream(device)  # to the device; separate, so that the two directions overlap
-        self._waiter, self._sender = waiter, SenderThread("staged-sender")
+        self._waiter = waiter
+        self._sender = SenderThread("staged-sender")
         self._sends: deque[Future[None]] = deque()
         self._lock = threading.Lock()  # `inner` is not thread-safe
         self._closed = False

@@ -22,8 +22,10 @@ class LocalTransport(BaseTransport):
     """
 
     def __init__(self, who: WorkerId, queues: Queues, *, timeout_s: float, device: torch.device | None = None) -> None:
-        self._who, self._device = who, device
-        self._queues, self._timeout_s = queues, timeout_s
+        self._who = who
+        self._device = device
+        self._queues = queues
+        self._timeout_s = timeout_s
         self.bytes_sent = 0
 
     def post(self, source: int, channel: str, microbatch: int) -> None:

@@ -44,7 +44,8 @@ from pipeline.transport.protocol import (
 PIECE_BYTES = 1 << 30  # MPI counts in 32 bits
 SPIN_S = 1e-3  # busy-wait time when every rank has a core
 YIELD_S = 5e-5  # time spent in sched_yield() when ranks outnumber cores
-MIN_SLEEP_S, MAX_SLEEP_S = 2e-5, 1e-3
+MIN_SLEEP_S = 2e-5
+MAX_SLEEP_S = 1e-3
 _MICROBATCHES = 1 << 14
 _EMPTY_LAYOUT = Layout(torch.uint8, torch.Size([0]), (1,))
 
@@ -75,8 +76,11 @@ class _MpiInbox:
     __slots__ = ("ahead", "communicator", "first", "posted", "rest", "source")
 
     def __init__(self, communicator: Any, source: int, first: SlotRing, *, ahead: bool) -> None:
-        self.communicator, self.source, self.ahead = communicator, source, ahead
-        self.first, self.rest = first, tuple[SlotRing, ...]()
+        self.communicator = communicator
+        self.source = source
+        self.ahead = ahead
+        self.first = first
+        self.rest = tuple[SlotRing, ...]()
         self.posted: ReceiveSlot | None = None
 
     def post(self) -> ReceiveSlot:
@@ -110,7 +114,9 @@ class MpiTransport(BaseTransport):
     ) -> None:
         from mpi4py import MPI
 
-        self._mpi, self._who, self._timeout_s = MPI, who, timeout_s
+        self._mpi = MPI
+        self._who = who
+        self._timeout_s = timeout_s
         self._piece_bytes = piece_bytes
         self._memory = MPI.buffer.fromaddress
         self._communicators = {channel: communicator.Dup() for channel in channels_of(who.stages_per_worker)}
@@ -214,7 +220,8 @@ class MpiTransport(BaseTransport):
         for ring in (inbox.first, *inbox.rest):
             ring.clear()
         rings = [self._ring(inbox.communicator, source, layout) for layout in layouts or (_EMPTY_LAYOUT,)]
-        inbox.first, inbox.rest = rings[0], tuple(rings[1:])
+        inbox.first = rings[0]
+        inbox.rest = tuple(rings[1:])
         tensors = tuple(self._take(ring, source, channel, microbatch) for ring in rings[: len(layouts)])
         inbox.posted = None
         if inbox.ahead:

@@ -85,15 +85,19 @@ class NcclTransport(BaseTransport):
     def __init__(
         self, host: Transport, peers: Mapping[int, NcclPeer], *, who: WorkerId, device: torch.device, timeout_s: float
     ) -> None:
-        self._host, self._peers = host, peers
-        self._who, self._device, self._timeout_s = who, device, timeout_s
+        self._host = host
+        self._peers = peers
+        self._who = who
+        self._device = device
+        self._timeout_s = timeout_s
         self._channels = channels_of(who.stages_per_worker)
         self._streams: dict[int, Any] = {}
         if device.type == "cuda":
             self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
         self._queued = defaultdict[int, list[_QueuedMessage]](list)
         self._arriving = defaultdict[tuple[int, str], deque[tuple[int, Tensors, dict[int, Tensor], Any]]](deque)
-        self._headers_sent, self._headers_received = defaultdict[int, int](int), defaultdict[int, int](int)
+        self._headers_sent = defaultdict[int, int](int)
+        self._headers_received = defaultdict[int, int](int)
         self._launched: deque[_LaunchedBatch] = deque()
         self.bytes_sent = 0
 

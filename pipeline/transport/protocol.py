@@ -154,9 +154,11 @@ def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:
 
 def decode_layouts(numbers: Sequence[int]) -> tuple[Layout, ...]:
     """Invert `encode_layouts`."""
-    layouts, at = [], 0
+    layouts = []
+    at = 0
     while at < len(numbers):
-        dtype, rank = DTYPES[numbers[at]], numbers[at + 1]
+        dtype = DTYPES[numbers[at]]
+        rank = numbers[at + 1]
         shape = numbers[at + 2 : at + 2 + rank]
         stride = numbers[at + 2 + rank : at + 2 + 2 * rank]
         layouts.append(Layout(dtype, torch.Size(shape), tuple(stride)))

@@ -40,7 +40,8 @@ logger = get_logger(__name__)
 DIRECTORY = Path("/dev/shm")
 _TOKEN_BYTES = 16  # random, stored behind the data
 # Data loaders, MPI and NCCL use /dev/shm too, and cannot fall back. Half of it is left to them, within these bounds.
-_MIN_SPARE_BYTES, _MAX_SPARE_BYTES = 64 << 20, 4 << 30
+_MIN_SPARE_BYTES = 64 << 20
+_MAX_SPARE_BYTES = 4 << 30
 
 _fallback_logged = threading.Lock()  # acquired by the first `log_fallback` of the process
 
@@ -84,7 +85,8 @@ class Segment:
     """
 
     def __init__(self, handle: Handle, mapping: mmap.mmap, owned_descriptor: int | None = None) -> None:
-        self.handle, self.nbytes = handle, handle.nbytes
+        self.handle = handle
+        self.nbytes = handle.nbytes
         self._mapping: mmap.mmap | None = mapping
         self._release = None if owned_descriptor is None else weakref.finalize(self, os.close, owned_descriptor)
 
@@ -192,8 +194,10 @@ def _matches(status: os.stat_result, handle: Handle) -> bool:
 
 def _check_room(nbytes: int, *, reserved: bool) -> None:
     """Raise unless a segment of `nbytes`, which may be `reserved` already, leaves enough of /dev/shm and of memory."""
-    disk, pending = os.statvfs(DIRECTORY), 0 if reserved else nbytes
-    total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+    disk = os.statvfs(DIRECTORY)
+    pending = 0 if reserved else nbytes
+    total = disk.f_blocks * disk.f_frsize
+    free = disk.f_bavail * disk.f_frsize
     spare = min(max(total // 2, _MIN_SPARE_BYTES), _MAX_SPARE_BYTES)
     if total and free - pending < spare:  # a tmpfs without a limit reports a size of 0
         raise SharedMemoryUnavailable(

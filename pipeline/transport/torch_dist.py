@@ -53,7 +53,9 @@ MAX_PENDING = 1024  # unacknowledged sends per channel; beyond it a send waits f
 _HEADER = struct.Struct(f"<{3 + len(CHANNELS)}q")
 _ALIGNED = 64
 _EMPTY = bytes(8)
-_TAG_HEADER, _TAG_TENSOR, _TAG_OTHER = 0, 1, 2
+_TAG_HEADER = 0
+_TAG_TENSOR = 1
+_TAG_OTHER = 2
 _NUMBER_OF = {channel: number for number, channel in enumerate(CHANNELS)}
 _NONE_RECEIVED = [0] * len(CHANNELS)
 _Lane = tuple[int, str]  # a peer and a lap, whose headers acknowledge the messages of both channels
@@ -67,7 +69,8 @@ class _Envelope:
 
     def __init__(self, layouts: tuple[Layout, ...]) -> None:
         self.layouts = layouts
-        starts, at = [], _HEADER.size
+        starts = []
+        at = _HEADER.size
         for layout in layouts:
             starts.append(at)
             at += -(-layout.nbytes // _ALIGNED) * _ALIGNED
@@ -91,8 +94,10 @@ class _DistEnd:
     """One end of a channel; it remembers the layouts and the micro-batch of the last message."""
 
     def __init__(self, peer: int, channel: str) -> None:
-        self.peer, self.channel = peer, channel
-        self.kind, chunk = channel[0], channel[1:]
+        self.peer = peer
+        self.channel = channel
+        self.kind = channel[0]
+        chunk = channel[1:]
         self.lane: _Lane = peer, chunk
         self.acknowledged = [f"{kind}{chunk}" for kind in CHANNELS]  # the channels that this one's headers acknowledge
         self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(chunk or 0))
@@ -105,7 +110,8 @@ class _DistEnd:
     def adopt(self, layouts: tuple[Layout, ...]) -> None:
         self.layouts = layouts
         nbytes = sum(layout.nbytes for layout in layouts)
-        self.small, self.brief = nbytes <= SMALL_BYTES, nbytes <= BRIEF_BYTES
+        self.small = nbytes <= SMALL_BYTES
+        self.brief = nbytes <= BRIEF_BYTES
         self.heavy = nbytes >= HEAVY_BYTES
 
 
@@ -163,7 +169,8 @@ class TorchTransport(BaseTransport):
         timeout_s: float = 300.0,
     ) -> None:
         self._group: Any = group
-        self._who, self._timeout_s = who, timeout_s
+        self._who = who
+        self._timeout_s = timeout_s
         self._timeout = timedelta(seconds=timeout_s)
         self._outboxes: dict[tuple[int, str], _DistOutbox] = {}
         self._inboxes: dict[tuple[int, str], _DistInbox] = {}
@@ -349,7 +356,8 @@ class TorchTransport(BaseTransport):
         tensors = []
         for ring in inbox.rings:
             if inbox.tensor is not None and ring.layout.nbytes:
-                slot, inbox.tensor = inbox.tensor[0], None
+                slot = inbox.tensor[0]
+                inbox.tensor = None
             else:
                 slot = ring.take()
                 if ring.layout.nbytes:

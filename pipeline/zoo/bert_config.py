@@ -37,7 +37,8 @@ class BertShape:
 
     def __post_init__(self) -> None:
         for name in POSITIVE:
-            value, most = getattr(self, name), MAX_LAYERS if name == "num_hidden_layers" else MAX_SIZE
+            value = getattr(self, name)
+            most = MAX_LAYERS if name == "num_hidden_layers" else MAX_SIZE
             if not 0 < value <= most:
                 raise UserError(f"BERT config: {name} is {quoted(value)}; it must be above 0 and at most {most:,}")
         for name in ("hidden_dropout_prob", "attention_probs_dropout_prob"):

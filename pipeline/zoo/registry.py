@@ -34,7 +34,8 @@ class Model(RegistryEntry):
     is_stateful: bool = False
 
 
-_RESNET, _BERT = "pipeline.zoo.resnet:resnet", "pipeline.zoo.bert:configured"
+_RESNET = "pipeline.zoo.resnet:resnet"
+_BERT = "pipeline.zoo.bert:configured"
 
 MODELS: dict[str, Model] = {
     "resnet18": Model(entry_point=_RESNET, help="11 million parameters in 8 residual blocks", task="resnet"),

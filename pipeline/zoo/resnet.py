@@ -89,7 +89,8 @@ def residual_layers(
     blocks = []
     for layer, (count, width) in enumerate(zip(counts, widths, strict=True), start=1):
         for index in range(count):
-            name, stride = f"layer{layer}.{index}", 2 if layer > 1 and index == 0 else 1
+            name = f"layer{layer}.{index}"
+            stride = 2 if layer > 1 and index == 0 else 1
             blocks.append(Block(name, f"{name}.", partial(build, channels, width, stride)))
             channels = width
     return blocks

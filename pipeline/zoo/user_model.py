@@ -58,7 +58,8 @@ def load_torchvision(given: str, options: Mapping[str, Any], seed: int) -> nn.Mo
     """
     from torchvision import models
 
-    name, names = given.removeprefix(TORCHVISION), models.list_models(models)
+    name = given.removeprefix(TORCHVISION)
+    names = models.list_models(models)
     if name not in names:
         raise UserError(f"--model {given}: torchvision has no such classifier{did_you_mean(name, names)}")
     side = options.get("image_size") or 224
@@ -209,7 +210,9 @@ class ModelFunction:
     """
 
     def __init__(self, load: Load, blocks_of: Callable[[Any], Sequence[Block]], *, seed: int) -> None:
-        self._load, self._blocks_of, self._seed = load, blocks_of, seed
+        self._load = load
+        self._blocks_of = blocks_of
+        self._seed = seed
         self._function: Callable[[], Any] | None = None
         self._blocks: Sequence[Block] | None = None
         self._caches = False  # whether the user's builders cache their modules
@@ -236,7 +239,9 @@ class ModelFunction:
             if torch.get_default_device().type == "meta" or not any(each.is_meta for each in tensors_of(module)):
                 return module
             # The user's code has cached a module built on the meta device; running the file again clears the cache.
-            self._function, self._blocks, self._caches = None, None, True
+            self._function = None
+            self._blocks = None
+            self._caches = True
             return self.build(index)
 
     def _build(self, index: int) -> nn.Module:
@@ -254,7 +259,9 @@ class ModelFunction:
         """Context in which `build` returns blocks of one result for `seed`, which is shared with no other caller."""
         with self._lock:
             if seed != self._seed or self._caches:
-                self._function, self._blocks, self._seed = None, None, seed
+                self._function = None
+                self._blocks = None
+                self._seed = seed
             try:
                 yield
             finally:

@@ -337,7 +337,8 @@ def test_partition_data_maps_to_data_partitions() -> None:
 
 def test_sub_processes_form_a_team_that_splits_the_batch() -> None:
     line = "--optimizer sgd --graph_topology ring --n_mpi_process 4 --batch_size 64 --lr_scaleup yes"
-    single, several = settings(line), settings(f"{line} --n_sub_process 2")
+    single = settings(line)
+    several = settings(f"{line} --n_sub_process 2")
     assert (several.team, several.batch_size) == (2, 32) and several.learning_rate == single.learning_rate
     alone = settings("--optimizer sgd --n_mpi_process 1 --n_sub_process 2")
     assert (alone.synchroniser, alone.team) == ("allreduce", 1), "they average gradients, which is all there is to do"
@@ -442,7 +443,8 @@ def test_irregular_graph_scales_lr_by_the_mean_neighbourhood_size() -> None:
 
 
 def test_more_workers_than_cores_use_threads_and_no_loader_processes() -> None:
-    crowded, roomy = job("--n_mpi_process 16", cores=2), job("--n_mpi_process 16", cores=64)
+    crowded = job("--n_mpi_process 16", cores=2)
+    roomy = job("--n_mpi_process 16", cores=64)
     assert crowded.launching == ("--launcher", "threads") and roomy.launching == ("--launcher", "auto")
     assert parse_resnet(crowded.options).workers == 0 and parse_resnet(roomy.options).workers == 4
     assert any(line.startswith("--num_workers 4: 0 ") for line in crowded.remarks)

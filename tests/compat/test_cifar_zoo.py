@@ -103,7 +103,8 @@ def test_readme_commands_translate_to_their_settings(
 
 
 def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> None:
-    bare, recipe = settings("-a wrn"), settings("-a wrn --recipe --epochs 3")
+    bare = settings("-a wrn")
+    recipe = settings("-a wrn --recipe --epochs 3")
     assert bare.model == recipe.model == "wrn-28-10" and settings("-a densenet").model == "densenet-bc-100-12"
     assert (bare.dropout, bare.epochs, bare.lr_factor) == (0, 300, 0.1)
     assert (recipe.dropout, recipe.epochs, recipe.lr_factor) == (0.3, 3, 0.2), "what is given counts"

@@ -118,7 +118,8 @@ def all_begin_with_the_leaders_model() -> None:
 
 def averaging_every_step_is_averaging_gradients() -> None:
     """x - lr g_i has the mean x - lr mean(g_i): with H = 1 plain SGD is all-reduce."""
-    model, reference = model_of(dist.get_rank()), model_of(0)
+    model = model_of(dist.get_rank())
+    reference = model_of(0)
     optimizer = wrap(SGD(model.parameters(), lr=0.1, weight_decay=0.01), local_steps=1)
     plain = SGD(reference.parameters(), lr=0.1, weight_decay=0.01)
     for step in range(1, 8):
@@ -284,9 +285,11 @@ def low_precision_is_averaged_in_high() -> None:
 
 def slowmo_steps_from_mean_to_mean() -> None:
     rank = dist.get_rank()
-    model, mirror = model_of(rank), model_of(0)
+    model = model_of(rank)
+    mirror = model_of(0)
     optimizer = wrap(SGD(model.parameters(), lr=0.05), local_steps=2, slowmo_beta=0.5, slowmo_alpha=0.8)
-    x, u = flat(mirror), torch.zeros(18)
+    x = flat(mirror)
+    u = torch.zeros(18)
     for first in (1, 3, 5):
         nn.utils.vector_to_parameters(x.clone(), mirror.parameters())
         train(mirror, SGD(mirror.parameters(), lr=0.05), 2, first=first)
@@ -299,7 +302,9 @@ def slowmo_steps_from_mean_to_mean() -> None:
 
 def diloco_is_nesterov_on_the_averaged_delta() -> None:
     rank = dist.get_rank()
-    model, mirror, outer = model_of(rank), model_of(0), model_of(0)
+    model = model_of(rank)
+    mirror = model_of(0)
+    outer = model_of(0)
     optimizer = wrap(AdamW(model.parameters(), lr=0.01), local_steps=3, outer_learning_rate=0.7, outer_momentum=0.9)
     local = AdamW(mirror.parameters(), lr=0.01)
     nesterov = SGD(outer.parameters(), lr=0.7, momentum=0.9, nesterov=True)
@@ -373,7 +378,8 @@ def another_ranks_file_changes_nobodys_rank() -> None:
 def an_added_group_begins_as_the_leaders() -> None:
     rank = dist.get_rank()
     for arguments in outer_settings():
-        model, late = model_of(rank), model_of(rank + 4)
+        model = model_of(rank)
+        late = model_of(rank + 4)
         optimizer = wrap(SGD(model.parameters(), lr=0.1, momentum=0.9), local_steps=2, **arguments)
         train(model, optimizer, 3)
         optimizer.add_param_group({"params": late.parameters(), "lr": 0.2})
@@ -386,7 +392,8 @@ def an_added_group_begins_as_the_leaders() -> None:
 def a_scaler_that_skips_one_processs_step_holds_nobody_up() -> None:
     """torch's GradScaler would not call `step` at all, and the others would wait for this process for ever."""
     rank = dist.get_rank()
-    model, plain = model_of(rank), model_of(0)
+    model = model_of(rank)
+    plain = model_of(0)
     optimizer = wrap(SGD(model.parameters(), lr=0.1), local_steps=2)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     for step in (1, 2):
@@ -475,7 +482,8 @@ SCENARIOS: tuple[Callable[[], None], ...] = (
 
 def main() -> None:
     """Run the scenarios until one fails on this rank; its peers then time out."""
-    rank, folder = int(sys.argv[1]), Path(sys.argv[2])
+    rank = int(sys.argv[1])
+    folder = Path(sys.argv[2])
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo", init_method=f"file://{folder}/meet", rank=rank, world_size=WORLD, timeout=timedelta(seconds=120)

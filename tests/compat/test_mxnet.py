@@ -92,7 +92,8 @@ def settings(line: str) -> Settings:
 def test_no_flag_is_silently_ignored(flag: str) -> None:
     """Each flag changes the job, adds a remark, or is rejected by name."""
     value, rest = EXAMPLES[flag]
-    before, name = job(rest), FLAGS[flag].names[0]
+    before = job(rest)
+    name = FLAGS[flag].names[0]
     try:
         assert job(f"{rest} {name} {value}") != before
     except UserError as error:

@@ -161,7 +161,8 @@ def test_submission_passes_the_script_and_the_queue_options(
 
     argv = ["-n", "3", "--launcher", name, "--queue-options", "-q 'my own'", "python3", "train.py", "-n", "9"]
     assert launch.main(argv) == 3, "the program's own status"
-    file, user_options = f"heturun-{name}.sh", ["-q", "my own"]
+    file = f"heturun-{name}.sh"
+    user_options = ["-q", "my own"]
     received = Path(f"{program}.told").read_text().splitlines()
     assert [BATCH_SCHEDULERS[name].program, *received] == submission(
         BATCH_SCHEDULERS[name], options=user_options, file=file, hosts=3, jar=str(jar)
@@ -210,7 +211,8 @@ sys.exit(7) if os.environ["RANK"] == "1" else time.sleep(600)
 @pytest.mark.integration
 @pytest.mark.skipif(find("rsync") is None, reason="no `rsync` on this machine (apt-get install rsync)")
 def test_directory_is_synced_to_both_hosts_and_a_failed_worker_ends_the_job(tmp_path: Path) -> None:
-    here, there = tmp_path / "here", tmp_path / "here" / "of mine" / "there"
+    here = tmp_path / "here"
+    there = tmp_path / "here" / "of mine" / "there"
     here.mkdir()
     (here / "worker.py").write_text(WORKER)
     (here / "Hosts").write_text("w0\nw1\n")

@@ -31,7 +31,8 @@ from tests.unit.train.test_weight_sources import no_pictures_and_one_pass, valid
 
 GRAPH = json.dumps({"nodes": [{"op": "null", "name": "data", "inputs": []}], "arg_nodes": [0], "heads": [[0, 0, 0]]})
 STATE = {"model.fc.weight": torch.ones(2, 2)}
-IMAGES, LABELS = torch.randn(2, 3, 64, 64, generator=torch.Generator().manual_seed(0)), torch.tensor([0, 2])
+IMAGES = torch.randn(2, 3, 64, 64, generator=torch.Generator().manual_seed(0))
+LABELS = torch.tensor([0, 2])
 
 
 def save_epoch(folder, *flags, first_epoch=0):
@@ -114,7 +115,8 @@ def pooling_of(path, **values):
 
 
 def test_params_use_the_pooling_recorded_in_their_symbol_file(tmp_path):
-    symbol, first = tmp_path / "net-symbol.json", tmp_path / "net-0001.params"
+    symbol = tmp_path / "net-symbol.json"
+    first = tmp_path / "net-0001.params"
     save_epoch(tmp_path, "--network", "googlenet")
     assert pooling_of(first) is None
     symbol.write_text(json.dumps({"heturun": {"network": "googlenet"}}))  # as release 1cac1df wrote it
@@ -138,7 +140,8 @@ def test_a_checkpoint_keeps_its_pooling_when_it_is_resumed_saved_and_exported(tm
         train(settings(tmp_path / name, **values), task(), join_world(None, timeout_s=60, directory=ROOT))
         return validations(tmp_path / name)[-1]["loss"]
 
-    folder, export = str(tmp_path / "ck"), str(tmp_path / "w.st")
+    folder = str(tmp_path / "ck")
+    export = str(tmp_path / "w.st")
     loss("first", epochs=1, checkpoint=folder)
     if old:  # release 1cac1df had no such setting
         path = find_latest(folder) / VALUES_FILE

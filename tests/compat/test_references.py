@@ -59,10 +59,8 @@ def test_command_passes_only_with_a_clean_exit_and_the_expected_output(
 def test_rerun_skips_commands_that_already_passed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    good, bad = (
-        fake_reference("echo $DATA | tee log"),
-        fake_reference('test -e "$DATA/there" | cat')._replace(name="tests/other"),
-    )
+    good = fake_reference("echo $DATA | tee log")
+    bad = fake_reference('test -e "$DATA/there" | cat')._replace(name="tests/other")
     monkeypatch.setattr(run_references, "REFERENCES", (good, bad))
     data = tmp_path / "data"
     data.mkdir()

@@ -86,7 +86,8 @@ def test_no_flag_is_silently_ignored(flag: str) -> None:
 
 
 def test_readme_command_uses_local_sgd_and_all_reduce_without_the_flag() -> None:
-    made, plain = job(README).settings, job(README.replace("--local-sgd", "")).settings
+    made = job(README).settings
+    plain = job(README.replace("--local-sgd", "")).settings
     assert (made.synchroniser, made.local_steps, made.initial_steps) == ("local_sgd", 4, 100)
     assert (made.batch_size, made.learning_rate, made.weight_decay, made.pipeline) == (64, 0.1, 1e-4, "dp")
     assert plain.synchroniser == "allreduce" and made.model == plain.model == "networks.py:resnet18"
@@ -157,7 +158,8 @@ def epoch_log(line_format: log_format.LogFormat, *, rank: int = 0) -> list[str]:
     script = log_format.VisionLogger(rank, line_format, batches=196, say=output.append)
     window = {"epoch": 0, "bubble": 0.25, "acc5": 0.5}
     # some samples are only reported in the second window
-    early, late = {**window, "samples": 40}, {**window, "samples": 120}
+    early = {**window, "samples": 40}
+    late = {**window, "samples": 120}
     for event, values in (
         ("settings", {"batches": 0}),
         ("window", {**early, "batch": 10, "update": 10, "step_s": 0.018, "loss": 2.0, "acc": 0.125}),
@@ -203,7 +205,9 @@ def test_readme_code_sample_trains(monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the README's code unchanged, with one process on the CPU."""
     monkeypatch.syspath_prepend(SCRIPTS)
     get_distributed_optimizer = importlib.import_module("distributed_optimization").get_distributed_optimizer
-    model, images, target = nn.Linear(4, 2), torch.randn(16, 4), torch.arange(16) % 2
+    model = nn.Linear(4, 2)
+    images = torch.randn(16, 4)
+    target = torch.arange(16) % 2
     local_optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=1e-4)
     arg_dict = {"local_steps": 4, "initial_steps": 2, "initial_step_method": "single_process"}
     optimizer = get_distributed_optimizer("local_sgd", local_optimizer, 0, 1, [0], arg_dict)

@@ -101,7 +101,8 @@ def _first_batches(kind):
     if kind == "mxnet":
         transform = Augmentation(data_shape=(3, 8, 8), rand_mirror=True, std=(50.0, 60.0, 70.0)).chain()
         images = Images(lambda index: to_pil_image(stored[index]), 64, transform, 0)
-    sampler, device = TrainSampler(size=64, batch_size=16), torch.device("cuda", 1)
+    sampler = TrainSampler(size=64, batch_size=16)
+    device = torch.device("cuda", 1)
     _, (expected,) = next(iter(MicrobatchFeed(images, sampler)))
     feed = MicrobatchFeed(images, sampler, device=device)
     before = simulated_gpu.counters.pcie.total()
@@ -123,7 +124,9 @@ def _train_on_a_stalled_gpu(flags):
     from pipeline.stage.stage import Stage
     from pipeline.transport.device_wait import DeviceWaiter
 
-    launched, finished, longest = [0], [0], {}
+    launched = [0]
+    finished = [0]
+    longest = {}
     record = torch.cuda.Event.record
 
     def record_position(event, stream=None):
@@ -144,7 +147,8 @@ def _train_on_a_stalled_gpu(flags):
 
         return call
 
-    torch.cuda.Event.record, DeviceWaiter.wait_event = record_position, wait
+    torch.cuda.Event.record = record_position
+    DeviceWaiter.wait_event = wait
     torch.cuda.Event.query = lambda event: event.position <= finished[0]
     Stage.forward, Stage.evaluate = counted("forward"), counted("evaluate")
     sys.argv = ["train_resnet.py", *flags]
@@ -171,7 +175,8 @@ def _train_on_uint8(flags):
 
 @thorough
 def test_training_on_uint8_inputs_has_the_losses_of_the_cpu(tmp_path):
-    moved, losses = {}, {}
+    moved = {}
+    losses = {}
     for option in ("cuda", "cpu"):
         flags = ("--device", option, "--channels-last", "--workers", "1", "--validate-every", "0")
         moved[option] = simulated_gpu.run(_train_on_uint8, arguments(tmp_path / option, "resnet", "1x1", None, flags))

@@ -14,14 +14,16 @@ from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
-STEPS, SAMPLES = 3, 4
+STEPS = 3
+SAMPLES = 4
 PRELOAD = ("pipeline.api.fit", "tests.helpers.model_families", "transformers.modeling_utils")
 
 
 def build(name):
     """Return a model without dropout, its optimiser, and the samples of one batch."""
     torch.manual_seed(0)
-    model, batch = FAMILIES[name].model().train(), FAMILIES[name].batch(SAMPLES, True)
+    model = FAMILIES[name].model().train()
+    batch = FAMILIES[name].batch(SAMPLES, True)
     for module in model.modules():
         if isinstance(module, nn.Dropout):
             module.p = 0.0

@@ -76,7 +76,8 @@ def _copies_per_message(num_parameters):
     for name in COMPRESSORS:
         codec = PerParameterCodec(make_compressor(name, SimpleNamespace()), x, parts)
         payload = codec.encode(x)
-        expected, received = codec.decode(payload, x), tuple(tensor.cpu() for tensor in payload)
+        expected = codec.decode(payload, x)
+        received = tuple(tensor.cpu() for tensor in payload)
         before = counters.copies.total(), counters.waits.total()
         decoded = codec.decode(received, x)
         found[name] = (counters.copies.total() - before[0], counters.waits.total() - before[1], len(payload))
@@ -128,7 +129,9 @@ def test_large_vectors_do_not_lock_host_memory():
 
 def _copy_in_the_background():
     torch.cuda.set_device(1)
-    x, copier, copies = torch.ones(4, device="cuda"), HostCopier(DeviceWaiter("a stage", timeout_s=30)), []
+    x = torch.ones(4, device="cuda")
+    copier = HostCopier(DeviceWaiter("a stage", timeout_s=30))
+    copies = []
     ThreadRunner("mixing", longest_s=30).start(lambda: copies.extend(copier.to_host([x]))).result()
     return copies[0].tolist()
 
@@ -153,8 +156,10 @@ def test_the_loader_pins_only_what_is_on_the_cpu():
 
 
 def _errors_behind_a_hanging_kernel():
-    waiter, x = DeviceWaiter("stage 0 of pipeline 3", timeout_s=0.05), torch.ones(4, device=GPU)
-    row, here = [Place(0, 0, "a"), Place(0, 1, "b")], local_transports(2)[0]
+    waiter = DeviceWaiter("stage 0 of pipeline 3", timeout_s=0.05)
+    x = torch.ones(4, device=GPU)
+    row = [Place(0, 0, "a"), Place(0, 1, "b")]
+    here = local_transports(2)[0]
     link = throttled(here, parse_profile("link:bandwidth=1Gbit"), row, stage=0, device=GPU, waiter=waiter)
     straggler = make_straggler(parse_profile("slow:factor=2"), row[0], seed=0, device=GPU, waiter=waiter)
     timer = make_cuda_timer(GPU, record=print, end_step=print, waiter=waiter)

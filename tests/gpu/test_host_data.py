@@ -23,7 +23,8 @@ def train_rank(options, directory):
         socket.gethostname = lambda: f"w{os.environ['RANK']}"
     torch.manual_seed(0)
     model, rows, collate, loss = detection()
-    optimizer, waits = torch.optim.SGD(model.parameters(), 0.1), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    waits = []
     optimizer.register_step_post_hook(lambda *_: waits.append(simulated_gpu.counters.waits.copy()))
     options = OPTIONS | {"placement": "2x1", "device": "cuda", "tf32": "off", "disp_batches": 1000} | options
     heturun.fit(model, rows * (1 + UPDATES), loss=loss, collate=collate, optimizer=optimizer, epochs=1, **options)

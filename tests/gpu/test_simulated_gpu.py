@@ -36,7 +36,8 @@ def test_tensors_of_two_devices_do_not_mix():
 
 
 def use_on_side_stream(wait, record):
-    side, tensor = torch.cuda.Stream(), torch.ones(2, device="cuda")
+    side = torch.cuda.Stream()
+    tensor = torch.ones(2, device="cuda")
     if wait:
         side.wait_stream(torch.cuda.current_stream())
     with torch.cuda.stream(side):
@@ -88,7 +89,8 @@ def test_a_thread_that_has_not_selected_its_device_is_found():
 
 
 def read_pinned():
-    host, event = torch.empty(4, pin_memory=True), torch.cuda.Event()
+    host = torch.empty(4, pin_memory=True)
+    event = torch.cuda.Event()
     host.copy_(torch.ones(4, device="cuda"), non_blocking=True)
     event.record()
     with pytest.raises(Fault, match="RACE"):
@@ -106,7 +108,8 @@ def test_pinned_memory_is_read_only_after_a_wait_and_both_are_counted():
 
 
 def rnn_on_both_devices(kind):
-    on_cpu, inputs = getattr(torch.nn, kind)(3, 4), torch.randn(5, 2, 3)
+    on_cpu = getattr(torch.nn, kind)(3, 4)
+    inputs = torch.randn(5, 2, 3)
     on_gpu = copy.deepcopy(on_cpu).cuda()
     for module, given in ((on_cpu, inputs), (on_gpu, inputs.cuda())):
         module(given)[0].square().sum().backward()
@@ -129,7 +132,8 @@ def test_rnns_have_the_gradients_of_the_cpu_and_flattening_moves_their_weights(k
 def join():
     """Connect an NCCL group of both ranks; return this rank and the group."""
     dist.init_process_group("gloo")
-    rank, group = dist.get_rank(), dist.new_group([0, 1], backend="nccl", timeout=timedelta(seconds=60))
+    rank = dist.get_rank()
+    group = dist.new_group([0, 1], backend="nccl", timeout=timedelta(seconds=60))
     torch.cuda.set_device(rank)
     byte = torch.zeros(1, device="cuda")
     dist.all_reduce(byte, group=group)
@@ -141,7 +145,8 @@ def join():
 def cross(how, deadlocks):
     """Both ranks send first and receive second."""
     rank, group = join()
-    mine, theirs = torch.full((2,), float(rank), device="cuda"), torch.empty(2, device="cuda")
+    mine = torch.full((2,), float(rank), device="cuda")
+    theirs = torch.empty(2, device="cuda")
     if how == "batched":
         batch = [dist.P2POp(dist.isend, mine, 1 - rank, group), dist.P2POp(dist.irecv, theirs, 1 - rank, group)]
         (work,) = dist.batch_isend_irecv(batch)
@@ -205,7 +210,8 @@ def connect(store, name, timeout_s=60.0):
 
 def abort_and_rebuild():
     rank, _ = join()
-    store, received = dist.group.WORLD.get_group_store(), torch.zeros(2, device="cuda")
+    store = dist.group.WORLD.get_group_store()
+    received = torch.zeros(2, device="cuda")
     received.add_(0)  # loads the kernel
     nccl = connect(store, "first")
     if rank == 0:

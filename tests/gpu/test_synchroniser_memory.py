@@ -9,7 +9,8 @@ from tests import simulated_gpu
 from tests.conftest import thorough
 
 pytestmark = pytest.mark.xdist_group("simulated_gpu")
-WIDTH, DEPTH = 512, 20
+WIDTH = 512
+DEPTH = 20
 WEIGHT_BYTES = 4 * DEPTH * WIDTH**2
 
 

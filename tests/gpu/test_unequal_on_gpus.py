@@ -28,7 +28,8 @@ def train_rank(directory, options):
     ids=["1+3", "2+3"],
 )
 def test_unequal_pipelines_train_on_gpus_as_a_plain_loop_does(tmp_path, monkeypatch, ranks, options):
-    machine, preload = simulated_gpu.Machine(serial_nccl=True), ("pipeline.api.fit",)
+    machine = simulated_gpu.Machine(serial_nccl=True)
+    preload = ("pipeline.api.fit",)
     assert all(
         simulated_gpu.run_ranks(ranks, train_rank, tmp_path, options, machine=machine, timeout_s=240, preload=preload)
     )

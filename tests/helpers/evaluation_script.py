@@ -42,7 +42,8 @@ def best_class(logits, labels):
 def scores(found):
     """Return the accuracy, and a checksum that depends on the order and the number of the samples."""
     predictions, labels = found
-    real, rows = found.label_ids != IGNORED, np.arange(1, len(labels) + 1)[:, None]
+    real = found.label_ids != IGNORED
+    rows = np.arange(1, len(labels) + 1)[:, None]
     checksum = (rows * (predictions + labels))[real].sum()
     return {"accuracy": (predictions == labels)[real].mean(), "checksum": checksum, "samples": len(labels)}
 
@@ -64,7 +65,8 @@ def assert_predicts(predictions, model, rows):
 
 def own_loop():
     """Evaluate, predict and save after two steps of a pass; then finish the pass twice, once from that checkpoint."""
-    model, seen = make_model(), {}
+    model = make_model()
+    seen = {}
     optimizer, scheduler = make_optimizer(model)
     options = {"compute_metrics": scores, "preprocess_logits_for_metrics": best_class}
     pipe = make_pipeline(model, optimizer, clip_grad_norm=0.5, **options)
@@ -72,7 +74,8 @@ def own_loop():
         pipe.step(batch)
         scheduler.step()
         if pipe.steps == 1:
-            seen["first"], seen["norm"] = batch, pipe.grad_norm
+            seen["first"] = batch
+            seen["norm"] = pipe.grad_norm
         if pipe.steps == 2:
             pipe.evaluate({"held": HELD_OUT, "other": OTHER})
             seen["metrics"] = pipe.metrics
@@ -93,7 +96,8 @@ class Recorder:
     """A callback that notes its events, and stops the run at one of them."""
 
     def __init__(self, event=None, step=None):
-        self.events, self._stop = [], (event, step)
+        self.events = []
+        self._stop = (event, step)
 
     def note(self, event, state, control, value):
         self.events.append((event, state.global_step, value))
@@ -185,7 +189,8 @@ def best_adapter():
     GPT2LMHeadModel(config).save_pretrained(base := f"base-{RANK}")
     with torch.device("meta"):
         model = get_peft_model(GPT2LMHeadModel(config), LoraConfig(r=2, fan_in_fan_out=True, task_type="CAUSAL_LM"))
-    rows, recorder = {"input_ids": TOKENS, "labels": TOKENS}, Recorder()
+    rows = {"input_ids": TOKENS, "labels": TOKENS}
+    recorder = Recorder()
     options = {"max_steps": 3, "eval_steps": 1, "learning_rate": 0.05, "batch_size": 4, "callbacks": [recorder]}
     options |= {"compute_metrics": lambda found: {"score": -len(recorder.steps("evaluate"))}, "init": base}
     result = heturun.fit(

@@ -45,9 +45,13 @@ class FaultInjector:
         manager: Any = CheckpointManager
         collectives: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
-        connect, begin = collectives.connect, trainer.__init__
-        average, validate, give = replicas._average, trainer._validate, replicas._serve_state
-        may_write, export = replicas.check_may_write, manager._export
+        connect = collectives.connect
+        begin = trainer.__init__
+        average = replicas._average
+        validate = trainer._validate
+        give = replicas._serve_state
+        may_write = replicas.check_may_write
+        export = manager._export
 
         def beginning(self_: FitLoop, *arguments: Any, **more: Any) -> None:
             self._trainer = self_
@@ -89,8 +93,12 @@ class FaultInjector:
                 die()
             export(self_, receiver)
 
-        collectives.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
-        replicas._average, replicas._serve_state, replicas.check_may_write = averaging, giving, writing
+        collectives.connect = connecting
+        trainer.__init__ = beginning
+        trainer._validate = validating
+        replicas._average = averaging
+        replicas._serve_state = giving
+        replicas.check_may_write = writing
         manager._export = exporting
 
 

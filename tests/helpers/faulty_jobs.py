@@ -44,7 +44,9 @@ def tiny_job(
     """
     steps = int(epoch_s / STEP_S)
     if depths:
-        stages, pipelines, settings["placement"] = max(depths), len(depths), "+".join(map(str, depths))
+        stages = max(depths)
+        pipelines = len(depths)
+        settings["placement"] = "+".join(map(str, depths))
     values = {
         "placement": f"{folder / 'layout.py'}:grid", "pipeline": "pipedream" if stages > 1 else "dp", "epochs": epochs,
         "microbatches": None, "batch_size": BATCH, "hetero": f"random:probability=1,seconds={PAUSE_S}",

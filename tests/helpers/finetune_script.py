@@ -16,7 +16,10 @@ import transformers as hf
 
 from tests.helpers.qlora_script import adapter, on_meta, pretrained, with_lora
 
-GLOBAL_BATCH, STEPS, EVAL_STEPS, MAX_NORM = 8, 12, 4, 0.1
+GLOBAL_BATCH = 8
+STEPS = 12
+EVAL_STEPS = 4
+MAX_NORM = 0.1
 TOKENS = torch.randint(32, (GLOBAL_BATCH * STEPS + 5, 6), generator=torch.Generator().manual_seed(0))
 LABELS = torch.where(torch.arange(6) <= TOKENS[:, :1] % 4, -100, TOKENS)  # prompts of several lengths
 HELD_OUT = slice(-5, None)

@@ -11,7 +11,9 @@ import os
 import torch
 from torch import nn
 
-SAMPLES, WORDS, RATE = 16, 12, 0.5
+SAMPLES = 16
+WORDS = 12
+RATE = 0.5
 
 
 class Tied(nn.Module):
@@ -50,7 +52,8 @@ def plain_training(model: nn.Module, steps: int) -> dict[str, torch.Tensor]:
 def main() -> None:
     import heturun
 
-    rank, case = int(os.environ.get("RANK", "0")), os.environ.get("FIT_CASE", "")
+    rank = int(os.environ.get("RANK", "0"))
+    case = os.environ.get("FIT_CASE", "")
     keywords = {"optimizer": "sgd", "learning_rate": RATE, "momentum": 0, "epochs": 3}
     keywords |= json.loads(os.environ.get("FIT_KEYWORDS", "{}"))
     for _ in range(2 if case == "twice" else 1):

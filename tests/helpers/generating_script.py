@@ -61,7 +61,8 @@ def compare(family):
             torch.manual_seed(1)
             assert_close(found, whole.generate(**prompt, **options), msg=f"{family} {options}")
         details = {"return_dict_in_generate": True, "output_logits": True, "output_hidden_states": family == "llama"}
-        found, expected = pipe.generate(**prompt, **details), whole.generate(**prompt, **details)
+        found = pipe.generate(**prompt, **details)
+        expected = whole.generate(**prompt, **details)
         assert_close(found["sequences"], expected["sequences"])
         assert_close(found["logits"], expected["logits"], atol=1e-4, rtol=1e-4)
         if family == "llama":
@@ -73,7 +74,8 @@ def compare(family):
 
 
 def before_any_step():
-    whole, folder = lively("llama").eval(), f"base-{os.environ['RANK']}"
+    whole = lively("llama").eval()
+    folder = f"base-{os.environ['RANK']}"
     whole.save_pretrained(folder)
     with torch.device("meta"):
         model = type(whole)(whole.config)
@@ -91,7 +93,8 @@ class FailingStreamer:
 
 def misuse():
     model = lively("gpt2")
-    prompt, batch = prompt_of("gpt2") | LENGTH, FAMILIES["gpt2"].batch(4, False)
+    prompt = prompt_of("gpt2") | LENGTH
+    batch = FAMILIES["gpt2"].batch(4, False)
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), argv=FLAGS) as pipe:
         model.generate = pipe.generate
         pipe.step(batch)
@@ -112,7 +115,8 @@ def misuse():
 
 def sampler_of_this_rank(batch):
     """Return a sampler that, except on rank 0, also yields the only samples that train position 10."""
-    batch["labels"][:24, -2:], batch["labels"][24:, -1] = -100, 5
+    batch["labels"][:24, -2:] = -100
+    batch["labels"][24:, -1] = 5
     return SubsetRandomSampler(range(24) if os.environ["RANK"] == "0" else range(8, 32))
 
 
@@ -121,8 +125,10 @@ def changed_rows(after, before):
 
 
 def sampled_loop():
-    model, batch = lively("gpt2"), FAMILIES["gpt2"].batch(32, False)
-    sampler, positions = sampler_of_this_rank(batch), model.transformer.wpe.weight.detach().clone()
+    model = lively("gpt2")
+    batch = FAMILIES["gpt2"].batch(32, False)
+    sampler = sampler_of_this_rank(batch)
+    positions = model.transformer.wpe.weight.detach().clone()
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_size=4, argv=FLAGS) as pipe:
         for each in pipe.batches(batch, sampler=sampler):
             pipe.step(each)
@@ -142,8 +148,10 @@ def sampled_loop():
 
 def after_fit():
     model = lively("gpt2")
-    batch, prompt = FAMILIES["gpt2"].batch(32, False), prompt_of("gpt2") | LENGTH
-    sampler, positions = sampler_of_this_rank(batch), model.transformer.wpe.weight.detach().clone()
+    batch = FAMILIES["gpt2"].batch(32, False)
+    prompt = prompt_of("gpt2") | LENGTH
+    sampler = sampler_of_this_rank(batch)
+    positions = model.transformer.wpe.weight.detach().clone()
     options = {
         "batch_size": 4,
         "epochs": 2,

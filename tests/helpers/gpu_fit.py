@@ -15,7 +15,8 @@ import heturun
 from pipeline.cluster.devices import layout_device
 from pipeline.placement import load_placement
 
-SAMPLES, VOCABULARY = 64, 64
+SAMPLES = 64
+VOCABULARY = 64
 
 
 def parse() -> tuple[argparse.Namespace, list[str]]:

@@ -27,13 +27,15 @@ from pipeline.errors import UserError
 from tests.helpers.tiny_task import without_plots
 
 STEPS = 4
-X, Y = torch.randn(8, 6, generator=torch.Generator().manual_seed(1)), torch.arange(8) % 3
+X = torch.randn(8, 6, generator=torch.Generator().manual_seed(1))
+Y = torch.arange(8) % 3
 
 
 class Layer(nn.Module):
     def __init__(self):
         super().__init__()
-        self.a, self.b = nn.Linear(6, 6), nn.Linear(6, 6)
+        self.a = nn.Linear(6, 6)
+        self.b = nn.Linear(6, 6)
 
     def forward(self, x):
         return x + self.b(self.a(x).tanh())
@@ -44,8 +46,10 @@ class Net(nn.Module):
 
     def __init__(self, kind=Layer, body=None, tied=False):
         super().__init__()
-        self.embed, self.head = nn.Linear(6, 6), nn.Linear(6, 6)
-        self.layers, self.body = nn.ModuleList(kind() for _ in range(4)), body or through
+        self.embed = nn.Linear(6, 6)
+        self.head = nn.Linear(6, 6)
+        self.layers = nn.ModuleList(kind() for _ in range(4))
+        self.body = body or through
         if tied:
             self.head.weight = self.embed.weight
 
@@ -109,7 +113,8 @@ def patched_forwards():
 @habit
 def parameter_kept_in_a_closure():
     model = Net()
-    weight, far = model.layers[0].a.weight, model.embed.bias
+    weight = model.layers[0].a.weight
+    far = model.embed.bias
     model.layers[0].register_forward_hook(lambda layer, inputs, output: output @ weight)
     model.layers[3].register_forward_hook(lambda layer, inputs, output: output + far)
     return Script(model)
@@ -126,7 +131,8 @@ def hooks_that_change_activations():
 
 @habit
 def features_in_a_list():
-    model, seen = Net(), []
+    model = Net()
+    seen = []
     for layer in model.layers:
         layer.register_forward_hook(lambda layer, inputs, output: seen.append(output))
 
@@ -148,14 +154,16 @@ class Store:
 
 @habit
 def features_in_an_object():
-    model, store = Net(), Store()
+    model = Net()
+    store = Store()
     model.layers[0].a.register_forward_hook(store.keep)
     return Script(model, lambda model, batch: cross_entropy(model, batch) + store.features["early"].square().mean())
 
 
 @habit
 def inputs_kept_by_a_pre_hook():
-    model, seen = Net(), {}
+    model = Net()
+    seen = {}
     model.layers[0].b.register_forward_pre_hook(lambda layer, inputs: seen.update(x=inputs[0]))
     return Script(model, lambda model, batch: cross_entropy(model, batch) + seen["x"].square().mean())
 
@@ -183,7 +191,8 @@ def hooks_and_flags_for_one_forward():
 
 @habit
 def counter_in_a_closure():
-    model, calls = Net(), 0
+    model = Net()
+    calls = 0
 
     def anneal(layer, inputs, output):
         nonlocal calls
@@ -483,7 +492,8 @@ def transposed_twin():
 @habit
 def frozen_norm_statistics():
     model = Net()
-    model.layers[0].a, model.layers[3].a = nn.BatchNorm1d(6).eval(), nn.BatchNorm1d(6)
+    model.layers[0].a = nn.BatchNorm1d(6).eval()
+    model.layers[3].a = nn.BatchNorm1d(6)
     return Script(model)
 
 
@@ -571,7 +581,8 @@ def weights_between_steps():
 
 @habit
 def average_that_is_swapped_in():
-    model, mean = Net(tied=True), []
+    model = Net(tied=True)
+    mean = []
 
     @torch.no_grad()
     def between(step):
@@ -641,7 +652,8 @@ def train(script, api, path, **options):
 def train_with_a_resume(name, path, **options):
     """Train half of the steps in a loop, and the rest in a new model from the checkpoint."""
     for first in (0, STEPS // 2):
-        script, checkpoint = script_of(name), path.with_suffix("")
+        script = script_of(name)
+        checkpoint = path.with_suffix("")
         with heturun.Pipeline(script.model, script.optimizer, loss=script.loss, microbatches=2, **options) as pipe:
             if first:
                 pipe.load(checkpoint)

@@ -62,7 +62,8 @@ class RunningJob:
     """A heturun job in the background. `marker` is in the command line of each of its workers."""
 
     def __init__(self, process: subprocess.Popen[str], marker: str) -> None:
-        self.process, self.marker = process, marker
+        self.process = process
+        self.marker = marker
         self.lines: list[str] = []
 
     def wait_for_lines(self, word: str, count: int) -> None:

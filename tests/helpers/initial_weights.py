@@ -18,7 +18,8 @@ MODELS = {  # more than ten experts, whose numbers do not sort as text
 }
 TUNINGS = {"lora": {}, "dora": {"use_dora": True}, "head": {"modules_to_save": ["lm_head", "classifier"]}}
 IN_STAGES = ["mixtral-full-meta", "mixtral-dora-cpu", "vit-head-cpu", "vit-lora-meta", "llama-head-cpu"]
-RATE, STEPS = 0.1, 2
+RATE = 0.1
+STEPS = 2
 
 
 def untrained(kind, device="cpu"):

@@ -32,7 +32,8 @@ def rows(seed: int = 0) -> list[tuple[torch.Tensor, int]]:
 
 def plain_training() -> dict[str, torch.Tensor]:
     """Return the weights after full-batch SGD in plain PyTorch."""
-    trained, (inputs, labels) = model(), torch.utils.data.default_collate(rows())
+    trained = model()
+    (inputs, labels) = torch.utils.data.default_collate(rows())
     optimizer = torch.optim.SGD(trained.parameters(), lr=RATE, momentum=0.5)
     for _ in range(STEPS):
         optimizer.zero_grad()

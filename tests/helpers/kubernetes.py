@@ -33,7 +33,8 @@ from tests.helpers.netns import NAMES, TwoHosts, two_hosts
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
 CONTROLLERS = ("job", "serviceaccount", "garbage-collector", "persistentvolumeclaim-protection")
-SERVER, ETCD = "https://127.0.0.1:6443", "http://127.0.0.1:2379"
+SERVER = "https://127.0.0.1:6443"
+ETCD = "http://127.0.0.1:2379"
 INDEX = "batch.kubernetes.io/job-completion-index"
 Object = dict[str, Any]
 
@@ -55,7 +56,8 @@ class ControlPlane:
     folder: Path
 
     def start(self) -> None:
-        folder, token = self.folder, secrets.token_hex(16)
+        folder = self.folder
+        token = secrets.token_hex(16)
         subprocess.run(["openssl", "genrsa", "-out", folder / "sa.key", "2048"], check=True, capture_output=True)
         (folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
         config = {
@@ -136,7 +138,8 @@ class Kubelet:
     """Runs pod i on host i, with each claim as a directory of `folder`, and reports the ends of pods."""
 
     def __init__(self, plane: ControlPlane, folder: Path) -> None:
-        self._plane, self.folder = plane, folder
+        self._plane = plane
+        self.folder = folder
         self.pods: list[RunningPod] = []
 
     def sync(self) -> None:
@@ -153,9 +156,12 @@ class Kubelet:
         return "\n".join(f"== {pod.name}: {pod.status}\n{pod.log.read_text()[-3000:]}" for pod in self.pods)
 
     def _start(self, pod: Object) -> RunningPod:
-        net, spec, name = self._plane.net, pod["spec"], pod["metadata"]["name"]
+        net = self._plane.net
+        spec = pod["spec"]
+        name = pod["metadata"]["name"]
         (container,) = spec["containers"]
-        index, env = int(pod["metadata"]["labels"][INDEX]), self._environment(pod)
+        index = int(pod["metadata"]["labels"][INDEX])
+        env = self._environment(pod)
         self._publish_name(pod, net.addresses[NAMES[index]])
         claims = {
             each["name"]: each["persistentVolumeClaim"] for each in spec["volumes"] if "persistentVolumeClaim" in each

@@ -18,7 +18,11 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-VOCAB, SAMPLES, GLOBAL_BATCH, EPOCHS, CLIP = 13, 58, 16, 6, 0.5
+VOCAB = 13
+SAMPLES = 58
+GLOBAL_BATCH = 16
+EPOCHS = 6
+CLIP = 0.5
 TOKENS = torch.randint(VOCAB, (SAMPLES, 5), generator=torch.Generator().manual_seed(0))
 ROWS = [{"input_ids": row, "labels": row.roll(1)} for row in TOKENS]
 ORDER = torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(1)).tolist()
@@ -55,7 +59,8 @@ def step(model, optimizer, scheduler, indices):
 
 def plain_loop(batches):
     """Return the weights after these batches of indices, and the rate of each update."""
-    model, rates = Model(), []
+    model = Model()
+    rates = []
     optimizer, scheduler = optimiser_of(model)
     for indices in batches:
         rates.append(optimizer.param_groups[0]["lr"])

@@ -24,7 +24,8 @@ UPDATES = SAMPLES // BATCH // 2  # of a pipeline in an epoch
 def train(name: str, argv: list[str], **options: Any) -> None:
     from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 
-    PartialReduce.partners, PartialReduce.equal_batches = "all", True
+    PartialReduce.partners = "all"
+    PartialReduce.equal_batches = True
     unequal_script.train(name, argv, batch_size=BATCH, sampler=range(SAMPLES), **options)
 
 
@@ -37,7 +38,9 @@ def dispatched(*folders: str) -> list[list[int]]:
 
 def plain_training(batches: list[list[int]], *, every: int, diloco: bool = False) -> dict[str, torch.Tensor]:
     """Average two models after `every` updates, with DiLoCo's outer step or without, and after each epoch."""
-    models, anchor, data = [Tied(), Tied()], Tied(), rows()
+    models = [Tied(), Tied()]
+    anchor = Tied()
+    data = rows()
     optimizers = [sgd(model) for model in models]
     outer = torch.optim.SGD(anchor.parameters(), 0.7, momentum=0.9, nesterov=True)
     clipped = 0

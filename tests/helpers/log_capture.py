@@ -16,7 +16,8 @@ def logged_lines() -> Iterator[list[str]]:
         def emit(self, record: logging.LogRecord) -> None:
             found.append(record.getMessage())
 
-    logger, handler = logging.getLogger("pipeline"), Collector()
+    logger = logging.getLogger("pipeline")
+    handler = Collector()
     logger.addHandler(handler)
     try:
         yield found

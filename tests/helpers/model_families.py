@@ -26,7 +26,8 @@ def text(n, other):
     ids = torch.randint(3, 90, (n, 19 if other else 12))
     mask = torch.ones_like(ids)
     if other:
-        ids[0, -4:], mask[0, -4:] = 1, 0
+        ids[0, -4:] = 1
+        mask[0, -4:] = 0
     return {"input_ids": ids, "attention_mask": mask, "labels": ids.masked_fill(mask == 0, -100)}
 
 
@@ -57,7 +58,8 @@ def vectors(n, other):
 
 def with_image_tokens(n, other):
     batch = text(n, other)
-    batch["input_ids"][:, 1:5], batch["labels"][:, 1:5] = 95, -100
+    batch["input_ids"][:, 1:5] = 95
+    batch["labels"][:, 1:5] = -100
     return batch
 
 
@@ -95,7 +97,8 @@ class UNet(nn.Module):
         self.out = nn.Conv2d(4, 1, 1)
 
     def forward(self, x):
-        h, skips = x, []
+        h = x
+        skips = []
         for block in self.down[:-1]:
             skips.append(block(h))
             h = F.max_pool2d(skips[-1], 2)
@@ -136,8 +139,10 @@ class Stack(nn.Module):
 
     def __init__(self, body, layer=nn.Linear):
         super().__init__()
-        self.layers, self.head = nn.ModuleList(layer(6, 6) for _ in range(4)), nn.Linear(6, 10)
-        self.gain, self.body = nn.Parameter(torch.rand(6) + 0.5), body
+        self.layers = nn.ModuleList(layer(6, 6) for _ in range(4))
+        self.head = nn.Linear(6, 10)
+        self.gain = nn.Parameter(torch.rand(6) + 0.5)
+        self.body = body
         self.register_buffer("shift", torch.rand(6))
         self.register_buffer("average", torch.zeros(6))
 

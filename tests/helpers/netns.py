@@ -228,7 +228,8 @@ def random_addresses(names: Sequence[str]) -> tuple[dict[str, str], dict[str, st
     """Return addresses by host in an unused subnet of 10.0.0.0/8, and in a private IPv6 subnet."""
     used = subprocess.run(["ip", "-o", "addr"], capture_output=True, text=True, timeout=20).stdout
     while True:
-        a, b = RANDOM.randrange(64, 250), RANDOM.randrange(1, 250)
+        a = RANDOM.randrange(64, 250)
+        b = RANDOM.randrange(1, 250)
         if f" 10.{a}.{b}." not in used:
             break
     v6 = f"fd{RANDOM.getrandbits(8):02x}:{RANDOM.getrandbits(16):x}:{RANDOM.getrandbits(16):x}::"
@@ -247,7 +248,8 @@ def build(net: TwoHosts) -> None:
     shell("ip", "link", "add", bridge, "type", "bridge")
     shell("ip", "link", "set", bridge, "up")
     for i, host in enumerate(net.addresses):
-        space, veth = net.namespace(host), f"{PREFIX}{net.tag}{i}"
+        space = net.namespace(host)
+        veth = f"{PREFIX}{net.tag}{i}"
         shell("ip", "netns", "add", space)
         shell("ip", "link", "add", veth, "type", "veth", "peer", "name", "e0", "netns", space)
         shell("ip", "link", "set", veth, "master", bridge, "up")
@@ -271,7 +273,8 @@ def write_etc(net: TwoHosts, host: str) -> None:
 
 
 def start_sshd(net: TwoHosts, host: str) -> None:
-    config, log = net.folder / f"sshd.{host}.conf", net.folder / f"sshd.{host}.log"
+    config = net.folder / f"sshd.{host}.conf"
+    log = net.folder / f"sshd.{host}.log"
     more = f"SetEnv TMPDIR={net.local}" if net.has_private_disks else f"SetEnv XDG_STATE_HOME={net.folder}"
     config.write_text(SSHD_CONFIG.format(folder=net.folder, name=host, more=more))
     argv = [str(find("sshd")), "-D", "-e", "-f", str(config)]

@@ -19,7 +19,9 @@ from torch import nn
 import heturun
 from pipeline.errors import UserError
 
-VOCABULARY, WIDTH, IGNORED = 23, 16, -100
+VOCABULARY = 23
+WIDTH = 16
+IGNORED = -100
 
 
 class Tagger(nn.Module):
@@ -81,10 +83,12 @@ def make_pipeline(model, optimizer, **options):
 
 def plain_loop(steps, *, clip=None):
     """Train on each step's batches, one per pipeline; return the model and the loss of every batch."""
-    model, losses = make_model(), []
+    model = make_model()
+    losses = []
     optimizer, scheduler = make_optimizer(model)
     for batches in steps:
-        means, counts = [token_loss(model, batch) for batch in batches], [count_tokens(batch) for batch in batches]
+        means = [token_loss(model, batch) for batch in batches]
+        counts = [count_tokens(batch) for batch in batches]
         (sum(mean * count for mean, count in zip(means, counts, strict=True)) / sum(counts)).backward()
         if clip is not None:
             nn.utils.clip_grad_norm_(model.parameters(), clip)
@@ -104,13 +108,15 @@ def refusal(call):
     return ""
 
 
-ROWS, HELD_OUT = make_rows(74), make_rows(13, seed=2)
+ROWS = make_rows(74)
+HELD_OUT = make_rows(13, seed=2)
 RANK = int(os.environ.get("RANK", "0"))
 
 
 def synchronous():
     """Every rank starts from other weights. The second epoch is undone by a load, and the main rank alone exports."""
-    model, seen = make_model(seed=RANK), {"batches": [], "losses": []}
+    model = make_model(seed=RANK)
+    seen = {"batches": [], "losses": []}
     optimizer, scheduler = make_optimizer(model)
     pipe = make_pipeline(model, optimizer, clip_grad_norm=0.5)
     for keeps in (True, False, True):
@@ -133,7 +139,8 @@ def synchronous():
 
 def elastic():
     """Pipeline 1 is slow. The second and the last pass are left early; the third has two steps a batch."""
-    model, seen = make_model(seed=RANK), {"rows": [], "losses": [], "progress": []}
+    model = make_model(seed=RANK)
+    seen = {"rows": [], "losses": [], "progress": []}
     pipe = make_pipeline(model, torch.optim.AdamW(model.parameters(), lr=0.02), batch_size=4, epochs=4)
     rows = make_rows(160)
     seen["before"] = pipe.evaluate(HELD_OUT)
@@ -144,12 +151,14 @@ def elastic():
         kept = batch["labels"] != IGNORED
         seen["rows"] += [tokens[mask].tolist() for tokens, mask in zip(batch["tokens"], kept, strict=True)]
         seen["inside"] = [refusal(lambda: pipe.evaluate(HELD_OUT)), refusal(lambda: pipe.save("checkpoints"))]
-    seen["after"], seen["steps"] = pipe.evaluate(HELD_OUT), pipe.steps
+    seen["after"] = pipe.evaluate(HELD_OUT)
+    seen["steps"] = pipe.steps
     pipe.save("checkpoints")
     for batch in islice(pipe.batches(rows), 3):
         pipe.step(batch)
     pipe.load("checkpoints")
-    seen["loaded"], seen["epoch"] = pipe.evaluate(HELD_OUT), pipe.epoch
+    seen["loaded"] = pipe.evaluate(HELD_OUT)
+    seen["epoch"] = pipe.epoch
     for batch in pipe.batches(rows[:40]):
         pipe.step(batch)
         pipe.step(batch)

@@ -50,8 +50,11 @@ def status(name: str) -> int:
 def main() -> None:
     config = json.loads(sys.argv[1])
     torch.set_num_threads(1)
-    model, batch, counts = make_model(config["model"], **config["options"]), config["batch"], config["counts"]
-    schedule, worker = SCHEDULES[config["schedule"]], config["worker"]
+    model = make_model(config["model"], **config["options"])
+    batch = config["batch"]
+    counts = config["counts"]
+    schedule = SCHEDULES[config["schedule"]]
+    worker = config["worker"]
     shape = PipelineSpec(stages=len(counts), microbatches=config["microbatches"])
     criterion = Classification()
     labels = (torch.zeros(batch, dtype=torch.long),)
@@ -72,7 +75,8 @@ def main() -> None:
         for block in model.blocks:
             tensor = block.build()(tensor)
             ends.append((batch, *tensor.shape[1:]))
-    first, last = sum(counts[:worker]), sum(counts[: worker + 1])
+    first = sum(counts[:worker])
+    last = sum(counts[: worker + 1])
     transport: Any = ZeroTransport([ends[first]], [ends[last]])
     Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
     before = status("VmRSS")

@@ -204,7 +204,8 @@ class Unsplit:
 
     def _versions(self, stage: int) -> list[int]:
         shape = PipelineSpec(stages=len(self.job.counts))
-        updates, result = 0, []
+        updates = 0
+        result = []
         for action in updates_of(SCHEDULES[self.job.schedule], shape, stage, range(self.job.count)):
             if action.op.value == "U":
                 updates += 1

@@ -32,7 +32,8 @@ class Experts(nn.Module):
 
     def __init__(self, inputs, outputs, seed, *, last=False):
         super().__init__()
-        self.experts, self.last = nn.ModuleList(nn.Linear(inputs, outputs) for _ in range(4)), last
+        self.experts = nn.ModuleList(nn.Linear(inputs, outputs) for _ in range(4))
+        self.last = last
         generator = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
             parameter.data = torch.randn(parameter.shape, generator=generator) / 2
@@ -51,9 +52,11 @@ def samples(size=44, *, ignored=True):
     In batches of 16, expert 1 is used by one sample of batch 1, and expert 2 by one of batch 2. With `ignored`, the
     second half of batch 1 has only one label that counts.
     """
-    x, labels = torch.randn(size, 7, generator=torch.Generator().manual_seed(0)), torch.arange(size) % 3
+    x = torch.randn(size, 7, generator=torch.Generator().manual_seed(0))
+    labels = torch.arange(size) % 3
     x[:, -1] = 0
-    x[1, -1], x[30, -1] = 1, 2
+    x[1, -1] = 1
+    x[30, -1] = 2
     if ignored:
         labels[8:15] = labels[17:20] = -100
     return x, labels
@@ -81,7 +84,8 @@ def initial_model():
 
 def plain_loop(x, labels, *, batch=16):
     """Train with plain PyTorch. Return the model and the loss of every update."""
-    model, losses = initial_model(), []
+    model = initial_model()
+    losses = []
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)
     for _ in range(EPOCHS):
         for inputs, targets in zip(x.split(batch), labels.split(batch), strict=True):
@@ -94,7 +98,8 @@ def plain_loop(x, labels, *, batch=16):
 
 
 def main():
-    folder, weights = Path(sys.argv[1]), {}
+    folder = Path(sys.argv[1])
+    weights = {}
     with report_failures():
         settings = tiny_settings(folder, **{**RECIPE, **json.loads(sys.argv[2])})
         world = join_world(settings.placement, timeout_s=60, directory=ROOT)

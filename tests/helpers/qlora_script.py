@@ -76,7 +76,9 @@ def main() -> None:
     from pipeline.api import final_weights
     from pipeline.train.saving.stateful import StageReplicaState
 
-    sent, gather, serve = set(), final_weights.gather_weights, StageReplicaState.state_dict
+    sent = set()
+    gather = final_weights.gather_weights
+    serve = StageReplicaState.state_dict
     final_weights.gather_weights = lambda own, *rest, **named: sent.update(own) or gather(own, *rest, **named)
     StageReplicaState.state_dict = lambda self: (state := serve(self), sent.update(state[0]))[0]
     model = with_lora(on_meta(os.environ.get("QUANTISATION")))

@@ -21,7 +21,9 @@ from tests.helpers.sync_harness import Replicas
 
 Rows = NDArray[np.float64]  # (replicas, weights)
 Compressing = Callable[[Rows], Rows]
-REPLICAS, WEIGHTS, RATE = 8, 12, 0.05
+REPLICAS = 8
+WEIGHTS = 12
+RATE = 0.05
 
 
 def gradients(x: Rows, step: int) -> Rows:

@@ -12,7 +12,9 @@ from tokenizers import Tokenizer, models
 
 from datasets import Dataset
 
-FIRST_FAULT, SECOND_FAULT, STEPS = 3, 6, 8
+FIRST_FAULT = 3
+SECOND_FAULT = 6
+STEPS = 8
 
 
 class Faults(transformers.TrainerCallback):

@@ -17,7 +17,10 @@ from torch.utils.data import SequentialSampler, TensorDataset
 
 import heturun
 
-GLOBAL_BATCH, STEPS, WIDTH, BLOCKS = 24, 300, 12, 6
+GLOBAL_BATCH = 24
+STEPS = 300
+WIDTH = 12
+BLOCKS = 6
 SLEEP_S = 0.004  # per block and sample, until the file `FAST` exists
 FAST, RAISES = "REPLAN_FAST", "REPLAN_RAISES"  # variables that name files
 
@@ -29,7 +32,8 @@ def exists(variable: str) -> bool:
 class Block(nn.Module):
     def __init__(self, sleep_s: float) -> None:
         super().__init__()
-        self.linear, self.sleep_s = nn.Linear(WIDTH, WIDTH), sleep_s
+        self.linear = nn.Linear(WIDTH, WIDTH)
+        self.sleep_s = sleep_s
 
     def forward(self, x):
         if exists(RAISES):
@@ -40,7 +44,8 @@ class Block(nn.Module):
 
 def make_model(sleep_s: float = 0.0) -> nn.Module:
     torch.manual_seed(0)
-    embedding, head = nn.Embedding(20, WIDTH), nn.Linear(WIDTH, 20, bias=False)
+    embedding = nn.Embedding(20, WIDTH)
+    head = nn.Linear(WIDTH, 20, bias=False)
     head.weight = embedding.weight
     return nn.Sequential(embedding, *(Block(sleep_s) for _ in range(BLOCKS)), head)
 
@@ -55,7 +60,8 @@ def make_optimizer(model: nn.Module):
 
 
 def plain_weights() -> dict[str, torch.Tensor]:
-    model, data = make_model(), make_data()
+    model = make_model()
+    data = make_data()
     optimizer, scheduler = make_optimizer(model)
     for start in range(0, len(data), GLOBAL_BATCH):
         inputs, labels = data[start : start + GLOBAL_BATCH]
@@ -70,7 +76,8 @@ def plain_weights() -> dict[str, torch.Tensor]:
 if __name__ == "__main__":
     # The layers sleep, so all hosts are equally fast, whatever a matrix product takes on a busy machine.
     mock.patch("pipeline.train.profiling.benchmark._product_s", return_value=0.001).start()
-    model, data = make_model(SLEEP_S), make_data()
+    model = make_model(SLEEP_S)
+    data = make_data()
     optimizer, scheduler = make_optimizer(model)
     heturun.fit(
         model, data, optimizer=optimizer, scheduler=scheduler, sampler=SequentialSampler(data),

@@ -31,7 +31,8 @@ def make_optimizer(model):
 
 
 def plain_weights():
-    model, data = Model(), make_data()
+    model = Model()
+    data = make_data()
     optimizer, scheduler = make_optimizer(model)
     for start in range(0, len(data), GLOBAL_BATCH):
         optimizer.zero_grad()
@@ -60,7 +61,8 @@ def main():
         output_dir=".", per_device_train_batch_size=GLOBAL_BATCH // 2, max_steps=STEPS, max_grad_norm=0,
         train_sampling_strategy="sequential", save_strategy="no", disable_tqdm=True, use_cpu=True, bf16=False,
     )  # fmt: skip
-    model, rows = Model(SLEEP_S * is_first), [{"inputs": x, "labels": y} for x, y in make_data()]
+    model = Model(SLEEP_S * is_first)
+    rows = [{"inputs": x, "labels": y} for x, y in make_data()]
     trainer = heturun.Trainer(model, arguments, train_dataset=rows, optimizers=make_optimizer(model), callbacks=[Steps])
     trainer.train()
     trainer.save_model()

@@ -28,7 +28,8 @@ def main() -> None:
     p2p.set_peers({0: address, 1: p2p.address}, {0: 0, 1: 0}, 0)
     carrier = carrier_module.SharedMemoryCarrier(p2p, "x", {0}, report=sys.exit)
     print(p2p.address, flush=True)
-    weights, broken = torch.ones(SIZE), False
+    weights = torch.ones(SIZE)
+    broken = False
     carrier.average(weights, (0, 1), 0)
     module, name = {"writing": (outbox_module, "copy_pieces"), "reading": (carrier_module, "mean_of")}[where]
     original = getattr(module, name)

@@ -9,14 +9,16 @@ import torch
 from torch import nn
 from torch.utils.data import IterableDataset, default_collate
 
-GLOBAL_BATCH, EPOCHS = 8, 2
+GLOBAL_BATCH = 8
+EPOCHS = 2
 
 
 class Net(nn.Module):
     def __init__(self, norm: bool = False) -> None:
         super().__init__()
         torch.manual_seed(0)
-        self.embed, self.head = nn.Embedding(6, 4), nn.Linear(4, 6, bias=False)
+        self.embed = nn.Embedding(6, 4)
+        self.head = nn.Linear(4, 6, bias=False)
         self.layers = nn.ModuleList(nn.Linear(4, 4) for _ in range(2))
         self.norm = nn.BatchNorm1d(4) if norm else nn.Identity()
         self.head.weight = self.embed.weight
@@ -79,7 +81,8 @@ def main() -> None:
 
     for name in os.environ["RUNS"].split():
         kind, size = name.split("-")
-        model, data = Net(), InOrder(int(size))
+        model = Net()
+        data = InOrder(int(size))
         options = {"loss": mean_loss, "batch_size": 4}
         if kind == "fit":
             heturun.fit(model, data, optimizer=sgd(model), epochs=EPOCHS, **options).export(f"{name}.safetensors")

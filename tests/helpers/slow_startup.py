@@ -45,10 +45,12 @@ def delay(module, name: str, how: str, step: str) -> None:
 
 
 def main(how: str, steps: list[str], flags: list[str]) -> None:
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
     model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(4)))
     data = [(torch.full((4,), index / 8), index % 4) for index in range(8)]
-    optimizer, example = torch.optim.SGD(model.parameters(), lr=0.1), torch.utils.data.default_collate(data[:2])
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    example = torch.utils.data.default_collate(data[:2])
     heturun.cut(model, example)  # imports what the first trace needs
     Path(f"ready{rank}").touch()
     while len(list(Path().glob("ready*"))) < size:  # on a busy machine, imports differ by more than the timeout

@@ -128,7 +128,8 @@ def private_slurm() -> Iterator[Slurm]:
 
 
 def _configure(slurm: Slurm) -> None:
-    folder, addresses = slurm.folder, slurm.net.addresses
+    folder = slurm.folder
+    addresses = slurm.net.addresses
     nodes = [
         f"NodeName={name} NodeHostname={host} NodeAddr={addresses[host]} CPUs=8 RealMemory=16000 Gres=gpu:4"
         for name, host in NODES.items()
@@ -145,7 +146,8 @@ def _configure(slurm: Slurm) -> None:
 
 
 def _start(slurm: Slurm, daemons: list[subprocess.Popen[bytes]]) -> None:
-    folder, deadline = slurm.folder, time.monotonic() + WAIT_S
+    folder = slurm.folder
+    deadline = time.monotonic() + WAIT_S
     log = folder / "daemons.log"
 
     def start(host: str, *argv: str) -> None:

@@ -23,9 +23,11 @@ class Host:
     leaving: bool = False
 
     def __post_init__(self):
-        self.store, listener = SnapshotStore(self.directory / FOLDER), channel.listen(local_only=True)
+        self.store = SnapshotStore(self.directory / FOLDER)
+        listener = channel.listen(local_only=True)
         self.handlers = snapshot_handlers(self.store.directory, lambda request: Peers(request["peers"], KEY.hex()))
-        self.address, self.pending = f"127.0.0.1:{listener.getsockname()[1]}", PendingConnections(listener)
+        self.address = f"127.0.0.1:{listener.getsockname()[1]}"
+        self.pending = PendingConnections(listener)
         self.id = self.address  # so these hosts need no roster
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -47,7 +49,8 @@ class Hosts(dict):
 
     def __init__(self, root, names):
         super().__init__({name: Host(name, root / name) for name in names})
-        self.lost, self.notes = set(), []
+        self.lost = set()
+        self.notes = []
         self.keeper = SnapshotKeeper(self, self.notes.append)
 
     def alive(self):

@@ -34,11 +34,14 @@ class StaleLoop:
             for parameter in nn.ModuleList(modules).parameters():
                 owner.setdefault(parameter, stage)
         self.owned = [(parameter, owner[parameter]) for parameter in self.model.parameters()]
-        self.known, self.good = [0.0] * len(self.stages), 0
+        self.known = [0.0] * len(self.stages)
+        self.good = 0
 
     def train_until_drained(self, updates):
         """Make one update per item: a function from the model to the losses of its micro-batches."""
-        lag, history, reports = len(self.stages), [], []
+        lag = len(self.stages)
+        history = []
+        reports = []
         for n, losses in enumerate(updates):
             if n >= lag:
                 self._learn(*reports[n - lag])
@@ -86,4 +89,5 @@ class StaleLoop:
             if self.scale >= scale:  # else an earlier overflow of this burst has halved it
                 self.scale = scale / 2
         if self.good == self.growth:
-            self.scale, self.good = self.scale * 2, 0
+            self.scale = self.scale * 2
+            self.good = 0

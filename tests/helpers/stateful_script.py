@@ -14,8 +14,10 @@ from torch.utils.data import IterableDataset
 
 import heturun
 
-BATCH, RATE = 4, 0.1
-X, Y = torch.randn(48, 4, generator=torch.Generator().manual_seed(1)), torch.arange(48) % 3
+BATCH = 4
+RATE = 0.1
+X = torch.randn(48, 4, generator=torch.Generator().manual_seed(1))
+Y = torch.arange(48) % 3
 
 
 class Stream(IterableDataset):
@@ -28,7 +30,8 @@ class Memory(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.linear, self.notes = nn.Linear(4, 4), {"steps": 0, "peak": None, "signs": b""}
+        self.linear = nn.Linear(4, 4)
+        self.notes = {"steps": 0, "peak": None, "signs": b""}
         self.register_buffer("codes", torch.zeros(4))  # written through `.data`
         self.register_buffer("positive", torch.tensor(0))  # assigned anew
         self.register_buffer("bank", None)  # filled later, and growing
@@ -44,9 +47,11 @@ class Memory(nn.Module):
     def forward(self, x):
         h = self.linear(x)
         if self.training:
-            seen, notes = h.detach(), self.notes
+            seen = h.detach()
+            notes = self.notes
             self.codes.data.lerp_(seen.mean(0), 0.5)
-            self.positive, self.waiting = self.positive + (seen > 0).sum(), None
+            self.positive = self.positive + (seen > 0).sum()
+            self.waiting = None
             rows = seen[seen[:, 0] >= seen[:, 0].mean()]
             self.bank = rows if self.bank is None else torch.cat([self.bank, rows])
             peak = seen.amax(0) if notes["peak"] is None else notes["peak"].maximum(seen.amax(0))
@@ -110,7 +115,8 @@ def own_loop(model, export=None, **options):
 
 
 def main(kind, *argv):
-    model, options = build(), {"argv": argv, "batch_size": BATCH, "microbatches": 1}
+    model = build()
+    options = {"argv": argv, "batch_size": BATCH, "microbatches": 1}
     if kind == "fit":
         sgd = {"optimizer": "sgd", "learning_rate": RATE, "momentum": 0, "lr_schedule": "constant"}
         result = heturun.fit(model, Stream(), **sgd, **options)

@@ -20,7 +20,9 @@ def top_k(x: Tensor, fraction: float = 1 / 64, values: Callable[[Tensor], Tensor
 
 def fragments_of(parameters: Sequence[Tensor], count: int) -> list[list[tuple[int, slice]]]:
     """Return the (parameter, elements) of each fragment; a parameter or a row is where its middle is."""
-    total, start, found = sum(each.numel() for each in parameters), 0, [{} for _ in range(count)]
+    total = sum(each.numel() for each in parameters)
+    start = 0
+    found = [{} for _ in range(count)]
     for index, parameter in enumerate(parameters):
         width = parameter[0].numel() if parameter.numel() > total / count else parameter.numel()
         for first in range(0, parameter.numel(), width):
@@ -57,10 +59,14 @@ class StreamingLoop:
         self.fragments = fragments_of(replicas[0], fragments)
         self.anchor, self.momentum = [each.clone() for each in self.x[0]], [each * 0 for each in self.x[0]]
         self.errors = [[each * 0 for each in x] for x in self.x]
-        self.steps, self.overlap, self.compress, self.sparse = steps, overlap, compress, sparse
+        self.steps = steps
+        self.overlap = overlap
+        self.compress = compress
+        self.sparse = sparse
         self.samples = samples or [1] * len(replicas)
         self.updates = [[0] * len(replicas) for _ in self.fragments]
-        self.step, self.pending = 0, []
+        self.step = 0
+        self.pending = []
 
     def after_update(self, only=None):
         """`only` lists the replicas that have made a surplus update at the end of a segment, which has no round."""
@@ -90,7 +96,8 @@ class StreamingLoop:
         weights = [count * samples for count, samples in zip(self.updates[number], self.samples, strict=True)]
         self.updates[number] = [0] * len(self.x)
         for index, span in self.fragments[number]:
-            sent, mean = [x[index][span].clone() for x in self.x], 0
+            sent = [x[index][span].clone() for x in self.x]
+            mean = 0
             for own, errors, weight in zip(sent, self.errors, weights, strict=True):
                 if not weight:
                     continue

@@ -15,7 +15,11 @@ from torch import nn
 
 from tests.helpers.streaming_loop import StreamingLoop
 
-WORDS, WIDTH, BATCH, RATE, CLIP = 24, 8, 4, 0.02, 1.0
+WORDS = 24
+WIDTH = 8
+BATCH = 4
+RATE = 0.02
+CLIP = 1.0
 
 
 class Model(nn.Module):
@@ -47,7 +51,8 @@ def rows(count: int) -> list[dict[str, torch.Tensor]]:
 
 def plain_training(updates: int, ends: tuple[int, ...], sizes: tuple[int, ...], **options: object) -> Model:
     """Return the model after `updates` updates of replicas with these batch sizes; segments end after `ends`."""
-    models, data = [copy.deepcopy(make_model()) for _ in sizes], iter(rows(updates * sum(sizes)))
+    models = [copy.deepcopy(make_model()) for _ in sizes]
+    data = iter(rows(updates * sum(sizes)))
     trained = [[each for each in model.parameters() if each.requires_grad] for model in models]
     optimizers = [torch.optim.AdamW(each, lr=RATE, weight_decay=0.0) for each in trained]
     loop = StreamingLoop(trained, samples=sizes, **options)

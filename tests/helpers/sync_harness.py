@@ -59,7 +59,8 @@ class Replicas:
         lost: Collection[int] = (),
     ) -> None:
         self.models = dict(enumerate(models))
-        self.groups, self.lost = groups, lost
+        self.groups = groups
+        self.lost = lost
         self.hosts = hosts or [""] * len(models)
         self._given = dict(self.models)
         self.rounds: list[tuple[str, tuple[int, ...]]] = []  # (scope, members) of every group, in order
@@ -111,7 +112,8 @@ class Replicas:
                 advance(pipeline, answer, method)
 
     def _adopt(self, pipeline: int, result: Tensor) -> None:
-        given, now = self._given[pipeline], self.models[pipeline]
+        given = self._given[pipeline]
+        now = self.models[pipeline]
         self.models[pipeline] = result if now is given else now + (result - given)
 
     def _replies(self, requests: Mapping[int, Request]) -> dict[int, tuple[str, Any]]:

@@ -32,7 +32,8 @@ def plain_training(model, optimizer, steps, batch=BATCH, loss=lambda model, batc
 
 def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, processing_class=None, **options):
     """Return each pipeline's weights after training."""
-    settings, weights = resolve_options(options).settings, [{} for _ in range(pipelines)]
+    settings = resolve_options(options).settings
+    weights = [{} for _ in range(pipelines)]
 
     def collect(trainer):
         state = trainer.stage.model_state().items()

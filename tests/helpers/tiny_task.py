@@ -89,7 +89,8 @@ def tiny_task(
     model = mlp(
         inputs=12, width=16, depth=BLOCKS, num_classes=5, activation="tanh", batchnorm=batchnorm, dropout=dropout
     )
-    train_points, val_points = Points.make(train_size, 1), Points.make(val_size, 2)
+    train_points = Points.make(train_size, 1)
+    val_points = Points.make(val_size, 2)
     return Task(model=model, criterion=Masked() if masked else Classification(), train=train_points, val=val_points)
 
 
@@ -129,7 +130,9 @@ def losses(folder: Path) -> list[float]:
 
 
 def main() -> None:
-    folder, values, task = Path(sys.argv[1]), json.loads(sys.argv[2]), json.loads(sys.argv[3])
+    folder = Path(sys.argv[1])
+    values = json.loads(sys.argv[2])
+    task = json.loads(sys.argv[3])
     torch.set_num_threads(1)
     with report_failures(), without_plots():
         settings = tiny_settings(folder, **values)

@@ -72,7 +72,9 @@ class Run:
     """The classes and arguments of one scenario. With `stock`, it has the global batch of so many pipelines."""
 
     def __init__(self, name, base, stock):
-        self.folder, self._base, self._stock = Path(base.output_dir, name), base, stock
+        self.folder = Path(base.output_dir, name)
+        self._base = base
+        self._stock = stock
         self.adapt = (lambda kind: kind) if stock else heturun.adapt_trainer
         self.Trainer = transformers.Trainer if stock else heturun.Trainer
         self.Seq2SeqTrainer = transformers.Seq2SeqTrainer if stock else heturun.Seq2SeqTrainer
@@ -201,7 +203,8 @@ def summarisation(run):
     """`predict_with_generate` with beams, and label smoothing."""
     sizes = {"d_model": 16, "d_kv": 8, "d_ff": 32, "num_layers": 2, "num_heads": 2, "dropout_rate": 0.0}
     config = transformers.T5Config(vocab_size=len(WORDS), decoder_start_token_id=0, **sizes)
-    model, words = transformers.T5ForConditionalGeneration(config), tokenizer()
+    model = transformers.T5ForConditionalGeneration(config)
+    words = tokenizer()
 
     def rows(count, seed):
         return [{"input_ids": ids, "labels": [*ids[::2], 1]} for ids in sequences(count, seed)]
@@ -440,7 +443,8 @@ class At(TrainerCallback):
     """Does something on one rank, at the end of one step."""
 
     def __init__(self, rank, step, action):
-        self._when, self._action = (rank, step), action
+        self._when = (rank, step)
+        self._action = action
 
     def on_step_end(self, args, state, control, model, **_):
         if self._when == (RANK, state.global_step):

@@ -100,7 +100,8 @@ def random_messages_arrive_as_they_were(world: World) -> None:
     rng = random.Random(5)
     for microbatch in range(300):
         source, to = rng.sample(range(STAGES), 2)
-        channel, message = rng.choice("AAAGGTWN"), any_message(rng.randrange(12))
+        channel = rng.choice("AAAGGTWN")
+        message = any_message(rng.randrange(12))
         early = rng.random() < 0.5
         if world.stage == source:
             transport.send(to, channel, microbatch, message)
@@ -118,7 +119,8 @@ def host_data_keep_their_place_among_the_tensors(world: World) -> None:
 
     transport = world.make()
     for microbatch, (size, words) in enumerate([(3, 1), (3, 1), (3, 9), (9000, 9), (9000, 9), (3, 9000)]):
-        tape, tensor = to_host_data([microbatch] * words), tensor_of(microbatch, size)
+        tape = to_host_data([microbatch] * words)
+        tensor = tensor_of(microbatch, size)
         for number, message in enumerate([(tape, tensor), (tensor, tape, tensor, tape), (tape,)], 3 * microbatch):
             if world.stage == 0:
                 transport.send(1, "A", number, message)
@@ -129,7 +131,8 @@ def host_data_keep_their_place_among_the_tensors(world: World) -> None:
 
 
 def a_short_last_batch_and_back(world: World) -> None:
-    transport, s = world.make(), world.stage
+    transport = world.make()
+    s = world.stage
     for microbatch, size in enumerate([8, 8, 8, 3, 8, 8, 1, 1, 8]):
         activations = (tensor_of(microbatch, size, 16, 9, 9), tensor_of(microbatch, size, dtype=torch.int64))
         gradients = (tensor_of(-microbatch, size, 16, 9, 9),)
@@ -145,7 +148,8 @@ def a_short_last_batch_and_back(world: World) -> None:
 
 
 def small_messages_change_shape_while_earlier_ones_are_in_flight(world: World) -> None:
-    transport, s = world.make(), world.stage
+    transport = world.make()
+    s = world.stage
     for first, sizes in ((0, (4, 4, 3)), (3, (3, 3, 4))):
         messages = {microbatch: (tensor_of(microbatch, size, 9),) for microbatch, size in enumerate(sizes, first)}
         for microbatch, message in messages.items():
@@ -167,10 +171,12 @@ def compressed_messages_change_shape_and_format(world: World) -> None:
     from pipeline.sync.compression.activations import ActivationCodec
     from pipeline.transport.compressed import CompressedTransport
 
-    codec, s = ActivationCodec("bf16", device=torch.device("cpu")), world.stage
+    codec = ActivationCodec("bf16", device=torch.device("cpu"))
+    s = world.stage
     transport = CompressedTransport(world.make(), codec, peers=range(STAGES))
     for microbatch, size in enumerate([8, 8, 8, 1, 1, 4, 4, 40, 8, 8, 8]):
-        x, mask = tensor_of(microbatch, size, 16, 9, 9), tensor_of(microbatch, size, dtype=torch.bool)
+        x = tensor_of(microbatch, size, 16, 9, 9)
+        mask = tensor_of(microbatch, size, dtype=torch.bool)
         x[0, 0, 0, 0] = -torch.inf if microbatch == 9 else 0.5
         rounded = x if size == 1 or microbatch == 9 else x.bfloat16().float()
         if s > 0:
@@ -310,12 +316,14 @@ def waiting_ends_at_the_deadline_and_names_the_peer(world: World, *, oversubscri
     transport.send((world.stage - 1) % STAGES, "G", 6, (tensor_of(1, 3),))
     transport.recv(source, "G", 6)
     world.barrier()
-    clock, cpu = time.perf_counter(), world.cpu_time()
+    clock = time.perf_counter()
+    cpu = world.cpu_time()
     with lost(
         f"^stage {world.stage} of pipeline 4 waited 1.5 s for gradient 7 from stage {source} \\({HOSTS[source]}\\)"
     ):
         transport.recv(source, "G", 7)
-    waited, burnt = time.perf_counter() - clock, world.cpu_time() - cpu
+    waited = time.perf_counter() - clock
+    burnt = world.cpu_time() - cpu
     assert 1.4 <= waited < 10, f"the deadline of 1.5 s came after {waited:.2f} s"
     assert burnt / waited < 0.25, f"waiting {waited:.2f} s took {burnt:.2f} s of CPU"
     world.barrier()
@@ -346,7 +354,8 @@ def a_killed_peer_is_missed(world: World) -> None:
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:
     """Runs the NCCL transport over Gloo groups, where every exchange blocks the host until it completes."""
-    transport, peer = world.make(carried=True, stages_per_worker=2), 1 - world.stage
+    transport = world.make(carried=True, stages_per_worker=2)
+    peer = 1 - world.stage
 
     def message(sender: int, number: int) -> tuple[Tensor, ...]:
         images = torch.full((number + 1, 3, 2, 2), float(sender)).to(memory_format=torch.channels_last)
@@ -374,7 +383,8 @@ def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
 
     Otherwise the owner of BERT's tied embeddings would keep copies that the borrower has long received.
     """
-    transport, kept = world.make(), []
+    transport = world.make()
+    kept = []
     for number in range(6):
         if world.stage == 0:
             heavy = torch.ones(1 << 20)
@@ -478,7 +488,8 @@ def gloo_world(folder: Path) -> World:
     from pipeline.transport.protocol import WorkerId
     from pipeline.transport.torch_dist import TorchTransport
 
-    stage, stages = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    stage = int(os.environ["RANK"])
+    stages = int(os.environ["WORLD_SIZE"])
     store = dist.FileStore(str(folder / "store"), stages)
     dist.init_process_group("gloo", store=store, rank=stage, world_size=stages)
     rounds = iter(range(1 << 30))

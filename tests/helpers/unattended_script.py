@@ -24,7 +24,10 @@ class Faults(torch.utils.data.Dataset[Any]):
     """The data set, and a hook of the optimiser."""
 
     def __init__(self, folder: Path, fault: str, model: nn.Module) -> None:
-        self.folder, self.fault, self.model, self.updates = folder, fault, model, 0
+        self.folder = folder
+        self.fault = fault
+        self.model = model
+        self.updates = 0
         first_life = os.environ.get("HETURUN_INCARNATION", "0") == "0"
         self.victim = first_life and (fault.startswith("all") or os.environ["HETURUN_PIPELINE"] == "0")
 
@@ -54,10 +57,12 @@ class Faults(torch.utils.data.Dataset[Any]):
 
 
 def main() -> None:
-    folder, fault = Path(sys.argv[1]), sys.argv[2]
+    folder = Path(sys.argv[1])
+    fault = sys.argv[2]
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 3))
-    faults, optimizer = Faults(folder, fault, model), torch.optim.AdamW(model.parameters(), 0.02)
+    faults = Faults(folder, fault, model)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     optimizer.register_step_post_hook(faults.after_step)
     while fault == "late" and os.environ["HETURUN_INCARNATION"] != "0" and not (folder / "finished").exists():
         time.sleep(0.05)

@@ -14,7 +14,10 @@ from typing import Any
 import torch
 from torch import nn
 
-SAMPLES, WORDS, WIDTH, MAX_NORM = 16, 50, 8, 0.3
+SAMPLES = 16
+WORDS = 50
+WIDTH = 8
+MAX_NORM = 0.3
 BLOCKS = 7
 
 
@@ -63,7 +66,9 @@ def sgd(model: nn.Module) -> torch.optim.SGD:
 
 def plain_training(steps: int, **options: bool) -> tuple[dict[str, torch.Tensor], list[float]]:
     """Return the state after full-batch SGD, and the loss after each step."""
-    model, (inputs, labels), losses = Tied(**options), torch.utils.data.default_collate(rows()), []
+    model = Tied(**options)
+    (inputs, labels) = torch.utils.data.default_collate(rows())
+    losses = []
     optimizer = sgd(model)
     for _ in range(steps):
         optimizer.zero_grad()

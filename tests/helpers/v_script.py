@@ -9,7 +9,11 @@ from pathlib import Path
 import torch
 from torch import nn
 
-SAMPLES, WORDS, RATE, MAX_NORM, EPOCHS = 8, 4000, 0.5, 0.3, 4
+SAMPLES = 8
+WORDS = 4000
+RATE = 0.5
+MAX_NORM = 0.3
+EPOCHS = 4
 
 
 class Tied(nn.Module):
@@ -43,7 +47,9 @@ def sgd(model: nn.Module) -> torch.optim.SGD:
 
 def plain_training() -> tuple[dict[str, torch.Tensor], list[float]]:
     """Return the state after full-batch SGD in plain PyTorch, and the loss after each step."""
-    model, (inputs, labels), losses = Tied(), torch.utils.data.default_collate(rows()), []
+    model = Tied()
+    (inputs, labels) = torch.utils.data.default_collate(rows())
+    losses = []
     optimizer = sgd(model)
     for _ in range(EPOCHS):
         optimizer.zero_grad()

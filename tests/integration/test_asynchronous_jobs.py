@@ -34,7 +34,8 @@ def test_a_resumed_run_equals_the_uninterrupted_run(tmp_path, layout, launcher, 
     options = {"clip_grad_norm": 0.05, "checkpoint_every": 4, "keep": 99, "epochs": 1, "validate_every": 0, **values}
     options |= {"task": {"train_size": 64 * int(layout[-1])}, "launcher": launcher}
     options["words"] = ("--sync", values.get("sync", "allreduce"))
-    whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
+    whole = tmp_path / "whole" / "ck"
+    resumed = tmp_path / "resumed" / "ck"
     assert "norm rule lagged" in heturun(whole.parent, layout, checkpoint=str(whole), **options)
     text = heturun(resumed.parent, layout, checkpoint=str(resumed), resume=str(whole / "step-00000004"), **options)
     assert "after 4 updates, with gradient norms" in text

@@ -44,7 +44,8 @@ def lines(path):
 
 
 def assert_equals_plain_loop(folder, batches):
-    found, (expected, rates) = load_file(folder / "model.safetensors"), script.plain_loop(batches)
+    found = load_file(folder / "model.safetensors")
+    (expected, rates) = script.plain_loop(batches)
     assert lines(folder / "rates.txt") == rates
     torch.testing.assert_close({name: found[name] for name in expected}, expected, atol=1e-5, rtol=0)
 
@@ -87,7 +88,8 @@ def test_a_killed_trainer_is_relaunched_and_resumes_its_last_checkpoint(tmp_path
     command = ("-w", "2", "--replan", sys.executable, script.__file__, "trainer", "4", "--placement", "1x2")
     done = heturun(*command, cwd=tmp_path, KILLS="1", KEYWORDS='{"save_steps": 3}')
     assert done.returncode == 0 and "relaunch 1" in done.stdout + done.stderr, done.stdout + done.stderr
-    batches, rates = lines(tmp_path / "batches.txt"), lines(tmp_path / "rates.txt")
+    batches = lines(tmp_path / "batches.txt")
+    rates = lines(tmp_path / "rates.txt")
     assert batches.pop(3) == batches[3] and rates.pop(3) == rates[3] and len(batches) == 10
     (tmp_path / "rates.txt").write_text("\n".join(map(str, rates)))
     assert_equals_plain_loop(tmp_path, batches)
@@ -99,7 +101,8 @@ def test_a_trainer_under_local_sgd_is_drained_to_take_back_a_pipeline_and_repeat
     done = heturun(*command, "--placement", "1x2", cwd=tmp_path)
     assert done.returncode == 0 and "relaunch 1" in done.stdout + done.stderr, done.stdout + done.stderr
     assert lines(tmp_path / "steps.txt") == list(range(1, replan_trainer.STEPS + 1))
-    found, expected = load_file(tmp_path / "model.safetensors"), replan_trainer.plain_weights()
+    found = load_file(tmp_path / "model.safetensors")
+    expected = replan_trainer.plain_weights()
     torch.testing.assert_close({name: found[name] for name in expected}, expected, atol=1e-5, rtol=0)
 
 
@@ -120,7 +123,8 @@ def test_three_replicas_of_local_sgd_share_the_batch_of_two_and_inherit_their_mo
             mean = sum(each.data * len(share) for each, share in zip(copies, shares, strict=True)) / len(batch)
             for each in copies:
                 each.data.copy_(mean)
-    found, expected = load_file(tmp_path / "model.safetensors"), dict(replicas[0][0].named_parameters())
+    found = load_file(tmp_path / "model.safetensors")
+    expected = dict(replicas[0][0].named_parameters())
     torch.testing.assert_close({name: found[name] for name in expected}, expected, atol=1e-5, rtol=0)
 
 

@@ -49,7 +49,9 @@ class Chaos:
     """Injects random faults for `length_s` seconds, only while two or more pipelines are healthy."""
 
     def __init__(self, job: FaultyJob, seed: int, *, length_s: float = LENGTH_S) -> None:
-        self.job, self.random, self._length_s = job, Random(seed), length_s
+        self.job = job
+        self.random = Random(seed)
+        self._length_s = length_s
         self.harmed: dict[int, float] = {}  # pipeline -> end time of its last fault
         self.killed: list[int] = []
         self.frozen: list[int] = []
@@ -65,7 +67,8 @@ class Chaos:
     def strike(self) -> None:
         """Inject one fault, provided that another healthy pipeline remains."""
         healthy = [pipeline for pipeline in range(self.job.pipelines) if self.is_well(pipeline)]
-        victim, stage = self.random.randrange(self.job.pipelines), self.random.randrange(self.job.stages)
+        victim = self.random.randrange(self.job.pipelines)
+        stage = self.random.randrange(self.job.stages)
         if len(healthy) >= 2 and victim in healthy:
             with suppress(ProcessLookupError):  # the worker has finished
                 self.harm(victim, stage)

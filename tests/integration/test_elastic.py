@@ -35,7 +35,8 @@ def test_local_sgd_with_an_average_after_every_step_equals_all_reduce(tmp_path: 
     local = {"local_sgd": True, "local_steps": 1, "checkpoint": str(tmp_path / "a")}
     heturun(tmp_path / "local", "local_1x2", launcher="local", **local, **options)
     heturun(tmp_path / "all", "local_1x2", launcher="threads", checkpoint=str(tmp_path / "b"), **options)
-    one, two = final(tmp_path / "a"), final(tmp_path / "b")
+    one = final(tmp_path / "a")
+    two = final(tmp_path / "b")
     assert_close({k: v for k, v in one.items() if k.startswith("model.")}, two, 1e-6)
 
 
@@ -121,6 +122,7 @@ def test_threads_without_a_synchroniser_weigh_uneven_batches_as_processes_do(tmp
     options: dict[str, Any] = {"task": {"train_size": 96, "masked": True}, "batch_size": 4, "epochs": 1}
     for launcher in ("local", "threads"):
         heturun(tmp_path / launcher, "local_2x2", launcher=launcher, **options)
-    threads, processes = losses(tmp_path / "threads"), losses(tmp_path / "local")
+    threads = losses(tmp_path / "threads")
+    processes = losses(tmp_path / "local")
     assert len(threads) == 12 and [loss is None for loss in threads] == [loss is None for loss in processes]
     assert [x for x in threads if x is not None] == pytest.approx([x for x in processes if x is not None], rel=1e-6)

@@ -409,7 +409,8 @@ def connected_pair() -> tuple[Channel, Channel]:
     client = socket.create_connection(listener.getsockname())
     server, _ = listener.accept()
     listener.close()
-    one, other = Cipher(b"k", b"c", b"n"), Cipher(b"k", b"s", b"n")
+    one = Cipher(b"k", b"c", b"n")
+    other = Cipher(b"k", b"s", b"n")
     return Channel(client, sends=one, receives=other, lost_s=OUTAGE_S), Channel(server, sends=other, receives=one)
 
 

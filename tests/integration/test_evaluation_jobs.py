@@ -35,7 +35,8 @@ def exported(folder):
 
 def test_an_own_loop_evaluates_predicts_and_saves_inside_a_pass(tmp_path):
     ranks = results(tmp_path, "own_loop")
-    model, first = exported(tmp_path), make_model()
+    model = exported(tmp_path)
+    first = make_model()
     batches = [ranks[0]["first"], ranks[2]["first"]]
     (sum(token_loss(first, each) * count_tokens(each) for each in batches) / sum(map(count_tokens, batches))).backward()
     expected = {

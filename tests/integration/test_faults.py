@@ -138,7 +138,8 @@ def test_all_reduce_job_restarts_from_its_checkpoint_and_reaches_the_same_weight
 
 @thorough
 def test_a_coordinator_that_cannot_be_replaced_ends_the_job_at_a_checkpoint_that_resumes(tmp_path: Path) -> None:
-    folder, options = tmp_path / "ck", {"stages": 2, "pipelines": 2, "preduce": True}
+    folder = tmp_path / "ck"
+    options = {"stages": 2, "pipelines": 2, "preduce": True}
     with tiny_job(tmp_path, epoch_s=3.0, checkpoint=str(folder), **options) as job:
         job.wait_for_updates(10, within_s=TIMEOUT_S)
         coordinator = next_coordinator(job, [])
@@ -162,7 +163,9 @@ def test_a_coordinator_that_cannot_be_replaced_ends_the_job_at_a_checkpoint_that
 @thorough
 def test_restarted_pipeline_reads_no_checkpoint(tmp_path: Path) -> None:
     """It copies a live replica, so the directory that the job resumed from may be gone by then."""
-    folder, again, options = tmp_path / "ck", tmp_path / "again", {"pipelines": 2, "preduce": True, "epoch_s": 1.0}
+    folder = tmp_path / "ck"
+    again = tmp_path / "again"
+    options = {"pipelines": 2, "preduce": True, "epoch_s": 1.0}
     again.mkdir()
     with tiny_job(tmp_path, checkpoint=str(folder), **options) as job:
         assert job.finish(within_s=TIMEOUT_S) == 0, job.text()

@@ -51,7 +51,8 @@ def run(folder, *flags):
 def test_updates_equal_those_of_the_joint_batch(tmp_path):
     assert "global batch 8 " in run(tmp_path, "--batch-size", "6,2")
     names = runpy.run_path(str(tmp_path / "my.py"))
-    model, rows = names["Tagger"](), [*names["Rows"]()] * 2
+    model = names["Tagger"]()
+    rows = [*names["Rows"]()] * 2
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for first in range(0, 32, 8):
         optimizer.zero_grad()

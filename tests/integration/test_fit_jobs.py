@@ -52,7 +52,8 @@ def test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage():
     assert "global batch 16" in printed and printed.count("exported") == 1
     assert [each["is_main"] for each in ranks()] == [True, False, False, False]
     assert len({(each["steps"], each["val_loss"]) for each in ranks()}) == 1
-    first, last = ranks()[0]["held"], ranks()[1]["held"]
+    first = ranks()[0]["held"]
+    last = ranks()[1]["held"]
     assert "layers.0.weight" in first and "layers.0.weight" not in last and "layers.1.weight" not in first
 
 

@@ -399,7 +399,8 @@ def test_ssh_failure_is_reported_with_a_remedy(tmp_path: Path) -> None:
 
 def run_with_fake_ssh(does: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a job on a remote host through a fake ssh that executes the shell code `does`."""
-    fake, cluster = folder / "ssh", folder / "c.yml"
+    fake = folder / "ssh"
+    cluster = folder / "c.yml"
     fake.write_text(f'#!/bin/sh\ncase "$*" in *-G*) echo hostname 127.0.0.1; exit;; esac\n{does}\n')
     fake.chmod(0o755)
     cluster.write_text("nodes: [{host: far.invalid, workers: 1, chief: true}]\n")

@@ -59,7 +59,10 @@ class Site:
     """A launcher's directory, a second one for joining hosts, and their temporary directory."""
 
     def __init__(self, root: Path, stack: ExitStack) -> None:
-        self.root, self.stack, self.key_file, self.notes = root, stack, root / "job.key", list[str]()
+        self.root = root
+        self.stack = stack
+        self.key_file = root / "job.key"
+        self.notes = list[str]()
         self.port = free_port()
 
     def members(self, model: str = "llama", *, port: int | None = None, **switches: bool) -> Members:
@@ -83,7 +86,8 @@ class Site:
 
     def attempt(self, members: Members) -> int:
         """Run one pipeline through all members, and return the attempt's number."""
-        number, first = members.begin_attempt(), self.plan
+        number = members.begin_attempt()
+        first = self.plan
         placement = Placement("all", tuple((rcpu(member.name, 0),) for member in members.alive()))
         env = {**first.env, VARIABLE: Attempt(number=number, job=1, partitions=((1,) * placement.size,)).to_json()}
         plan = plan_job(members.cluster(), placement, first.command, directory=first.directory, env=env)
@@ -119,7 +123,9 @@ def test_a_host_joins_with_its_own_command_and_leaves_while_others_are_refused(s
     with site.members() as members:
         assert stat.S_IMODE(site.key_file.stat().st_mode) == 0o600
         (wrong := site.root / "wrong.key").write_text("ab" * 32)
-        stranger, other, guest = site.join(key_file=wrong), site.join("bert"), site.join(HETURUN_TUNNEL="lo")
+        stranger = site.join(key_file=wrong)
+        other = site.join("bert")
+        guest = site.join(HETURUN_TUNNEL="lo")
         site.attempt(members)
         assert ending(other) == (2, "heturun: the launcher refused this host: the model differs")
         wait_until(lambda: len(members.alive()) == 2)
@@ -128,7 +134,8 @@ def test_a_host_joins_with_its_own_command_and_leaves_while_others_are_refused(s
         assert [node.tunnel for node in members.cluster().nodes] == [None, "lo"]
 
         number = site.attempt(members)
-        own, theirs = site.started("launcher"), site.started("elsewhere")
+        own = site.started("launcher")
+        theirs = site.started("elsewhere")
         assert (own["RANK"], own["HF_TOKEN"], own["argv"][0]) == ("0", "secret", "script.py")
         assert (theirs["RANK"], theirs["OWN"], theirs["argv"]) == ("1", "yes", ["other.py", "llama"])
         assert "HF_TOKEN" not in theirs and theirs["HETURUN_ATTEMPT"] == str(number)
@@ -166,7 +173,8 @@ def test_a_launcher_that_gives_up_while_its_service_dials_leaves_nothing(site: S
 @thorough
 def test_a_second_launcher_adopts_the_hosts_unless_it_has_another_model(site: Site) -> None:
     with site.members() as first:
-        guest, number = site.join(), site.attempt(first)
+        guest = site.join()
+        number = site.attempt(first)
         first.remember({"batch": 32})
         wait_until(lambda: len(first.alive()) == 2)
         with (

@@ -131,7 +131,8 @@ def test_workers_that_hold_several_stages_train_the_model_of_one_process_bit_for
 ) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48, "dropout": 0.2}, "clip_grad_norm": 0.5, "epochs": 1}
     options |= {"microbatches": 4}
-    kept, target = str(tmp_path / "two_kept"), tmp_path / "model.safetensors"
+    kept = str(tmp_path / "two_kept")
+    target = tmp_path / "model.safetensors"
     several = {"mpi": INTERLEAVED, "local": INTERLEAVED | {"stages_per_worker": 4, "recompute": True}}[launcher]
     text = heturun(
         tmp_path / "two", "local_2x1", launcher=launcher, checkpoint=kept, export=str(target), **several, **options

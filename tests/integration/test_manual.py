@@ -66,7 +66,8 @@ def test_the_readme_script_trains_and_exports(tmp_path):
 def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path):
     (init,) = [each for each in commands("docs/getting-started/installation.md") if each.startswith("heturun")]
     run(init, tmp_path)
-    project, shown = tmp_path / init.split()[-1], commands("docs/getting-started/quickstart.md")
+    project = tmp_path / init.split()[-1]
+    shown = commands("docs/getting-started/quickstart.md")
     shown += [command for command in commands("README.md") if "--dataset digits" in command]
     assert len(shown) >= 5
     for command in shown:

@@ -60,7 +60,8 @@ def test_all_reduce_equals_a_plain_loop(tmp_path, flags):
 )
 def test_elastic_pipelines_share_each_pass_and_agree_between_passes(tmp_path, flags):
     ranks = results(tmp_path, "elastic", flags)
-    fast, slow = ranks[0], ranks[2]
+    fast = ranks[0]
+    slow = ranks[2]
     assert sorted(fast["rows"] + slow["rows"]) == sorted(row.tolist() for row in make_rows(160))
     if "--local-sgd" in flags:
         assert len(fast["losses"]) == len(slow["losses"])

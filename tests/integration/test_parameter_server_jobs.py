@@ -50,7 +50,8 @@ def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) 
     more = {"launcher": "local", **OPTIONS}
     heturun(tmp_path / "a", "2x1", checkpoint=str(tmp_path / "one"), sync=name, **more)
     heturun(tmp_path / "b", "2x1", checkpoint=str(tmp_path / "two"), **more)
-    one, two = final(tmp_path / "one"), final(tmp_path / "two")
+    one = final(tmp_path / "one")
+    two = final(tmp_path / "two")
     kept = {key: tensor for key, tensor in one.items() if key.startswith("model.")}
     assert_close(kept, {key: two[key] for key in kept}, 1e-6)
 

@@ -20,7 +20,8 @@ from tests.helpers.netns import two_hosts
 from tests.helpers.replan_script import FAST, GLOBAL_BATCH, RAISES, plain_weights
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
-HERE, WAIT_S = "localhost", 40
+HERE = "localhost"
+WAIT_S = 40
 
 
 def script(folder: Path, pipelines: int, *options: str) -> list[str]:
@@ -41,7 +42,8 @@ def finish_like_a_plain_loop(job: ReplanJob) -> None:
 
 
 def top(job: ReplanJob, prefix: Sequence[str] = ()) -> str:
-    argv, environment = [*prefix, *HETURUN, "top", "--once"], clean_environment(TMPDIR=str(job.folder / "tmp"))
+    argv = [*prefix, *HETURUN, "top", "--once"]
+    environment = clean_environment(TMPDIR=str(job.folder / "tmp"))
     return subprocess.check_output([*argv, str(job.process.pid)], env=environment, text=True, timeout=60)
 
 

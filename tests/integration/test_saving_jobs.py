@@ -36,7 +36,8 @@ def test_pipeline_frozen_while_saving_publishes_nothing_and_rejoins(tmp_path: Pa
 
 @thorough
 def test_surviving_pipeline_writes_the_last_checkpoint_and_the_export(tmp_path: Path) -> None:
-    folder, weights = tmp_path / "ck", tmp_path / "w.safetensors"
+    folder = tmp_path / "ck"
+    weights = tmp_path / "w.safetensors"
     options = {"pipelines": 3, "local_sgd": True, "checkpoint": str(folder), "export": str(weights)}
     with tiny_job(tmp_path, epoch_s=1.5, faults={0: "saving", 1: "exporting"}, **options) as job:
         assert job.finish(within_s=TIMEOUT_S) == 0, job.text()

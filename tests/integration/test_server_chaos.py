@@ -109,7 +109,8 @@ def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name
         assert not job.processes(), output
         check_state_transfers(job)
         members = check_final_average(job, epochs - 1)[0][0].values["members"]
-        known, found = acknowledged_pushes(job), ledgers(job)
+        known = acknowledged_pushes(job)
+        found = ledgers(job)
         last = {(pipeline, max(life for other, life in known if other == pipeline)) for pipeline in members}
         assert set(found) == set(range(SERVERS)) - lost_servers(job), output
         for made in (made for slices in found.values() for made in slices.values()):

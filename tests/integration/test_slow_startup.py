@@ -14,13 +14,15 @@ from tests.helpers.heturun_jobs import clean_environment, heturun
 
 pytestmark = pytest.mark.forkable
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/slow_startup.py"))
-STATIC, ELASTIC = "--placement 2x1", "--placement 2x2 --local-sgd"
+STATIC = "--placement 2x1"
+ELASTIC = "--placement 2x2 --local-sgd"
 ALL_STEPS = "cutting tracing profiling checking reading"
 
 
 def run(launcher: str, arguments: str, folder: Path) -> tuple[bool, str]:
     """Return whether all ranks succeeded, and their output. "variables" sets those of torchrun, without an agent."""
-    command, size = [*SCRIPT, *arguments.split()], 4 if "2x2" in arguments else 2
+    command = [*SCRIPT, *arguments.split()]
+    size = 4 if "2x2" in arguments else 2
     if launcher == "heturun":
         done = heturun("-w", str(size), "--launcher", "local", *command, cwd=folder)
         return done.returncode == 0, done.stdout + done.stderr
@@ -33,7 +35,8 @@ def run(launcher: str, arguments: str, folder: Path) -> tuple[bool, str]:
     ]
     if launcher == "torchrun":
         torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", str(size), "--master-port", port]
-        command, environments = [sys.executable, *torchrun, *command[1:]], [clean_environment()]
+        command = [sys.executable, *torchrun, *command[1:]]
+        environments = [clean_environment()]
     with (folder / "output").open("a") as output:
         ranks = [subprocess.Popen(command, env=env, cwd=folder, stdout=output, stderr=output) for env in environments]
     try:

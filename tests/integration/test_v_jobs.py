@@ -47,7 +47,8 @@ def test_the_log_moves_on_when_the_first_pipeline_is_lost_and_that_pipeline_rejo
     metrics = tmp_path / "m.jsonl"
     with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=120.0, restarts=1, metrics=str(metrics), **options) as job:
         job.wait_for_updates(5, within_s=90)
-        copies, killed = len(job.entries("took")), job.kill(0)
+        copies = len(job.entries("took"))
+        killed = job.kill(0)
         job.wait_for("update", 5, pipeline=1, stage=0, after=killed, within_s=90)
         windows = metrics.read_text().count("window")
         job.wait_for_updates(10, after=job.wait_for("joined", 2, pipeline=0, after=killed, within_s=90)[-1].time)

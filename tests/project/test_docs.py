@@ -46,7 +46,8 @@ def page_id(page: Path) -> str:
 
 def code_lines(page: str) -> str:
     """Return the lines of fenced and indented code blocks, unindented and with continuation lines joined."""
-    lines, fenced = [], False
+    lines = []
+    fenced = False
     for line in page.replace("\\\n", " ").splitlines():
         if line.lstrip().startswith("```"):
             fenced = not fenced

@@ -167,7 +167,8 @@ def listed(module: str, names: list[str]) -> bool:
 
 def violation(module: str, name: str) -> str | None:
     """Return why `module` may not import `name` (a module, or a name in one), or None."""
-    package, target = package_of(module), package_of(name)
+    package = package_of(module)
+    target = package_of(name)
     if is_in(name, "heturun"):
         return "pipeline does not know heturun"
     if listed(name, RENAMING):
@@ -195,7 +196,8 @@ def violations(root: Path) -> list[str]:
     """Every line that breaks a rule, as "file:line: text  # what is wrong"."""
     found = []
     for path in sorted((root / "pipeline").rglob("*.py")):
-        where, module = path.relative_to(root), module_name(path, root)
+        where = path.relative_to(root)
+        module = module_name(path, root)
         package = package_of(module)
         if package and package not in LAYERS:
             found.append(f"{where}: {package} is not a known package; add it to LAYERS")

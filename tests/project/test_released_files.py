@@ -101,7 +101,9 @@ def test_a_checkpoint_of_a_user_s_script_resumes_on_one_stage_to_the_result_of_i
     monkeypatch.chdir(tmp_path)
     shutil.copytree(FIXTURES / run / "checkpoint", "checkpoint")
     assert read(dcp.latest("checkpoint") / "checkpoint.json")["format"] == (3 if run == "7a7ab9a0/lora" else 2)
-    kind, reports, load_report = read(FIXTURES / run / "command.json")[1], [], States.load_report
+    kind = read(FIXTURES / run / "command.json")[1]
+    reports = []
+    load_report = States.load_report
     monkeypatch.setattr(States, "load_report", lambda *given: reports.append(load_report(*given)) or reports[-1])
     with without_plots():
         user_script.main(kind, "--max-steps", "8", "--resume", "checkpoint", "--export", "result.safetensors")

@@ -193,7 +193,8 @@ def test_the_seeding_functions_of_the_first_release_give_the_same_numbers():
 class FirstReleaseCriterion:
     """Cross entropy with only the members that release caf1492 used."""
 
-    names, uneven = ("loss", "samples", "correct"), False
+    names = ("loss", "samples", "correct")
+    uneven = False
 
     def count(self, targets):
         return (torch.tensor(float(len(targets[0]))),)

@@ -11,7 +11,10 @@ def _biased(gates, bias):
 
 def _lstm_cell(input_gates, hidden_gates, cx, input_bias=None, hidden_bias=None):
     i, f, g, o = (_biased(input_gates, input_bias) + _biased(hidden_gates, hidden_bias)).chunk(4, 1)
-    i, f, g, o = i.sigmoid(), f.sigmoid(), g.tanh(), o.sigmoid()
+    i = i.sigmoid()
+    f = f.sigmoid()
+    g = g.tanh()
+    o = o.sigmoid()
     cy = f * cx + i * g
     return o * cy.tanh(), cy, torch.cat([i, f, g, o], 1)
 
@@ -28,7 +31,8 @@ def _lstm_cell_backward(grad_hy, grad_cy, cx, cy, workspace, has_bias):
 def _gru_cell(input_gates, hidden_gates, hx, input_bias=None, hidden_bias=None):
     input_r, input_z, input_n = _biased(input_gates, input_bias).chunk(3, 1)
     hidden_r, hidden_z, hidden_n = _biased(hidden_gates, hidden_bias).chunk(3, 1)
-    r, z = (input_r + hidden_r).sigmoid(), (input_z + hidden_z).sigmoid()
+    r = (input_r + hidden_r).sigmoid()
+    z = (input_z + hidden_z).sigmoid()
     n = (input_n + r * hidden_n).tanh()
     return n + z * (hx - n), torch.cat([r, z, n, hx, hidden_n], 1)
 
@@ -36,8 +40,10 @@ def _gru_cell(input_gates, hidden_gates, hx, input_bias=None, hidden_bias=None):
 def _gru_cell_backward(grad_hy, workspace, has_bias):
     r, z, n, hx, hidden_n = workspace.chunk(5, 1)
     grad_n = grad_hy * (1 - z) * (1 - n * n)
-    grad_r, grad_z = grad_n * hidden_n * r * (1 - r), grad_hy * (hx - n) * z * (1 - z)
-    inputs, hidden = torch.cat([grad_r, grad_z, grad_n], 1), torch.cat([grad_r, grad_z, grad_n * r], 1)
+    grad_r = grad_n * hidden_n * r * (1 - r)
+    grad_z = grad_hy * (hx - n) * z * (1 - z)
+    inputs = torch.cat([grad_r, grad_z, grad_n], 1)
+    hidden = torch.cat([grad_r, grad_z, grad_n * r], 1)
     return inputs, hidden, grad_hy * z, *((inputs.sum(0), hidden.sum(0)) if has_bias else (None, None))
 
 

@@ -102,7 +102,8 @@ class _GlooWork:
     """Gloo's all-reduce of a device tensor, which it copies to the host and back on a stream of its own."""
 
     def __init__(self, tensor: Tensor, op, group) -> None:
-        self._stream, self._tensor = streams.Stream(tensor.device), tensor
+        self._stream = streams.Stream(tensor.device)
+        self._tensor = tensor
         self._stream.wait_stream(streams.current_stream(tensor.device))
         streams.block_until(self._stream.clock, "all_reduce over Gloo")
         with streams.lock, _disable_current_modes():

@@ -73,7 +73,9 @@ def _run_rank(request: Request, rank: int) -> int:
     os.environ.update(request.environments[rank])
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR2)
-    status, value, error = 0, None, None
+    status = 0
+    value = None
+    error = None
     try:
         if request.machine is not None:
             request.machine.install()
@@ -84,7 +86,8 @@ def _run_rank(request: Request, rank: int) -> int:
         status = stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except BaseException as raised:
         traceback.print_exc()
-        status, error = 1, f"{type(raised).__name__}: {raised}"
+        status = 1
+        error = f"{type(raised).__name__}: {raised}"
     (request.folder / f"{rank}.result").write_bytes(pickle.dumps((value, error, counters)))
     sys.stdout.flush()
     sys.stderr.flush()

@@ -49,7 +49,8 @@ class SimulatedCuda(TorchDispatchMode):
         return False
 
     def __torch_dispatch__(self, op, subclasses, args=(), kwargs=None):
-        kwargs, name = dict(kwargs or {}), op._opname
+        kwargs = dict(kwargs or {})
+        name = op._opname
         if op.is_view or (torch.Tag.inplace_view in op.tags and name != "resize_") or subclasses:
             return op(*args, **kwargs)
         if name == "is_pinned":
@@ -58,7 +59,9 @@ class SimulatedCuda(TorchDispatchMode):
         if (pinned or name == "_pin_memory") and _is_on_gpu(name, args, kwargs):
             raise Fault(f"only dense CPU tensors can be pinned ({name} at {where()})")
         if name == "_pin_memory":
-            op, pinned, args = torch.ops.aten.clone.default, True, args[:1]
+            op = torch.ops.aten.clone.default
+            pinned = True
+            args = args[:1]
         call = Call(op, args, kwargs)
         if call.gpus or (call.target is not None and call.target.type == "cuda"):
             return call.run_on_device()
@@ -75,7 +78,10 @@ class Call:
     """One operation with its arguments."""
 
     def __init__(self, op, args, kwargs) -> None:
-        self.op, self.name, self.args, self.kwargs = op, op._opname, args, kwargs
+        self.op = op
+        self.name = op._opname
+        self.args = args
+        self.kwargs = kwargs
         schema = op._schema.arguments
         self.given = [*zip(schema, args, strict=False), *((a, kwargs[a.name]) for a in schema if a.name in kwargs)]
         self.operands = [  # (tensor, whether it is written)
@@ -120,13 +126,15 @@ class Call:
 
     def _compute(self, stream: streams.Stream, deferred: bool):
         """Run the CPU kernel on host views of the operands, and return device views of its results."""
-        storages, originals = {}, {}
+        storages = {}
+        originals = {}
 
         def unwrap(tensor):
             if not tensor.is_cuda:
                 return tensor
             view = host_view(tensor)
-            storages[view.untyped_storage()._cdata], originals[id(view)] = tensor.untyped_storage(), tensor
+            storages[view.untyped_storage()._cdata] = tensor.untyped_storage()
+            originals[id(view)] = tensor
             return view
 
         def wrap(tensor):
@@ -140,7 +148,8 @@ class Call:
                 memory_of(new).access(new, stream, True, self.name)
             return new
 
-        args, kwargs = _map(unwrap, self.args), {key: _map(unwrap, value) for key, value in self.kwargs.items()}
+        args = _map(unwrap, self.args)
+        kwargs = {key: _map(unwrap, value) for key, value in self.kwargs.items()}
         if self.target is not None:
             kwargs["device"] = torch.device("cpu")
         if deferred:
@@ -150,7 +159,8 @@ class Call:
 
     def _defer(self, stream: streams.Stream, args, kwargs):
         """Queue the kernel behind the stream's NCCL operations; returns the tensors that it will fill."""
-        op, in_place = self.op, any(write for _, write in self.operands)
+        op = self.op
+        in_place = any(write for _, write in self.operands)
         result = kwargs.get("out", args[0]) if in_place else op(*args, **kwargs)  # for the shapes only
         task = streams.Task(stream, f"{self.name} from {where()}")
 
@@ -190,7 +200,8 @@ class Call:
 
     def _check(self) -> None:
         """Raise `Fault` for arguments that the CPU kernel accepts and the CUDA kernel does not."""
-        name, args = self.name, self.args
+        name = self.name
+        args = self.args
         on_host = [t for t, write in self.operands if not t.is_cuda and (t.dim() or write or name in ("stack", "cat"))]
         if name in INDEXING:
             on_host = [t for t in on_host if t.is_floating_point()] if args[0].is_cuda else [args[0]]
@@ -216,7 +227,8 @@ _NOTHING = contextlib.nullcontext()
 @contextlib.contextmanager
 def _drawing_on(device: torch.device) -> Iterator[None]:
     """Make CPU kernels draw from the device's generator."""
-    generator, kept = generators[device.index], torch.get_rng_state()
+    generator = generators[device.index]
+    kept = torch.get_rng_state()
     torch.set_rng_state(generator.get_state())
     try:
         yield

@@ -17,7 +17,8 @@ class Memory:
     """
 
     def __init__(self, host: UntypedStorage | None = None, stream: Stream | None = None) -> None:
-        self.host, self.stream = host, stream
+        self.host = host
+        self.stream = stream
         self.nbytes = 0 if host is None else host.nbytes()
         counters.allocate(self.nbytes)
         self.recorded: set[int] = set()  # streams given to record_stream

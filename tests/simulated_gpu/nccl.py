@@ -50,7 +50,8 @@ class Connection:
     """One NCCL communicator: a stream, and a Gloo backend that connects in the background."""
 
     def __init__(self, store, rank: int, size: int, device: torch.device, aborted: threading.Event) -> None:
-        self.stream, self.gloo = streams.Stream(device), None
+        self.stream = streams.Stream(device)
+        self.gloo = None
         _connections.append(self)
 
         def connect() -> None:
@@ -67,7 +68,9 @@ class Work:
     """A launched operation or batch."""
 
     def __init__(self, task: streams.Task, outputs: list[Tensor]) -> None:
-        self.task, self.launched, self._outputs = task, time.monotonic(), outputs
+        self.task = task
+        self.launched = time.monotonic()
+        self._outputs = outputs
         self._error: Exception | None = None
         self._ending = threading.Lock()
 
@@ -130,12 +133,16 @@ class ProcessGroupNCCL:
 
     def __init__(self, store, rank: int, size: int, options: Options | timedelta | None = None) -> None:
         self.options = Options(_timeout=options) if isinstance(options, timedelta) else options or Options()
-        self._store, self._rank, self._size = store, rank, size
+        self._store = store
+        self._rank = rank
+        self._size = size
         self._on_timeout = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")  # read here, as torch does
         self._connections: dict[str, Connection] = {}
         self._works: list[Work] = []
         self._batch: list[Operation] | None = None
-        self._eager, self._error, self._aborted = False, ErrorType.SUCCESS, threading.Event()
+        self._eager = False
+        self._error = ErrorType.SUCCESS
+        self._aborted = threading.Event()
         streams.InternalThread(self._watch).start()
 
     def rank(self) -> int:
@@ -163,7 +170,8 @@ class ProcessGroupNCCL:
         return self._transfer(tensors[0], peer, sends=False)
 
     def allreduce(self, tensors: list[Tensor] | Tensor, op=dist.ReduceOp.SUM) -> Work:
-        tensors, options = [tensors] if isinstance(tensors, Tensor) else tensors, dist.AllreduceOptions()
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        options = dist.AllreduceOptions()
         options.reduceOp = getattr(op, "reduceOp", op)
         return self._launch([Operation("all_reduce", [], tensors, lambda gloo, host: gloo.allreduce(host, options))])
 
@@ -184,7 +192,8 @@ class ProcessGroupNCCL:
         self._batch = []
 
     def _group_end(self) -> Work:
-        batch, self._batch = self._batch, None
+        batch = self._batch
+        self._batch = None
         return self._launch(batch)
 
     def abort(self, error: Exception | None = None) -> None:

@@ -60,7 +60,8 @@ def _pretend_context() -> None:
 
 
 def _patch_torch_cuda() -> None:
-    generators, index = kernels.generators, streams.device_index
+    generators = kernels.generators
+    index = streams.device_index
     constants = {
         "is_available": True,
         "is_initialized": True,

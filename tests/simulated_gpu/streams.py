@@ -48,7 +48,9 @@ class Task:
     """The operation last launched on `stream`, which runs once everything before it is complete."""
 
     def __init__(self, stream: Stream, what: str) -> None:
-        self.stream, self.what, self.clock = stream, what, dict(stream.clock)
+        self.stream = stream
+        self.what = what
+        self.clock = dict(stream.clock)
         self.done = threading.Event()
         self.after = unfinished(self.clock)
         _tasks.append(self)
@@ -133,7 +135,8 @@ class Stream:
     """Stands in for `torch.cuda.Stream`."""
 
     def __init__(self, device=None, priority=0) -> None:
-        self.id, self.device = next(_ids), torch.device("cuda", device_index(device))
+        self.id = next(_ids)
+        self.device = torch.device("cuda", device_index(device))
         self.clock: Clock = {}
         self._polled: Clock = {}
         self._entered: list = []
@@ -164,7 +167,8 @@ class Stream:
         host_wait(self.clock, "stream.synchronize")
 
     def query(self) -> bool:
-        before, self._polled = self._polled, dict(self.clock)
+        before = self._polled
+        self._polled = dict(self.clock)
         return poll(self._polled, before == self._polled)
 
     def is_capturing(self) -> bool:
@@ -184,17 +188,20 @@ class Event:
 
     def __init__(self, enable_timing=False, blocking=False, **_) -> None:
         self.clock: Clock = {}
-        self._time, self._polled = 0.0, False
+        self._time = 0.0
+        self._polled = False
 
     def record(self, stream: Stream | None = None) -> None:
         if stream is None:
             need_context(device_index(), "recording an event")
         with lock:
             self.clock = dict((stream or current_stream()).clock)
-        self._time, self._polled = time.perf_counter(), False
+        self._time = time.perf_counter()
+        self._polled = False
 
     def query(self) -> bool:
-        before, self._polled = self._polled, True
+        before = self._polled
+        self._polled = True
         return poll(self.clock, before)
 
     def synchronize(self) -> None:

@@ -128,7 +128,8 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     script_options = _options_with_keywords(plan)
     command, added = _restartable_command(plan, script_options)
     plan = _with_cuda_devices(replace(plan, options=script_options))
-    pods, env = _pods(plan), {**env, **added}
+    pods = _pods(plan)
+    env = {**env, **added}
     name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
     hidden = {each: value for each, value in env.items() if each in options.forwarded or _is_credential(each, value)}
     public = {each: value for each, value in env.items() if each not in hidden and each != "HETURUN_KEY"}
@@ -223,7 +224,9 @@ def _pod(
     mounts: Sequence[_Mount],
     options: PodOptions,
 ) -> dict[str, Any]:
-    pods, grace_s, gpu_ranks = _pods(plan), _grace_s(plan), _on_gpus(plan, plan.processes)
+    pods = _pods(plan)
+    grace_s = _grace_s(plan)
+    gpu_ranks = _on_gpus(plan, plan.processes)
     starts = ["python3", "-m", "heturun.launch.pod", "--leader", f"{name}-0.{name}:{PORT}", "--grace", f"{grace_s:g}"]
     starts += ["--gpu-ranks", _ranks(gpu_ranks)] if gpu_ranks else []
     starts += ["--ranks", *map(_ranks, pods), "--", *command]
@@ -270,7 +273,8 @@ def _gpus(plan: ProcessPlan, workers: Sequence[Process]) -> int:
 def _resources(plan: ProcessPlan, pods: Sequence[Sequence[Process]], options: PodOptions) -> dict[str, Any]:
     """Return what the most demanding pod needs. Only GPUs are limited: a CPU limit would throttle the workers."""
     on_gpus = max(len(_on_gpus(plan, pod)) for pod in pods)
-    on_cpus, gpus = len(pods[0]) - on_gpus, max(_gpus(plan, pod) for pod in pods)
+    on_cpus = len(pods[0]) - on_gpus
+    gpus = max(_gpus(plan, pod) for pod in pods)
     cores, gib = (on_cpus * cpu + on_gpus * gpu for cpu, gpu in zip(CPU_WORKER, GPU_WORKER, strict=True))
     requests = {"cpu": _QuotedText(options.cpus or cores), "memory": _QuotedText(options.memory or f"{gib}Gi")}
     return {"requests": requests, **({"limits": {"nvidia.com/gpu": gpus}} if gpus else {})}

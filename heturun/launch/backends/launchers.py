@@ -101,7 +101,8 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes
     remote = [node for node in nodes if node.host not in here]
     if not remote:
         return Routes(here, dict.fromkeys(here, LOOPBACK), None, None)
-    config, over_ssh = folder / "ssh_config", [node for node in remote if node.host not in steps]
+    config = folder / "ssh_config"
+    over_ssh = [node for node in remote if node.host not in steps]
     if over_ssh:
         ssh.write_config(config, over_ssh, identity=identity, lost_s=plan.lost_s)
     reached = {node.host: steps.get(node.host) or node.address or ssh.real_name(config, node) for node in remote}
@@ -151,7 +152,8 @@ class LaunchCommands:
         return [*command, "--folder", str(self.folder)] if processes[0].host in self.routes.here else command
 
     def _plain(self, host: str, processes: Sequence[Process | Helper], incarnation: int) -> LaunchCommand:
-        ranks, agent = tuple(process.rank for process in processes), self._agent(processes, incarnation)
+        ranks = tuple(process.rank for process in processes)
+        agent = self._agent(processes, incarnation)
         if self.plan.allocation is not None and (node := slurm.allocated_node(self.plan, host)) is not None:
             step = (*slurm.step_prefix(self.plan.allocation, node, os.environ), *agent, "--key-on-stdin")
             return LaunchCommand(f"srun on {host}", step, ranks, key_on_stdin=True, incarnation=incarnation)
@@ -264,11 +266,17 @@ def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -
     """
 
     def message(ranks: Sequence[int], incarnation: int) -> channel.ControlMessage:
-        first, again = plan.who(ranks[0]), {"HETURUN_INCARNATION": str(incarnation)}
-        command, directory, nodes = plan.command, plan.directory, plan.nodes
+        first = plan.who(ranks[0])
+        again = {"HETURUN_INCARNATION": str(incarnation)}
+        command = plan.command
+        directory = plan.directory
+        nodes = plan.nodes
         if isinstance(first, Helper):
-            command, directory, nodes = first.role.command, PACKAGE_PARENT, plan.all_nodes
-        node, alone = plan.node(first.host), len(nodes) == 1
+            command = first.role.command
+            directory = PACKAGE_PARENT
+            nodes = plan.all_nodes
+        node = plan.node(first.host)
+        alone = len(nodes) == 1
         return {
             "type": "start",
             "directory": directory,
@@ -295,7 +303,8 @@ class Launched(ABC):
     """A running launch command and the tail of its output. `signalled`: the launcher asked it to end."""
 
     def __init__(self, launch: LaunchCommand) -> None:
-        self.launch, self.signalled = launch, False
+        self.launch = launch
+        self.signalled = False
         self.output: deque[str] = deque(maxlen=TAIL_LINES)
 
     @abstractmethod

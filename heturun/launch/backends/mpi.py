@@ -128,7 +128,8 @@ def ssh_errors_last(lines: Sequence[str]) -> list[str]:
     """Reorder mpirun's output: its boxed help texts first, then the lines from ssh or the program, which give the
     cause.
     """
-    pages, others = list[str](), list[str]()
+    pages = list[str]()
+    others = list[str]()
     inside = False
     for line in lines:
         if line and not line.strip("-"):

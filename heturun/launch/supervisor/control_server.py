@@ -153,8 +153,12 @@ class ControlServer:
         start: Callable[[Sequence[int], int], wire.ControlMessage],
         deliver: Callable[[JobEvent], None],
     ) -> None:
-        self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
-        self._values_store, self._pushes = KeyValueStore(), PushQueues()
+        self._key = key
+        self._start = start
+        self._deliver = deliver
+        self._lost_s = lost_s
+        self._values_store = KeyValueStore()
+        self._pushes = PushQueues()
         self._announcements = Announcements()
         self.poller = StatusPoller()
         self._hang_reporter = HangReporter(self.poller, deliver)
@@ -358,7 +362,8 @@ def _failed(message: wire.ControlMessage, rank: int, incarnation: int) -> Failed
 
 
 def _event(message: wire.ControlMessage, incarnation: int) -> JobEvent:
-    kind, rank = message["type"], int(message["rank"])
+    kind = message["type"]
+    rank = int(message["rank"])
     if kind == "started":
         return Started(rank, incarnation)
     if kind == "output":

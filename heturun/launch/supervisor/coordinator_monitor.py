@@ -34,7 +34,9 @@ class CoordinatorMonitor:
     """
 
     def __init__(self, control: ControlServer, rank: int, deliver: Callable[[JobEvent], None]) -> None:
-        self._control, self._rank, self._deliver = control, rank, deliver
+        self._control = control
+        self._rank = rank
+        self._deliver = deliver
         self._number = -1  # of the newest coordinator
         self._incarnation = 0
         self._notices: list[ControlMessage] = []
@@ -50,7 +52,8 @@ class CoordinatorMonitor:
         if not isinstance(event, Published):
             return
         if event.key == COORDINATOR:
-            self._number, self.deadline = self._number + 1, inf
+            self._number = self._number + 1
+            self.deadline = inf
             for notice in self._notices if self._number else ():
                 self._control.push(self._rank, notice)
             for older in range(self._number):
@@ -64,13 +67,15 @@ class CoordinatorMonitor:
     def check(self, state: HelperState, now: float) -> None:
         """Kill a coordinator that has missed its deadline, and release the workers if none will follow it."""
         if state.incarnation > self._incarnation:
-            self._incarnation, self.deadline = state.incarnation, now + REPLACEMENT_START_S
+            self._incarnation = state.incarnation
+            self.deadline = now + REPLACEMENT_START_S
         if state.failed_at < inf and not self._given_up:
             self._given_up = True
             self._control.publish(successor_key(self._number), "")
         if now < self.deadline:
             return
-        waited_s, self.deadline = now - self.deadline + PROBE_S, inf
+        waited_s = now - self.deadline + PROBE_S
+        self.deadline = inf
         if state.outcome.failures or (state.ready and self._control.silent_s(self._rank) > waited_s):
             return  # it has ended already, or the probe has not reached its host
         why = f"it did not answer for {PROBE_S:g} s" if state.ready else f"not ready after {REPLACEMENT_START_S:g} s"

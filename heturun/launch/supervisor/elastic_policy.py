@@ -304,7 +304,8 @@ class SupervisorState:
         if any(helper.failed_at < inf for helper in job_state.helpers):
             return job_state, orders
         job_state, more = job_state._restart_helpers(now)
-        job_state, orders = job_state._at(now), [*orders, *more]
+        job_state = job_state._at(now)
+        orders = [*orders, *more]
         for pipeline in job_state.pipelines:
             if job_state.elastic is not None or pipeline.number in job_state._excused:
                 job_state, more = job_state._pipeline_actions(pipeline.at(now), now)
@@ -365,7 +366,9 @@ class SupervisorState:
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
     def _pipeline_actions(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-        job_state, orders, known = self, list[SupervisorAction](), (pipeline.number, pipeline.incarnation)
+        job_state = self
+        orders = list[SupervisorAction]()
+        known = (pipeline.number, pipeline.incarnation)
         if pipeline.outcome.failures and not pipeline.notified:
             pipeline = replace(pipeline, notified=True)
             orders.append(NotifyHelpers(*known, _last_line(pipeline.outcome.failures[0].message) or "a process ended"))

@@ -30,7 +30,8 @@ class GracePeriod:
     """
 
     def __init__(self, control: ControlServer, note: Callable[[str], object]) -> None:
-        self._control, self._note = control, note
+        self._control = control
+        self._note = note
         self._grace_s: dict[int, float] = {}  # by rank, of the workers that would save
         self.number: int | None = None
         self.deadline: float | None = None
@@ -44,7 +45,8 @@ class GracePeriod:
         if stopping or number not in SAVING_SIGNALS or not self._grace_s:
             return False
         grace_s = max(self._grace_s.values())
-        self.number, self.deadline = number, now + grace_s
+        self.number = number
+        self.deadline = now + grace_s
         self._control.announce(self._request(number, whole_job=True))
         self._note(f"{signal.Signals(number).name}: saving a checkpoint, for at most {grace_s:g} s")
         return True
@@ -57,7 +59,9 @@ class GracePeriod:
     def drain(self, now: float, within_s: float) -> None:
         """Ask the workers to save and stop for a relaunch. No scheduler is waiting, so they get at least `within_s`."""
         grace_s = max([within_s, *self._grace_s.values()])
-        self.number, self.deadline, self._details = signal.SIGTERM, now + grace_s, {"drain_s": grace_s}
+        self.number = signal.SIGTERM
+        self.deadline = now + grace_s
+        self._details = {"drain_s": grace_s}
         self._control.announce(self._request(self.number, whole_job=True))
 
     def observe(self, event: JobEvent) -> None:
@@ -80,7 +84,8 @@ class GracePeriod:
         elif event.key == SIGNALLED and event.rank in self._grace_s:
             self._control.push(event.rank, self._request(int(event.value), whole_job=False))
         elif event.key == PREEMPTED:
-            self.number, self.finished = self.number or int(event.value), True
+            self.number = self.number or int(event.value)
+            self.finished = True
 
     def verdict(self, now: float) -> Signalled | None:
         """Return the signal that ends the job, once there is nothing more to wait for."""

@@ -25,7 +25,8 @@ class HangReporter:
     """Polls the workers once per hang, however many of them time out, and passes a `HangReport` to `deliver`."""
 
     def __init__(self, poller: StatusPoller, deliver: Callable[[HangReport], None]) -> None:
-        self._poller, self._deliver = poller, deliver
+        self._poller = poller
+        self._deliver = deliver
         self._lock = threading.Lock()  # one report at a time
         self._ended = -SAME_HANG_S
 

@@ -39,7 +39,8 @@ class StatusServer:
     """
 
     def __init__(self, directory: Path, about: Mapping[str, Any], view: Callable[[], dict[str, Any]]) -> None:
-        self._key, self._view = secrets.token_bytes(32), view
+        self._key = secrets.token_bytes(32)
+        self._view = view
         listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)

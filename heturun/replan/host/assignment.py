@@ -31,7 +31,8 @@ from pipeline.placement import Placement
 
 SECONDS_VARIABLES = ("HETURUN_TIMEOUT", GRACE_VARIABLE)  # the launcher's --timeout and --grace
 SWITCHES = (REQUIRE_ENCRYPTION, NO_ENCRYPTION)
-HOST_NAME, _LAYOUT_NAME = r"\w[\w.:%-]{0,254}|[:\w%]{2,64}", r"[\w+ -]{1,1000}"
+HOST_NAME = r"\w[\w.:%-]{0,254}|[:\w%]{2,64}"
+_LAYOUT_NAME = r"[\w+ -]{1,1000}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +82,8 @@ class JobShape:
     def of(plan: ProcessPlan) -> JobShape:
         hosts = {node.host: len(plan.on(node.host)) for node in (*plan.all_nodes, plan.cluster.chief)}
         seconds = {name: float(text) for name in SECONDS_VARIABLES if (text := plan.env.get(name))}
-        chief, layout = plan.cluster.chief.host, Attempt.from_json(plan.env[LAYOUT_VARIABLE] or "")
+        chief = plan.cluster.chief.host
+        layout = Attempt.from_json(plan.env[LAYOUT_VARIABLE] or "")
         assert plan.placement is not None
         on = [each for each in SWITCHES if is_switched_on(plan.env, each)]
         return JobShape(hosts=hosts, chief=chief, placement=plan.placement, layout=layout, seconds=seconds, switches=on)
@@ -98,11 +100,13 @@ class JobShape:
             raise ValueError(f"expected seconds for {' and '.join(SECONDS_VARIABLES)}")
         if values["chief"] not in hosts or not 0 < sum(hosts.values()) <= MAX_WORKERS:
             raise ValueError(f"expected 1 to {MAX_WORKERS} workers, and a chief among their hosts")
-        placement, layout = Placement.from_json(values["placement"]), Attempt.from_json(values["layout"])
+        placement = Placement.from_json(values["placement"])
+        layout = Attempt.from_json(values["layout"])
         name(placement.name, _LAYOUT_NAME)
         if any(each.kind not in ("cpu", "gpu") or each.host not in hosts for row in placement.rows for each in row):
             raise ValueError("expected CPUs and GPUs of the job's hosts")
-        chief, on = values["chief"], [name(each, "|".join(SWITCHES)) for each in values["switches"]]
+        chief = values["chief"]
+        on = [name(each, "|".join(SWITCHES)) for each in values["switches"]]
         return JobShape(hosts=hosts, chief=chief, placement=placement, layout=layout, seconds=seconds, switches=on)
 
     def plan(self, config: HostConfig, host: str) -> ProcessPlan:

@@ -44,7 +44,8 @@ def probe(
         config = config.on_loopback()
     plan = _with_own_device(JobShape.from_values(reference["shape"]), config).plan(config, _HOST)
     with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
-        path, log = Path(directory, "probe.json"), Path(directory, "output")
+        path = Path(directory, "probe.json")
+        log = Path(directory, "output")
         asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus, "relay": relay}
         asked["directory"] = None if state_directory is None else str(state_directory)
         path.write_text(json.dumps(asked))

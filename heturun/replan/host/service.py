@@ -372,7 +372,8 @@ class HostService:
         return {"latency_s": latency_s, "bytes_per_s": bytes_per_s}
 
     def _run_agent(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:
-        assignment, job = Assignment.from_values(message), self._state.job
+        assignment = Assignment.from_values(message)
+        job = self._state.job
         if job is None or not self._store(replace(job, attempt=assignment.attempt)):
             raise OSError(f"{assignment.host} is not a member of attempt {assignment.attempt}")
         self._agents.run(assignment, channel)

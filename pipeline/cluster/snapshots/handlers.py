@@ -14,8 +14,11 @@ from pipeline.cluster.channel import Channel, ControlMessage
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Peers, SnapshotOrders, SnapshotStore
 
-INVENTORY, BEGIN, FETCH = "snapshot inventory", "snapshot begin", "snapshot fetch"
-VERIFY, DELETE = "snapshot verify", "snapshot delete"
+INVENTORY = "snapshot inventory"
+BEGIN = "snapshot begin"
+FETCH = "snapshot fetch"
+VERIFY = "snapshot verify"
+DELETE = "snapshot delete"
 FROZEN_INVENTORY = "frozen inventory"
 MIGRATION = "pipeline.replan.snapshot_migration"  # run as a program, since it needs torch
 MIGRATION_S = 3000.0  # less than the launcher waits for a busy host

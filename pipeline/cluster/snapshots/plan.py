@@ -93,7 +93,8 @@ def copies(
     Args:
         failed: copies that could not be made; another host takes the part, if there is one.
     """
-    staying, planned = sorted(inventories.keys() - set(leaving)), []
+    staying = sorted(inventories.keys() - set(leaving))
+    planned = []
     for snapshot in complete(inventories)[:2]:
         for part in range(snapshot.parts):
             have = [host for host in holders(inventories, snapshot, part) if host in staying]
@@ -109,7 +110,8 @@ def obsolete(inventories: Inventories) -> set[SnapshotId]:
     The two newest complete ones and the two newest safe ones stay. So do newer ones, up to `KEPT` in all: they are
     still being written, or a host that is away has the rest.
     """
-    known, whole = _known(inventories), complete(inventories)
+    known = _known(inventories)
+    whole = complete(inventories)
     kept = {*whole[:2], *safe(inventories)[:2]}
     newer = [snapshot for snapshot in known if not whole or snapshot > whole[0]]
     return set(known) - kept - set(newer[: KEPT - len(kept)])

@@ -41,8 +41,10 @@ FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file
 READ_FROZEN = "frozen read"  # the same for a frozen weight
 FINISHED, WAS_SAFE = "finished", "was-safe"  # marks: the final weights are written; a snapshot has been safe
-CHUNK_BYTES, MAX_RECORD_BYTES = 1 << 22, 1 << 20
-CONNECT_S, SILENT_S = 5.0, 30.0
+CHUNK_BYTES = 1 << 22
+MAX_RECORD_BYTES = 1 << 20
+CONNECT_S = 5.0
+SILENT_S = 30.0
 _ATTEMPT = "attempt.json"
 
 

@@ -49,7 +49,8 @@ class Data(NamedTuple):
 
 
 UNSUPPORTED = "not supported"
-LARGE, TEXT = "large images", "text"
+LARGE = "large images"
+TEXT = "text"
 NETWORKS: dict[str, Architecture] = {
     "resnet20, any of 6n + 2": Architecture(
         r"resnet(\d+)", "choco-resnet{0}", "`choco-resnet20`; `--norm group` suits non-IID data", ("norm",)
@@ -108,7 +109,8 @@ def find_architecture(args: ParsedArgs) -> Architecture:
     Raises:
         UserError: the architecture is unknown or unsupported.
     """
-    arch, domain = args["arch"], find_dataset(args).domain
+    arch = args["arch"]
+    domain = find_dataset(args).domain
     for network in NETWORKS.values():
         if network.domain == domain and network.model and re.fullmatch(network.pattern, arch):
             return network
@@ -122,7 +124,8 @@ def find_architecture(args: ParsedArgs) -> Architecture:
 
 def find_dataset(args: ParsedArgs) -> Data:
     """Return the table entry of --data; raise `UserError` if it is unknown or unsupported."""
-    data, supported = args["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
+    data = args["data"]
+    supported = ", ".join(name for name, each in DATA.items() if each.dataset)
     if data not in DATA or not DATA[data].dataset:
         raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {supported}")
     return DATA[data]

@@ -69,7 +69,8 @@ def layout(hosts: Sequence[str], world: Sequence[int] | None, *, gpus: int) -> s
     Args:
         gpus: GPUs per host, assigned round-robin if `world` is None; 0 places workers on CPUs.
     """
-    seen, places = Counter[str](), list[tuple[str, int]]()
+    seen = Counter[str]()
+    places = list[tuple[str, int]]()
     for rank, host in enumerate(hosts):
         places.append((host, world[rank] if world is not None else seen[host] % max(1, gpus)))
         seen[host] += 1

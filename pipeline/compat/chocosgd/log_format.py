@@ -72,7 +72,8 @@ class ChocoLog:
         yield from ()
 
     def _start(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        self._epochs, self.iterations = event["epochs"], event["iterations"]
+        self._epochs = event["epochs"]
+        self.iterations = event["iterations"]
         yield (
             f"\nData Stat: we have {self._epochs} epochs, {self.iterations} mini-batches per device for training. "
             f"{self.tests} mini-batches per device for val. The batch size: {self.batch_size}."
@@ -82,7 +83,8 @@ class ChocoLog:
 
     def _window(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
         """Yield a training line with the running means of the current epoch."""
-        epoch, update = event["epoch"], event["update"]
+        epoch = event["epoch"]
+        update = event["update"]
         self._done = {epoch: self._done.get(epoch, [])}  # drop finished epochs
         rows = self._done[epoch]
         rows.append((event["samples"], _measured(event)))
@@ -98,7 +100,8 @@ class ChocoLog:
         yield self._record("runtime", values, {"split": "train"})
 
     def _validation(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        epoch, measured = float(event["epoch"] + 1), _measured(event)
+        epoch = float(event["epoch"] + 1)
+        measured = _measured(event)
         values = {"time": time, "rank": 0, "epoch": epoch, **measured}
         what, better = ("ppl", lt) if "ppl" in measured else ("top1", gt)
         yield "Enter validation phase."
@@ -184,14 +187,16 @@ def platform_lines(host: str, *, gpus: Sequence[int], world: Sequence[int], near
 
 def scheduler_line(curve: Sequence[Piece]) -> str:
     begins = [0, *(piece.end for piece in curve)]
-    fields, rates = list(pairwise(begins)), [[piece.first, piece.last] for piece in curve]
+    fields = list(pairwise(begins))
+    rates = [[piece.first, piece.last] for piece in curve]
     shapes = {number: piece.shape for number, piece in enumerate(curve)}
     return f"\nDefine scheduler: epoch_fields={fields}, lr_fields={rates}, lr_schedulers={shapes}\n"
 
 
 def data_lines(data: str, samples: int, *, workers: int, batch_size: int, iterations: int) -> list[str]:
     """Return the lines on the data set and a worker's share of it."""
-    part, used = samples // workers, "partitioned data and use subdata" if workers > 1 else "used whole data"
+    part = samples // workers
+    used = "partitioned data and use subdata" if workers > 1 else "used whole data"
     return [
         f"Create dataset: {data} for rank 0.",
         f"Data partition: {used}.",

@@ -61,7 +61,8 @@ def learning_rate(args: ParsedArgs) -> float:
 
 def scale(args: ParsedArgs) -> float:
     """Return the value of --lr_scaleup_factor: the mean neighbourhood size, the number of workers, or a number."""
-    factor, workers = args["lr_scaleup_factor"], args["n_mpi_process"]
+    factor = args["lr_scaleup_factor"]
+    workers = args["n_mpi_process"]
     if factor == "world":
         return float(workers)
     if factor == "graph":
@@ -100,9 +101,13 @@ def neighbourhood_warnings(args: ParsedArgs) -> Iterator[str]:
 
 def _decay(args: ParsedArgs) -> Iterator[str]:
     """Yield the decay options. --lr_schedule_scheme divides by --lr_decay, whereas --lr_scheduler multiplies by it."""
-    scheme, scheduler, decay = args["lr_schedule_scheme"], args["lr_scheduler"], args["lr_decay"]
-    changes, milestones = args["lr_change_epochs"], args["lr_milestones"]
-    divides, multiplies = scheme or changes, scheduler or milestones
+    scheme = args["lr_schedule_scheme"]
+    scheduler = args["lr_scheduler"]
+    decay = args["lr_decay"]
+    changes = args["lr_change_epochs"]
+    milestones = args["lr_milestones"]
+    divides = scheme or changes
+    multiplies = scheduler or milestones
     if divides and multiplies:
         raise UserError("--lr_schedule_scheme and --lr_scheduler both set the learning-rate decay; give one of them")
     for name, given, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
@@ -116,7 +121,8 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
         )
     factor = 1 / (decay or 10) if divides else (decay or 0.1)
     if scheduler == "ExponentialLR":
-        rate, epochs = learning_rate(args), args["num_epochs"]
+        rate = learning_rate(args)
+        epochs = args["num_epochs"]
         yield from _pieces_argv([Piece(epochs, rate, rate * factor**epochs, "exponential")])
     elif on_plateau(args):
         yield from _plateau(args, factor)
@@ -152,7 +158,9 @@ def curve(args: ParsedArgs) -> list[Piece]:
     """Return the whole schedule as pieces, for ChocoSGD's scheduler log line."""
     if args["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
         return _pieces(args)
-    rate, epochs, ends = learning_rate(args), args["num_epochs"], args["lr_change_epochs"] or args["lr_milestones"]
+    rate = learning_rate(args)
+    epochs = args["num_epochs"]
+    ends = args["lr_change_epochs"] or args["lr_milestones"]
     decay = args["lr_decay"]
     factor = 1 / (decay or 10) if args["lr_change_epochs"] else (decay or 0.1)
     warmup = [Piece(args["lr_warmup_epochs"], args["lr"], rate)] if args["lr_warmup"] else []
@@ -170,7 +178,8 @@ def _pieces_argv(pieces: list[Piece]) -> tuple[str, ...]:
 
 def _pieces(args: ParsedArgs) -> list[Piece]:
     """Return the pieces of one of the `PIECEWISE_SCHEMES`."""
-    scheme, epochs = args["lr_schedule_scheme"], args["num_epochs"]
+    scheme = args["lr_schedule_scheme"]
+    epochs = args["num_epochs"]
     if scheme == "custom_one_cycle":
         low, high, lowest, cycle = (args[name] for name in ONE_CYCLE)
         pieces = [Piece(cycle // 2, low, high), Piece(cycle, high, low), Piece(epochs, low, lowest)]

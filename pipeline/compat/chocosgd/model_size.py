@@ -23,7 +23,8 @@ def message_bytes(sizes: Sequence[int], compressor: str | None) -> int:
     """Return the bytes of one message for parameters of these sizes; uncompressed float32 if `compressor` is None."""
     if compressor is None:
         return 4 * sum(sizes)
-    coder, total = make_compressor(compressor, default_settings("resnet")), 0
+    coder = make_compressor(compressor, default_settings("resnet"))
+    total = 0
     for size in sizes:
         x = torch.ones(size)
         payload, _ = coder.encode(x, coder.init(x))

@@ -54,7 +54,8 @@ def synchroniser_of(args: ParsedArgs) -> str:
     Raises:
         UserError: there is none, or it conflicts with the other flags.
     """
-    optimizer, steps = args["optimizer"], args["local_step"]
+    optimizer = args["optimizer"]
+    steps = args["local_step"]
     complete = canonical_topology_name(args["graph_topology"]) == "complete"
     if steps < 1:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
@@ -113,7 +114,8 @@ def adam_argv(args: ParsedArgs) -> Iterator[str]:
     """Yield heturun's options for --optimizer adam, and nothing for any other optimiser."""
     if args["optimizer"] != ADAM:
         return
-    betas, treatment = (args["adam_beta_1"], args["adam_beta_2"]), args["local_adam_memory_treatment"]
+    betas = (args["adam_beta_1"], args["adam_beta_2"])
+    treatment = args["local_adam_memory_treatment"]
     if treatment not in (None, *TREATMENTS):
         raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
     yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(format_value, betas)))
@@ -133,7 +135,8 @@ def votes(args: ParsedArgs) -> bool:
 
 def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
     """Yield the options that ChocoSGD counts in epochs and heturun in updates, at `iterations` updates per epoch."""
-    name, begin = synchroniser_of(args), args["turn_on_local_step_from"]
+    name = synchroniser_of(args)
+    begin = args["turn_on_local_step_from"]
     if args["n_mpi_process"] == 1:
         return
     if begin and args["local_step"] > 1:
@@ -158,7 +161,8 @@ def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
 
 def compressor_of(args: ParsedArgs) -> str | None:
     """Return heturun's --compressor, or None if the synchroniser takes none."""
-    name, given = synchroniser_of(args), args["comm_op"]
+    name = synchroniser_of(args)
+    given = args["comm_op"]
     if not SYNCHRONISERS[name].compresses:
         return None
     if args["optimizer"] in FIXED_COMPRESSOR:
@@ -185,7 +189,8 @@ def equivalent_compressor(args: ParsedArgs) -> str | None:
 
 def kept(args: ParsedArgs) -> float:
     """Return the fraction of elements that is sent: --keep_ratio, or 1 minus --compress_ratio."""
-    dropped, keep = args["compress_ratio"], args["keep_ratio"]
+    dropped = args["compress_ratio"]
+    keep = args["keep_ratio"]
     if (dropped is None) == (keep is None):
         problem = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
         raise UserError(f"--comm_op {args['comm_op']}: {problem}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
@@ -198,7 +203,8 @@ def kept(args: ParsedArgs) -> float:
 
 def sync_flag_effects(args: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
     """Yield (flag, whether it has an effect, what disables it) for the flags that only some optimisers use."""
-    name, optimizer = synchroniser_of(args), f"--optimizer {args['optimizer']}"
+    name = synchroniser_of(args)
+    optimizer = f"--optimizer {args['optimizer']}"
     reads_comm_op = SYNCHRONISERS[name].compresses and args["optimizer"] not in FIXED_COMPRESSOR
     kind = COMPRESSORS.get(args["comm_op"] or "", "") if reads_comm_op else ""
     why = f"--comm_op {args['comm_op']}" if kind else optimizer

@@ -73,7 +73,8 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     Raises:
         UserError: a flag has an unsupported value.
     """
-    argv, directory = static_argv(args), run_directory(args, started=started)
+    argv = static_argv(args)
+    directory = run_directory(args, started=started)
     loader_workers = min(args["num_workers"], max(0, cores // processes(args)))
     warnings = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(neighbourhood_warnings(args))
     batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
@@ -117,7 +118,8 @@ def processes(args: ParsedArgs) -> int:
     Raises:
         UserError: the batch cannot be split evenly.
     """
-    each, batch = args["n_sub_process"], args["batch_size"]
+    each = args["n_sub_process"]
+    batch = args["batch_size"]
     if each < 1:
         raise UserError(f"--n_sub_process {each}: expected 1 or more; give 1")
     if batch % each:

@@ -54,7 +54,8 @@ class ZooCheckpointDir:
     """Maintains log.txt and a copy of the best checkpoint, on the rank that writes checkpoints."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._log = folder, folder / LOG
+        self._folder = folder
+        self._log = folder / LOG
         self._best: int | None = None  # step of a new best epoch whose checkpoint is not yet copied
 
     def tested(self, epoch: ZooEpoch, *, updates: int) -> None:
@@ -71,10 +72,12 @@ class ZooCheckpointDir:
 
     def settle(self) -> None:
         """Copy the checkpoint of a new best epoch to best/."""
-        updates, self._best = self._best, None
+        updates = self._best
+        self._best = None
         found = [path for path in checkpoints(self._folder) if head_of(path).step == updates] if updates else []
         if found:
-            temporary, best = self._folder / f".{BEST}.tmp", self._folder / BEST
+            temporary = self._folder / f".{BEST}.tmp"
+            best = self._folder / BEST
             shutil.rmtree(temporary, ignore_errors=True)
             shutil.copytree(found[-1], temporary / found[-1].name)
             shutil.rmtree(best, ignore_errors=True)

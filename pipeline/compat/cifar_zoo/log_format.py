@@ -68,7 +68,9 @@ class ZooLogger:
     """
 
     def __init__(self, rank: int, *, say: Callable[[str], None], keeper: EpochRecorder | None = None) -> None:
-        self._rank, self._print, self._recorder = rank, say, keeper
+        self._rank = rank
+        self._print = say
+        self._recorder = keeper
         self._last_events: dict[str, Mapping[str, Any]] = {}  # the last event of each kind
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
@@ -86,7 +88,8 @@ class ZooLogger:
             if self._rank == 0:
                 self._print(f" Test Loss:  {test['loss']:.8f}, Test Acc:  {100 * test['acc']:.2f}")
             return
-        this_rank, all_ranks = self._last_events["pipeline"], self._last_events["train"]
+        this_rank = self._last_events["pipeline"]
+        all_ranks = self._last_events["train"]
         self._print(
             rank_line(
                 self._rank, self._last_events["settings"]["epochs"], _epoch(this_rank, test, rate=all_ranks["lr"])

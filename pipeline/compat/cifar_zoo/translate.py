@@ -89,7 +89,8 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {  # from the README; flags that it o
 }
 
 
-DEFAULT_DATA, DEFAULT_DIRECTORY = "cifar", "checkpoint"
+DEFAULT_DATA = "cifar"
+DEFAULT_DIRECTORY = "checkpoint"
 BEST = "best"
 RESNEXT_WIDTH = 64  # channels of each group, at the default --widen-factor
 DEPTHS: Mapping[str, str] = {
@@ -172,7 +173,8 @@ def fit_batch_size(job: ZooJob, *, samples: int, processes: int, called: str = "
     Args:
         called: how the warning refers to the per-process batch size.
     """
-    part, batch = max(1, samples // processes), job.settings.batch_size
+    part = max(1, samples // processes)
+    batch = job.settings.batch_size
     if part >= batch:
         return job
     remark = f"{called} {batch}: reduced to {part}, a process's share of {samples} samples"
@@ -187,7 +189,8 @@ def model_of(args: ParsedArgs) -> str:
     ['vgg16', 'preresnet110', 'wrn-28-10', 'resnext-29-8x64']
     """
     arch: str = args["arch"]
-    depth, widening = args["depth"], args["widen_factor"]
+    depth = args["depth"]
+    widening = args["widen_factor"]
     block = "-bottleneck" if args["block_name"].lower() == "bottleneck" else ""
     names = {
         "resnet": f"resnet{depth}{block}",

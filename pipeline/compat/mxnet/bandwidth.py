@@ -100,8 +100,10 @@ class SyncStore:
 
     def __init__(self, shapes: Sequence[torch.Size], others: ElasticCollectives) -> None:
         self._processes = others.world.num_pipelines
-        self._shapes, self._sizes = shapes, [shape.numel() for shape in shapes]
-        self._comm_context, self._sync = others.elastic_group.comm_context, make_synchroniser(others.settings)
+        self._shapes = shapes
+        self._sizes = [shape.numel() for shape in shapes]
+        self._comm_context = others.elastic_group.comm_context
+        self._sync = make_synchroniser(others.settings)
         self._weights = torch.zeros(sum(self._sizes))
         self._step = 0
         starts = accumulate(self._sizes, initial=0)
@@ -206,5 +208,6 @@ def lines(measured: Iterator[Measurement], *, every: int, rate: Callable[[float]
     for each in measured:
         since += each.seconds if each.iteration else 0.0
         if each.iteration and each.iteration % every == 0:
-            mean, since = since / every, 0.0
+            mean = since / every
+            since = 0.0
             yield f"iter {each.iteration}, {mean:f} sec, {rate(mean):f} GB/sec per gpu, error {each.error:f}"

@@ -14,7 +14,9 @@ from typing import Any
 from pipeline.cli import OneLineParser
 from pipeline.compat.flag_table import FlagTable, ParsedArgs, add_flags, compat_flag, default_values
 
-IMAGENET, CIFAR10, MNIST = "train_imagenet.py", "train_cifar10.py", "train_mnist.py"
+IMAGENET = "train_imagenet.py"
+CIFAR10 = "train_cifar10.py"
+MNIST = "train_mnist.py"
 
 _PROFILER = "MXNet's profiler is not supported; leave it out, and see report/ for a timeline"
 

@@ -37,7 +37,8 @@ def read_hosts(text: str) -> list[HostLine]:
     slots: list[HostLine] = []
     for name, port, count in parse_hostfile(text):
         slots += [HostLine(name, port)] * (1 if count is None else count)
-    seen, turns = Counter[HostLine](), list[tuple[int, HostLine]]()
+    seen = Counter[HostLine]()
+    turns = list[tuple[int, HostLine]]()
     for host in slots:
         turns.append((seen[host], host))
         seen[host] += 1
@@ -59,7 +60,8 @@ def cluster_of(
         interface: the network interface whose address the hosts advertise.
     """
     jobs = list(islice(cycle(turns), servers + workers))
-    serving, working = Counter(jobs[:servers]), Counter(jobs[servers:])
+    serving = Counter(jobs[:servers])
+    working = Counter(jobs[servers:])
     network = {} if interface is None else {"interface": interface}
     nodes = [
         {

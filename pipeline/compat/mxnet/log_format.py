@@ -78,9 +78,14 @@ class MxLogger:
         first_epoch: int = 0,
         tells_rate: bool = True,
     ) -> None:
-        self._print, self._now, self._metrics, self._means = say, now, metrics, means
-        self._batch_size, self._every = batch_size, disp_batches
-        self._first_epoch, self._logs_lr = first_epoch, tells_rate
+        self._print = say
+        self._now = now
+        self._metrics = metrics
+        self._means = means
+        self._batch_size = batch_size
+        self._every = disp_batches
+        self._first_epoch = first_epoch
+        self._logs_lr = tells_rate
         self._sums = Window()  # since the last line
         self._last: int | None = None  # batch, from 0
         self._since = (0, 0.0)  # (batch, time) at which the clock started
@@ -100,7 +105,8 @@ class MxLogger:
     def _updated(self, values: Mapping[str, Any]) -> None:
         self._log_lr_change(values["update"], values["lr"])
         self._sums.add(**values["sums"])
-        batch, last = values["batch"] - 1, self._last
+        batch = values["batch"] - 1
+        last = self._last
         self._last = batch
         if last is None or batch < last:
             self._since = (batch, self._now())

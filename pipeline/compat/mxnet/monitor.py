@@ -37,7 +37,8 @@ class Monitor:
     """
 
     def __init__(self, every: int, *, say: Callable[[str], None]) -> None:
-        self._every, self._print = every, say
+        self._every = every
+        self._print = say
         self._blocks: dict[str, tuple[str, nn.Module]] = {}  # name -> prefix, and the module that was built last
         self._outputs: list[tuple[str, float]] = []
         self._batches = 0

@@ -75,8 +75,11 @@ class ParamsFiles:
     """
 
     def __init__(self, args: MxArgs, *, first_epoch: int, say: Callable[[str], None]) -> None:
-        self._prefix, self._period = args["model_prefix"], args["save_period"]
-        self._description, self._first_epoch, self._print = description(args), first_epoch, say
+        self._prefix = args["model_prefix"]
+        self._period = args["save_period"]
+        self._description = description(args)
+        self._first_epoch = first_epoch
+        self._print = say
         if args["network"] == "googlenet":
             self._description["pooling"] = "floor"  # read by `pipeline.checkpointing.googlenet_pooling`
         self._symbol = Path(f"{self._prefix}-symbol.json")

@@ -186,7 +186,9 @@ def batch_size_of(args: MxArgs, *, sharing: int) -> int:
 
 def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
     """Return the learning-rate schedule settings, with milestones relative to the epoch at which this run starts."""
-    steps, factor, rate = args["lr_step_epochs"], args["lr_factor"], args["lr"]
+    steps = args["lr_step_epochs"]
+    factor = args["lr_factor"]
+    rate = args["lr"]
     if factor >= 1:
         return {"lr_schedule": "constant"}
     if steps is None:
@@ -270,7 +272,8 @@ def initializer_of(args: MxArgs) -> str:
 
 def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     """Return the metrics to log: accuracy, plus those requested by --top-k and --loss."""
-    k, losses = args["top_k"], [item for item in args["loss"].split(",") if item]
+    k = args["top_k"]
+    losses = [item for item in args["loss"].split(",") if item]
     if k < 0 or k == 1:
         raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; give e.g. 5")
     for item in losses:
@@ -288,7 +291,8 @@ def num_examples_warnings(args: MxArgs, samples: int) -> Iterator[str]:
 
 
 def _warnings(args: MxArgs, *, gpus: int) -> Iterator[str]:
-    named, on_gpus = num_requested_gpus(args), _on_gpus(args, gpus)
+    named = num_requested_gpus(args)
+    on_gpus = _on_gpus(args, gpus)
     if named > gpus:
         where = "using the CPU" if not gpus else f"using those {gpus}"
         yield f"--gpus {args['gpus']}: there {'is no GPU' if not gpus else f'are {gpus}'} here; {where}"

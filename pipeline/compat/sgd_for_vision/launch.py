@@ -69,7 +69,8 @@ def plan_launch(args: Mapping[str, Any], *, gpus: int, environment: Mapping[str,
     if not 0 <= node < nodes:
         raise UserError(f"--world-size {nodes} --rank {node}: invalid rank; give --rank 0 to {nodes - 1}")
     if by_environment:
-        host, port = environment.get("MASTER_ADDR", LOOPBACK), int(environment.get("MASTER_PORT", 0))
+        host = environment.get("MASTER_ADDR", LOOPBACK)
+        port = int(environment.get("MASTER_PORT", 0))
     else:
         host, port = parse_dist_url(args["dist_url"])
     if nodes > 1 and not port:

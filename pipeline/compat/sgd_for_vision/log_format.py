@@ -49,7 +49,8 @@ class RunningMeans:
     """
 
     def __init__(self) -> None:
-        self._sums, self._counts = defaultdict[str, float](float), defaultdict[str, float](float)
+        self._sums = defaultdict[str, float](float)
+        self._counts = defaultdict[str, float](float)
 
     def add(self, means: Mapping[str, float], *, of: float) -> dict[str, tuple[float, float]]:
         """Add means taken over `of` steps or samples, and return name -> (that mean, the running mean)."""
@@ -89,13 +90,11 @@ class VisionLogger:
         say: Callable[[str], None],
         beside: ScalarWriter | None = None,
     ) -> None:
-        self._rank, self._format, self._batches, self._print, self._next_writer = (
-            rank,
-            line_format,
-            batches,
-            say,
-            beside,
-        )
+        self._rank = rank
+        self._format = line_format
+        self._batches = batches
+        self._print = say
+        self._next_writer = beside
         self._epoch = RunningMeans()
         self._shown = self._trained = 0  # updates at the last line, and at the end of the last epoch
         self._steps, self._seconds = 0, 0.0  # of this run
@@ -140,7 +139,8 @@ class VisionLogger:
 
     def _on_epoch_end(self, values: Mapping[str, Any]) -> None:
         steps = max(1, values["update"] - self._trained)
-        self._epoch, self._trained = RunningMeans(), values["update"]
+        self._epoch = RunningMeans()
+        self._trained = values["update"]
         self._steps, self._seconds = self._steps + steps, self._seconds + values["seconds"]
         if self._format.times:
             mean = 1000 * values["seconds"] / steps

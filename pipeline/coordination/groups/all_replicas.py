@@ -20,7 +20,8 @@ class AllReplicasPolicy:
 
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, str] = {}  # pipeline -> scope
-        self._stage, self._job = stage, job
+        self._stage = stage
+        self._job = job
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         stage = self._stage
@@ -47,7 +48,8 @@ class AllReplicasPolicy:
 
     def _settle(self, hosts: Iterable[str]) -> list[Form]:
         """Close the round of all replicas, and the rounds of these hosts, where they are complete."""
-        stage, waiting = self._stage, self.waiting
+        stage = self._stage
+        waiting = self.waiting
         forms = []
         if len(waiting) >= len(stage.working) - len(stage.late):
             meeting = [pipeline for pipeline in stage.working if pipeline not in stage.late]

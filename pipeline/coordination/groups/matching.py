@@ -17,7 +17,8 @@ class MatchingPolicy:
 
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, int] = {}  # pipeline -> step
-        self._stage, self._job = stage, job
+        self._stage = stage
+        self._job = job
         self._steps = dict.fromkeys(stage.working, -1)  # the last step of each replica that can be matched
         self._matchings: dict[int, dict[int, int | None]] = {}
         self._awaited: dict[int, set[int]] = {}  # pipeline -> the replicas that wait for it

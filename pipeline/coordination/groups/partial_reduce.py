@@ -29,10 +29,13 @@ class PartialReducePolicy:
     """Group formation at one stage under partial reduce."""
 
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
-        rules, pipelines = job.rules, job.pipelines
+        rules = job.rules
+        pipelines = job.pipelines
         self.deadline: float | None = None
         self.waiting: dict[int, None] = {}  # in the order of their arrival
-        self._stage, self._job, self._max_group = stage, job, rules.max_group
+        self._stage = stage
+        self._job = job
+        self._max_group = rules.max_group
         self._wait = WAITS[rules.wait](pipelines)
         self._limit = ROUNDS_PER_REPLICA * pipelines if rules.connect_within is None else rules.connect_within
         # Start holding early enough to allow for waiting while other stages hold.
@@ -75,10 +78,12 @@ class PartialReducePolicy:
     def _settle(self, now: float) -> list[Form]:
         """Form every group that need not wait."""
         forms: list[Form] = []
-        self.deadline, closing = None, ""
+        self.deadline = None
+        closing = ""
         while self.waiting:
             if self._must_connect():
-                members, reason = self._connecting(), f"connects replicas that had not met in {self._rounds} rounds"
+                members = self._connecting()
+                reason = f"connects replicas that had not met in {self._rounds} rounds"
                 if not members:
                     self._held = True
                     return forms
@@ -86,7 +91,8 @@ class PartialReducePolicy:
                 closing = closing or self._closing(now)
                 if not closing:
                     return forms
-                members, reason = self._pick(list(self.waiting)), closing
+                members = self._pick(list(self.waiting))
+                reason = closing
             forms.append(self._form(members, reason, now))
         self._must_connect()  # releases the right to hold
         self._held = False
@@ -107,7 +113,8 @@ class PartialReducePolicy:
 
     def _must_connect(self) -> bool:
         """Return whether only connecting groups may be formed, acquiring or releasing the right to hold."""
-        job, number = self._job, self._stage.number
+        job = self._job
+        number = self._stage.number
         apart = self._components.count - 1
         due = apart > 0 and bool(self.waiting) and self._rounds + apart + self._spare >= self._limit
         if due and job.holder is None:
@@ -118,7 +125,8 @@ class PartialReducePolicy:
 
     def _needed(self) -> int:
         """Return how many components a group must join for the remaining rounds to suffice."""
-        apart, left = self._components.count - 1, max(1, self._limit - self._rounds)
+        apart = self._components.count - 1
+        left = max(1, self._limit - self._rounds)
         return min(1 + -(-apart // left), self._max_group)
 
     def _connecting(self) -> list[int]:
@@ -147,7 +155,8 @@ class PartialReducePolicy:
             return candidates
         size = size or self._even_size()
         pool = candidates[: max(16, 2 * self._max_group)]
-        never, group = self._job.rounds + 1, pool[:start]
+        never = self._job.rounds + 1
+        group = pool[:start]
         if not group:  # start with the replica that has been alone the longest
             group = [min(pool, key=lambda pipeline: self._met[pipeline][pipeline])]
         rows = [self._met[member] for member in group]

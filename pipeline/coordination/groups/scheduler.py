@@ -127,7 +127,8 @@ class GroupScheduler:
 
     def _final(self, event: Final, now: float) -> list[Form]:
         self._check(event.stage, event.pipeline)
-        stage, policy = self._stages[event.stage], self._policies[event.stage]
+        stage = self._stages[event.stage]
+        policy = self._policies[event.stage]
         stage.working.remove(event.pipeline)
         stage.drained.add(event.pipeline)
         stage.excuse_if_drained()
@@ -138,7 +139,8 @@ class GroupScheduler:
 
     def _close(self, number: int, now: float) -> list[Form]:
         """Form the final average of a stage if all its replicas have drained."""
-        stage, policy = self._stages[number], self._policies[number]
+        stage = self._stages[number]
+        policy = self._policies[number]
         members = stage.all_drained()
         if not members:
             return []
@@ -153,7 +155,8 @@ class GroupScheduler:
         if not self._live.issuperset(pipelines):
             raise ValueError(f"pipelines {pipelines} leave, and {sorted(self._live)} are live")
         self._live.difference_update(pipelines)
-        forms, worked = list[Form](), [stage.working.intersection(pipelines) for stage in self._stages]
+        forms = list[Form]()
+        worked = [stage.working.intersection(pipelines) for stage in self._stages]
         for pipeline in pipelines:
             for stage in self._stages:
                 stage.remove(pipeline)

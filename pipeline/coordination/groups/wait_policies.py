@@ -59,7 +59,10 @@ class Wait(Protocol):
 class _Delay:
     """Estimates the fraction of a wait that delays the next request, by regressing periods on waits; it starts at 1."""
 
-    PRIOR, FADING, SLOWNESS, LEAST = 0.01, 0.99, 0.1, 0.02
+    PRIOR = 0.01
+    FADING = 0.99
+    SLOWNESS = 0.1
+    LEAST = 0.02
 
     def __init__(self) -> None:
         self._variance = self._covariance = self.PRIOR
@@ -69,7 +72,8 @@ class _Delay:
         """Add a sample: a wait and the time to the next request, both in units of the worker's compute time."""
         if wait > 1 or period > 2.5:
             return
-        wait_off, period_off = wait - worker.usual_wait, period - worker.usual_period
+        wait_off = wait - worker.usual_wait
+        period_off = period - worker.usual_period
         worker.usual_wait += self.SLOWNESS * wait_off
         worker.usual_period += self.SLOWNESS * period_off
         self._variance = self.FADING * self._variance + wait_off * wait_off
@@ -158,7 +162,9 @@ class AdaptiveWait:
                 self._delay.learn(worker.wait_s * unit, (now - worker.asked_at) * unit, worker)
             worker.learn(now - worker.began)
         if not self._waiting:
-            self._opened, self._budget_end, self._rate = now, inf, 0.0
+            self._opened = now
+            self._budget_end = inf
+            self._rate = 0.0
         worker.since = worker.asked_at = now
         worker.there = True
         worker.turn += 1
@@ -211,20 +217,23 @@ class AdaptiveWait:
         worker = self._workers[pipeline]
         self._stop_waiting(worker)
         worker.turn += 1
-        worker.there, worker.began = False, None
+        worker.there = False
+        worker.began = None
         self._worth_end = None
 
     def restarted(self, pipelines: Iterable[int]) -> None:
         for pipeline in pipelines:
             worker = self._workers[pipeline]
             worker.turn += 1
-            worker.there, worker.began = True, None
+            worker.there = True
+            worker.began = None
         self._must_guess = True
 
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
         if self._latest is None or self._rate <= 0:
             return Deadline(self._opened + FIRST_WAIT_S, "the first one came, and nothing is known about the others")
-        expected, workers = self._expected, self._workers
+        expected = self._expected
+        workers = self._workers
         while expected and (workers[expected[0][2]].turn != expected[0][3] or expected[0][1] <= now):
             heappop(expected)
         if not expected:
@@ -268,7 +277,9 @@ class SdPipeWait:
     Each worker has its own wait; that of the first to arrive sets the round's deadline.
     """
 
-    FIRST_S, LONGEST_S, SHORTEST_S = 1e-3, 10e-3, 1e-5
+    FIRST_S = 1e-3
+    LONGEST_S = 10e-3
+    SHORTEST_S = 1e-5
 
     def __init__(self, pipelines: int) -> None:
         self._waits_s = [self.FIRST_S] * pipelines

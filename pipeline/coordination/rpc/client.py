@@ -96,19 +96,25 @@ class Client(ClientApi):
         on_silent: Callable[[int], None] | None = None,
         progressed: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.stage, self.pipeline, self.incarnation = stage, pipeline, incarnation
+        self.stage = stage
+        self.pipeline = pipeline
+        self.incarnation = incarnation
         hello = Hello(stage, pipeline, incarnation, mesh_address, timeout_s, rules)
         self._name = f"the coordinator at {address}"
         self._session = Session(hello, self._name, max_silence_s=max_silence_s)
-        self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
+        self._on_lost = on_lost
+        self._on_joined = on_joined
+        self._on_server = on_server
         # The coordinator replies within `timeout_s`, once the thread has reached it or given up on it.
         self._longest_s = timeout_s + self._session.max_silence_s + GRACE_S
-        self._server_key, self._keys = curve_keys(key, "server").public, curve_keys(key, "client")
+        self._server_key = curve_keys(key, "server").public
+        self._keys = curve_keys(key, "client")
         self._lock = threading.Lock()  # guards the session and the fields below
         self._futures: dict[int, Future[Any]] = {}  # of unresolved requests
         self._woken = False  # whether the thread has been woken to send
         self._closed = False
-        self._on_silent, self._progressed = on_silent, progressed
+        self._on_silent = on_silent
+        self._progressed = progressed
         self._number = 0  # of the coordinator that the thread is connected to
         self._newest = (0, address)  # number and address of the newest coordinator
         self._no_successor = ""  # why the coordinator is lost for good
@@ -176,12 +182,14 @@ class Client(ClientApi):
     def give_up_coordinator(self, why: str) -> None:
         """Fail all requests with `CoordinatorLost`, because no coordinator will come."""
         with self._lock:
-            self._no_successor, self._woken = why, True
+            self._no_successor = why
+            self._woken = True
             self._wake_thread()
 
     @override
     def ask(self, request: Message) -> Future[Any]:
-        what, slice_s = f"the coordinator's reply ({name_of(type(request))})", self._session.hello.timeout_s / 4
+        what = f"the coordinator's reply ({name_of(type(request))})"
+        slice_s = self._session.hello.timeout_s / 4
         future: Future[Any] = DeadlineFuture(self._longest_s, what, renewed=self._renew, slice_s=slice_s)
         with self._lock:
             self._futures[self._session.ask(request)] = future
@@ -230,7 +238,8 @@ class Client(ClientApi):
         finally:
             with self._lock:
                 self._session.end(failure)
-                futures, self._futures = self._futures, {}
+                futures = self._futures
+                self._futures = {}
             for number, future in futures.items():
                 _resolve(future, Resolved(number, error=self.failure))
             self._dispose()
@@ -252,7 +261,8 @@ class Client(ClientApi):
     def _dispose(self) -> None:
         self._context.destroy(linger=0)  # `term` would hang on a socket left half-made when descriptors ran out
         with self._lock:
-            wake, self._wake = self._wake, -1
+            wake = self._wake
+            self._wake = -1
         os.close(wake)
         os.close(self._wake_end)
 

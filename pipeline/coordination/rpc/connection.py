@@ -94,12 +94,14 @@ class Connection:
 
     def reconnected(self) -> bool:
         """Return whether the socket has reconnected since the last call."""
-        again, self._reconnected = self._reconnected, False
+        again = self._reconnected
+        self._reconnected = False
         return again
 
     def broke(self) -> bool:
         """Return whether the connection broke, or could not be made, since the last call."""
-        broke, self._broke = self._broke, False
+        broke = self._broke
+        self._broke = False
         return broke
 
     def refused(self) -> bool:

@@ -26,8 +26,10 @@ class DeadlineFuture(Future[T]):
         self, longest_s: float, what: str, *, renewed: Callable[[], bool] = lambda: False, slice_s: float = SLICE_S
     ) -> None:
         super().__init__()
-        self._longest_s, self._what = longest_s, what
-        self._renewed, self._slice_s = renewed, min(slice_s, SLICE_S)
+        self._longest_s = longest_s
+        self._what = what
+        self._renewed = renewed
+        self._slice_s = min(slice_s, SLICE_S)
 
     @override
     def result(self, timeout: float | None = None) -> T:

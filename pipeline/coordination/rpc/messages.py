@@ -51,7 +51,9 @@ class JobRules:
     depths: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        stages, pipelines, hosts = self.stages, self.pipelines, self.hosts
+        stages = self.stages
+        pipelines = self.pipelines
+        hosts = self.hosts
         if not (stages >= 1 and pipelines >= 1 and stages * pipelines <= MAX_WORKERS):
             raise ValueError(f"{stages} stages of {pipelines} pipelines; expected 1 to {MAX_WORKERS} workers")
         if self.team < 1 or pipelines % self.team:

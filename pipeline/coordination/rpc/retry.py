@@ -6,7 +6,8 @@ from collections import Counter
 
 from pipeline.errors import PeerTimeout
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 5.0
 REASONS = 4  # distinct reasons shown in the error, the most frequent first
 
 
@@ -20,7 +21,9 @@ class Backoff:
     """
 
     def __init__(self, what: str, *, limit_s: float, began: float) -> None:
-        self._what, self._limit_s, self._began = what, limit_s, began
+        self._what = what
+        self._limit_s = limit_s
+        self._began = began
         self._reasons: Counter[str] = Counter()
 
     def pause_s(self, refusal: str, now: float) -> float:

@@ -67,7 +67,8 @@ class JsonSerializer:
     def encode_request(self, request: Message) -> bytes:
         text = write(request)
         if len(text) > FRAME_BYTES - HEADER_BYTES:
-            name, most = name_of(type(request)), FRAME_BYTES - HEADER_BYTES
+            name = name_of(type(request))
+            most = FRAME_BYTES - HEADER_BYTES
             raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
         return text
 

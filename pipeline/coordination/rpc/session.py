@@ -129,8 +129,10 @@ class Session:
         max_silence_s: float | None = None,
         serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.hello, self._serializer = hello, serializer
-        self.generation, self.fenced = 0, False
+        self.hello = hello
+        self._serializer = serializer
+        self.generation = 0
+        self.fenced = False
         self.live: tuple[int, ...] = ()
         self.peers: Mapping[int, str] = {}
         self.generations: Mapping[int, int] = {}
@@ -153,7 +155,8 @@ class Session:
         self._warned = False
         self._stale = False  # membership changes may have been lost with a connection
         self._last_seen: float | None = None  # None before the first connection
-        self._renewed, self.next_wake = 0.0, inf
+        self._renewed = 0.0
+        self.next_wake = inf
 
     @property
     def identity(self) -> bytes:
@@ -169,7 +172,8 @@ class Session:
 
     def payloads(self) -> list[Payload]:
         """Return the messages to send now, in order, with at most `MAX_IN_FLIGHT` requests unanswered."""
-        out, self._pings = self._pings, []
+        out = self._pings
+        self._pings = []
         if not self.has_unsent_requests:
             return out
         sent: list[int] = []
@@ -192,12 +196,14 @@ class Session:
 
     def events(self) -> list[SessionEvent]:
         """Return the events since the last call, in order."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def received_values(self) -> list[Any]:
         """Return the values forwarded to this worker since the last call."""
-        values, self._forwarded = self._forwarded, []
+        values = self._forwarded
+        self._forwarded = []
         return values
 
     # --- in: this worker's requests
@@ -208,7 +214,8 @@ class Session:
         Raises:
             ValueError: the request is too long.
         """
-        kind, number = REQUESTS[name_of(type(request))], self._asked + 1
+        kind = REQUESTS[name_of(type(request))]
+        number = self._asked + 1
         if self.failure is not None and (self.ended or not kind.survives_stop):
             self._events.append(Resolved(number, error=self.failure()))
         elif isinstance(request, NextBatch) and request in self._granted:
@@ -223,7 +230,8 @@ class Session:
     def once(self, name: str) -> RequestHeader:
         """Return the header of an untracked request, for a caller with a reliable connection that takes the reply."""
         number = self._asked = self._asked + 1
-        done, self._done = self._done, None
+        done = self._done
+        self._done = None
         return RequestHeader(name, number, self.generation, next(iter(self._waiting), number), None, done)
 
     def done(self, k: int) -> None:
@@ -239,7 +247,8 @@ class Session:
     def end(self, failure: Failure) -> None:
         """Close the session and fail all pending requests."""
         self.failure = self.failure or failure
-        self.ended, self.next_wake = True, inf
+        self.ended = True
+        self.next_wake = inf
         for number in list(self._waiting):
             self._resolve(number, error=self.failure())
 
@@ -250,7 +259,8 @@ class Session:
         if self._last_seen is None:
             self._last_seen = self._renewed = self.next_wake = now
             return
-        self._sent, self._stale = 0, True
+        self._sent = 0
+        self._stale = True
         self._pings = [self._ping(anew=True)]
 
     def replaced(self, now: float) -> None:
@@ -265,7 +275,8 @@ class Session:
     def paused(self, seconds: float, now: float) -> None:
         """Discount a period in which this process was frozen from the coordinator's silence."""
         if self._last_seen is not None:
-            self._last_seen, self.next_wake = self._last_seen + seconds, now
+            self._last_seen = self._last_seen + seconds
+            self.next_wake = now
 
     def tick(self, now: float) -> bool:
         """Run the timers, at `next_wake` or before; return whether to replace a silent connection."""
@@ -369,7 +380,9 @@ class Session:
         return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations))
 
     def _welcomed(self, reply: WelcomeReply) -> Welcome:
-        self.generation, self.fenced, self._stale = reply.generation, reply.late, False
+        self.generation = reply.generation
+        self.fenced = reply.late
+        self._stale = False
         self.live, self.peers = reply.live, _by_pipeline(reply.peers)
         self.generations = _numbered(reply.generations)
         self._catch_up_with_servers(reply)
@@ -407,7 +420,8 @@ class Session:
     # --- membership
 
     def _change(self, notification: PipelineLost | PipelineJoined) -> None:
-        pipeline, live = notification.pipeline, {*self.live} - {notification.pipeline}
+        pipeline = notification.pipeline
+        live = {*self.live} - {notification.pipeline}
         peers = {index: address for index, address in self.peers.items() if index != pipeline}
         if isinstance(notification, PipelineJoined):
             live.add(pipeline)
@@ -418,7 +432,8 @@ class Session:
 
     def _catch_up(self, present: CurrentMembership) -> None:
         """Replay the membership changes missed while disconnected. Changes of this pipeline come with replies."""
-        peers, self._stale = dict(present.peers), False
+        peers = dict(present.peers)
+        self._stale = False
         for pipeline, generation in enumerate(present.generations):
             if pipeline == self.hello.pipeline:
                 continue
@@ -449,6 +464,7 @@ class Session:
         """Record that this pipeline was declared lost. The coordinator still answers its pending requests."""
         if generation <= self.generation:
             return  # already known
-        self.generation, self.fenced = generation, True
+        self.generation = generation
+        self.fenced = True
         self._forget_generation()
         self._change(PipelineLost(self.hello.pipeline, generation, text))

@@ -56,10 +56,12 @@ def hold_sections(job: JobState, requester: Requester, request: HoldSections, no
 
 
 def suspect(job: JobState, requester: Requester, request: Suspect, now: float) -> Message:
-    index, by = request.pipeline, requester.member
+    index = request.pipeline
+    by = requester.member
     if not 0 <= index < job.rules.pipelines:
         raise Malformed(f"suspects pipeline {index}")
-    suspected, sure = job.membership.pipelines[index], job.is_live(by)
+    suspected = job.membership.pipelines[index]
+    sure = job.is_live(by)
     if sure and index != by.pipeline and suspected.phase == "live":
         job.lose(suspected, f"its connection to pipeline {by.pipeline} broke (stage {by.stage})", now)
     return Ack()
@@ -127,7 +129,8 @@ def state_source(job: JobState, requester: Requester, request: FindStateSource, 
 
 
 def refreshed(job: JobState, requester: Requester, request: StateCopied, now: float) -> Message | None:
-    member, pipeline = requester.member, job.membership.pipeline_of(requester.member)
+    member = requester.member
+    pipeline = job.membership.pipeline_of(requester.member)
     if pipeline.phase == "live":
         return job.welcome(member)
     member.refreshed = True
@@ -149,7 +152,8 @@ def begin(job: JobState, requester: Requester, request: BeginSegment, now: float
         return Refusal("refused", f"segment {known.segment} is {ours}, not {its}")
     if request.segment > known.segment:
         job.begin(request)
-    requester.member.segment, requester.member.behind = request.segment, False
+    requester.member.segment = request.segment
+    requester.member.behind = False
     job.admit(now)
     return Ack()
 
@@ -164,7 +168,8 @@ def cut(job: JobState, requester: Requester, request: CutSegment, now: float) ->
 
 def batch_index(job: JobState, requester: Requester, request: NextBatch, now: float) -> Message:
     """Assign a batch. All stages get the same reply, even if their pipeline is lost in between."""
-    (segment, k), pipeline = request, job.membership.pipeline_of(requester.member)
+    (segment, k) = request
+    pipeline = job.membership.pipeline_of(requester.member)
     if pipeline.phase != "live" or segment < job.segment.segment:
         return BatchGranted(pipeline.batch_indices.get(k) if segment == pipeline.segment else None, more=())
     if segment > job.segment.segment:
@@ -183,7 +188,8 @@ def batch_index(job: JobState, requester: Requester, request: NextBatch, now: fl
 def ready(job: JobState, requester: Requester, request: JoinGroup, now: float) -> Message | None:
     member = requester.member
     if not job.is_live(member):
-        alone, reason = (member.pipeline,), f"pipeline {member.pipeline} is not whole"
+        alone = (member.pipeline,)
+        reason = f"pipeline {member.pipeline} is not whole"
         return GroupFormed(ALONE, alone, reason, job.membership.generations_of(alone))
     section = job.membership.section(member, request.section)
     return job.join_round(requester, Ready(section, member.pipeline, request.step, request.scope), now)
@@ -225,7 +231,8 @@ def clock(job: JobState, requester: Requester, request: AwaitClock, now: float) 
 
 def gather(job: JobState, requester: Requester, request: GatherValue, now: float) -> Message | None:
     key, value, scope, fold = request
-    member, pipeline = requester.member, job.membership.pipeline_of(requester.member)
+    member = requester.member
+    pipeline = job.membership.pipeline_of(requester.member)
     if (wrong := rejection(fold, value)) is not None:
         return Refusal("refused", wrong)
     if pipeline.phase != "live":  # its other stages may be fenced already, and would never contribute
@@ -250,7 +257,8 @@ def first(job: JobState, requester: Requester, request: ProposeFirst, now: float
 
 def forward(job: JobState, requester: Requester, request: SendToLogger, now: float) -> Message:
     if job.membership.live:
-        index, column = min(job.membership.live), job.membership.column(requester.member)
+        index = min(job.membership.live)
+        column = job.membership.column(requester.member)
         stage, _ = job.membership.place_of(index * job.rules.stages + column)
         job.replies.push(ForwardedValue(request.value), [job.membership.pipelines[index].members[max(0, stage)]])
     return Ack()

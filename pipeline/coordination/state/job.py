@@ -67,7 +67,9 @@ class JobState:
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
         serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.rules, self._make_scheduler, self._serializer = rules, make_scheduler, serializer
+        self.rules = rules
+        self._make_scheduler = make_scheduler
+        self._serializer = serializer
         self.membership = Membership(rules)
         self.replies = ReplyCache(serializer)
         self.work_queue = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
@@ -99,7 +101,8 @@ class JobState:
         self.replies.acknowledged(member, header.acked)
         if header.waits is not None:
             self.replies.acknowledged(member, header.number, waits=header.waits)
-        requester, pipeline = Requester(member, header.number), self.membership.pipelines[member.pipeline]
+        requester = Requester(member, header.number)
+        pipeline = self.membership.pipelines[member.pipeline]
         if self._repeated(requester, REQUESTS[header.name]):
             return None
         refusal = self._rejection(requester, header, pipeline)
@@ -121,7 +124,8 @@ class JobState:
 
     def _rejection(self, requester: Requester, header: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
         """Return the refusal if this worker may not make this request now."""
-        kind, stage = REQUESTS[header.name], requester.member.stage
+        kind = REQUESTS[header.name]
+        stage = requester.member.stage
         if header.generation < pipeline.generation and not kind.survives_fence:
             return Refusal("fenced", pipeline.why)
         if self.stopped is not None and not kind.survives_stop:
@@ -145,7 +149,8 @@ class JobState:
             self.replies.push(self.membership.present(member), [member])
         if ping.partners:
             member.round_section = self.membership.section(member, ping.section)
-        member.partners, member.round_began = ping.partners, now - ping.waited_s
+        member.partners = ping.partners
+        member.round_began = now - ping.waited_s
         if member.partners or member.waiting:
             self._check_hangs(member, now)
 
@@ -290,7 +295,9 @@ class JobState:
 
     def hold_sections(self, member: Member, request: HoldSections) -> Refusal | None:
         """Record a worker's endpoints. The first declaration, before any round, divides the job into sections."""
-        rules, membership, (workers, endpoints) = self.rules, self.membership, request
+        rules = self.rules
+        membership = self.membership
+        (workers, endpoints) = request
         stages = [set(range(rules.depth(index))) for index in range(rules.pipelines)]
         if any(len(row) != rules.pipelines for row in workers) or [*map(set, zip(*workers, strict=True))] != stages:
             raise Malformed(f"the sections {workers} do not match the job's workers")
@@ -323,13 +330,15 @@ class JobState:
 
     def _check_heartbeats(self, now: float) -> None:
         """Declare silent pipelines lost. An indispensable one gets `LAST_REPLICA_TIMEOUTS` timeouts."""
-        timeout_s, spared = self.rules.heartbeat_timeout_s, False
+        timeout_s = self.rules.heartbeat_timeout_s
+        spared = False
         for member in self.membership.silent_at(now):
             pipeline = self.membership.pipelines[member.pipeline]
             if pipeline.phase not in ("live", "coming"):
                 continue
             if self.membership.indispensable(pipeline) and now < member.last_seen + LAST_REPLICA_TIMEOUTS * timeout_s:
-                member.silent, spared = False, True
+                member.silent = False
+                spared = True
             else:
                 self.lose(pipeline, f"stage {member.stage} was silent for {now - member.last_seen:.3g} s", now)
         next_heartbeat_check = self.membership.next_heartbeat_check
@@ -392,7 +401,8 @@ class JobState:
     def diverged(self, member: Member, now: float) -> None:
         """Declare a live pipeline lost so that it copies a healthy one, unless none is left or that does not help."""
         pipeline = self.membership.pipeline_of(member)
-        team, k = self.membership.team_of(pipeline), self.work_queue.next_k(pipeline.index)
+        team = self.membership.team_of(pipeline)
+        k = self.work_queue.next_k(pipeline.index)
         if self._beyond_recovery:
             return
         pipeline.diverged_at = [*(at for at in pipeline.diverged_at if k - at < RECOVERY_BATCHES), k]
@@ -548,7 +558,9 @@ class JobState:
             self.work_queue.joined(pipeline.index, self.work_queue.next_k(pipeline.index))
             self.clock.joined(pipeline.index)
             for member in pipeline.members.values():
-                member.segment, member.refreshed, member.behind = self.segment.segment, False, True
+                member.segment = self.segment.segment
+                member.refreshed = False
+                member.behind = True
         indices = [pipeline.index for pipeline in returning]
         for requester, _ in self.membership.asking(StateCopied):
             if requester.member.pipeline in indices:

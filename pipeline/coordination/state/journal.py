@@ -122,7 +122,8 @@ class JournalledStateMachine(CoordinatorStateMachine):
         dump_every: int = DUMP_EVERY,
     ) -> None:
         super().__init__(now, make_scheduler)
-        self._storage, self._dump_every = storage, dump_every
+        self._storage = storage
+        self._dump_every = dump_every
         self._external = (self._make_scheduler, self._serializer)
         self._records_left = self._bytes_left = 0  # until the next dump
         if recover:
@@ -164,7 +165,8 @@ class JournalledStateMachine(CoordinatorStateMachine):
 
     def _write_dump(self, now: float) -> None:
         """Start the journal afresh, and continue from the loaded copy, whose sets iterate as a successor's will."""
-        self._records_left, self._bytes_left = self._dump_every, MAX_LOG_BYTES
+        self._records_left = self._dump_every
+        self._bytes_left = MAX_LOG_BYTES
         try:
             data = dump_state((self._began, self._early, self._job), self._external)
         except RecursionError:  # a worker's value is nested too deeply; the log remains complete
@@ -222,7 +224,8 @@ class MemoryStorage:
 
 def dump_state(state: object, external: Sequence[object]) -> bytes:
     """Serialise `state`. The objects in `external` are stored as references; `load_state` needs their equivalents."""
-    indices, file = {id(each): index for index, each in enumerate(external)}, io.BytesIO()
+    indices = {id(each): index for index, each in enumerate(external)}
+    file = io.BytesIO()
 
     class Writer(pickle.Pickler):
         @override

@@ -41,7 +41,9 @@ class CoordinatorStateMachine:
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
         serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self._began, self._make_scheduler, self._serializer = now, make_scheduler, serializer
+        self._began = now
+        self._make_scheduler = make_scheduler
+        self._serializer = serializer
         self._early: dict[int, str] = {}  # pipelines reported lost before any worker arrived
         self._job: JobState | None = None
 
@@ -51,7 +53,8 @@ class CoordinatorStateMachine:
         Raises:
             Malformed: the message is invalid; the state is unchanged.
         """
-        decoded, job = self._serializer.decode_from_worker(payload), self._job
+        decoded = self._serializer.decode_from_worker(payload)
+        job = self._job
         if isinstance(decoded, Ping):
             if job is None:
                 return [(worker_id, reject_unknown_worker(decoded, self._serializer))]
@@ -102,7 +105,8 @@ class CoordinatorStateMachine:
         """Return the log lines since the last call."""
         if self._job is None or not self._job.notes:
             return []
-        notes, self._job.notes = self._job.notes, []
+        notes = self._job.notes
+        self._job.notes = []
         return notes
 
     @property

@@ -88,7 +88,8 @@ class ServerMembership:
         stages = self._filled[number, address] = self._filled.get((number, address), frozenset()) | {stage}
         if len(stages) < self.stages:
             return False
-        self.ring, self.returned[number] = self.ring.with_restored(number), address
+        self.ring = self.ring.with_restored(number)
+        self.returned[number] = address
         return True
 
     def begin(self) -> None:
@@ -182,13 +183,16 @@ class FailureDomain:
     def come_back(self) -> None:
         """Mark the pipeline as live again."""
         self.take("return")
-        self.why, self.state_source = "", None
-        self.segment, self.batch_indices = -1, {}
+        self.why = ""
+        self.state_source = None
+        self.segment = -1
+        self.batch_indices = {}
 
     def keep(self, segment: int, k: int, batch_index: int | None) -> None:
         """Remember a batch assigned to one stage, so that the other stages get the same."""
         if self.segment != segment:
-            self.segment, self.batch_indices = segment, {}
+            self.segment = segment
+            self.batch_indices = {}
         if batch_index is not None:
             self.batch_indices[k] = batch_index
 
@@ -229,7 +233,8 @@ class Membership:
 
     def enter(self, member_id: bytes, hello: Hello, now: float) -> Member:
         """Register a new worker."""
-        stage, pipeline = hello.stage, hello.pipeline
+        stage = hello.stage
+        pipeline = hello.pipeline
         rank = (pipeline + 1) * self.rules.stages - self.rules.depth(pipeline) + stage
         member = Member(member_id, rank, stage, pipeline, hello.address, hello.timeout_s, now)
         self.members[member_id] = self.pipelines[pipeline].members[stage] = member
@@ -264,7 +269,9 @@ class Membership:
 
     def rejection(self, hello: Hello, *, known: bool) -> Refusal | None:
         """Return the refusal if this worker cannot join."""
-        stage, index, incarnation = hello.stage, hello.pipeline, hello.incarnation
+        stage = hello.stage
+        index = hello.pipeline
+        incarnation = hello.incarnation
         if hello.rules != self.rules:
             both = [
                 (one.name, getattr(hello.rules, one.name), getattr(self.rules, one.name)) for one in fields(JobRules)
@@ -305,7 +312,8 @@ class Membership:
 
     def renew(self, pipeline: FailureDomain, incarnation: int) -> None:
         """Forget the workers of a pipeline that was restarted."""
-        pipeline.incarnation, pipeline.state_source = incarnation, None
+        pipeline.incarnation = incarnation
+        pipeline.state_source = None
         for member in pipeline.members.values():
             del self.members[member.id]
         pipeline.members = {}
@@ -360,7 +368,8 @@ class Membership:
 
     def indispensable(self, pipeline: FailureDomain) -> bool:
         """Return whether losing this pipeline's team would leave too few pipelines, or none with up-to-date weights."""
-        team, current = self.team_of(pipeline), list(self.current)
+        team = self.team_of(pipeline)
+        current = list(self.current)
         others = [other for other in self.of("coming", "live", "finished") if other not in team]
         return len(others) < self.rules.min_replicas or (bool(current) and all(each in team for each in current))
 
@@ -389,7 +398,8 @@ class Membership:
 
     def too_few(self) -> str | None:
         """Return the error text if fewer than `min_replicas` pipelines are left."""
-        left, lost = self.of("coming", "live", "finished"), self.of("away")
+        left = self.of("coming", "live", "finished")
+        lost = self.of("away")
         if left and len(left) + sum(pipeline.recovers for pipeline in lost) >= self.rules.min_replicas:
             return None
         count = f"{len(left)} of {self.rules.pipelines} pipelines {'is' if len(left) == 1 else 'are'} left"

@@ -25,12 +25,14 @@ class ReplyCache:
 
     def __init__(self, serializer: Serializer = JSON_SERIALIZER) -> None:
         self.expire_at = NEVER  # the earliest deadline of a waiting request
-        self._serializer, self._out = serializer, Outgoing()
+        self._serializer = serializer
+        self._out = Outgoing()
         self._pong = serializer.encode_notification(Pong())
 
     def taken(self) -> Outgoing:
         """Return the messages queued since the last call."""
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         return out
 
     def pong(self, member_id: bytes) -> None:

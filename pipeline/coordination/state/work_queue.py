@@ -57,7 +57,9 @@ class WorkQueue:
 
     def __init__(self, pipelines: int, *, even: bool, fixed: bool = False, team: int = 1) -> None:
         self.segment = -1
-        self._even, self._fixed, self._team = even, even and fixed, team
+        self._even = even
+        self._fixed = even and fixed
+        self._team = team
         self._shares = [_Share() for _ in range(pipelines // team)]
         self._open = set(self._shares)  # those that are live and have no end yet
         self._next, self._stop = 0, 0  # the range of batches not yet assigned or reserved
@@ -89,12 +91,19 @@ class WorkQueue:
         if segment == self.segment:
             return
         self.segment = segment
-        self._next, self._stop, self._returned = first, stop, []
-        self._first, self._granted, self.end = first, first, stop
+        self._next = first
+        self._stop = stop
+        self._returned = []
+        self._first = first
+        self._granted = first
+        self.end = stop
         for share in self._shares:
-            share.first_k, share.last_done = share.next_k, None
+            share.first_k = share.next_k
+            share.last_done = None
             share.end = None if share.live else share.next_k
-            share.batch_indices, share.in_flight, share.reserved = {}, {}, deque()
+            share.batch_indices = {}
+            share.in_flight = {}
+            share.reserved = deque()
         self._open = {share for share in self._shares if share.live}
         takers = [share for share in self._shares if share.live or self._fixed]
         if self._even and takers:
@@ -148,7 +157,8 @@ class WorkQueue:
         if k + 1 != share.next_k or share.end is not None or share.batch_s is None:
             return []
         left, takers = (len(share.reserved), 1) if self._even else (self._left(), len(self._open))
-        most, batch_indices = left // (SPARE * takers), list[int]()
+        most = left // (SPARE * takers)
+        batch_indices = list[int]()
         while len(batch_indices) < min(MAX_GRANT - 1, most):
             batch_index = self._grant(share)
             if batch_index is None:
@@ -223,10 +233,13 @@ class WorkQueue:
     def joined(self, pipeline: int, k: int) -> None:
         """Let a pipeline take part from its batch `k` on."""
         share = self._of(pipeline)
-        share.live, share.end, share.last_done = True, None, None
+        share.live = True
+        share.end = None
+        share.last_done = None
         self._open.add(share)
         share.next_k = share.first_k = k
-        share.batch_indices, share.in_flight = {}, {}
+        share.batch_indices = {}
+        share.in_flight = {}
         share.recent_s.clear()
         share.batch_s = None
         if self._fixed:

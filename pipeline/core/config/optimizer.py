@@ -41,7 +41,8 @@ class OptimizerEntry(NamedTuple):
     server_state: tuple[str, ...] | None
 
 
-_MOMENTUM, _MOMENTS = ("momentum_buffer",), ("exp_avg", "exp_avg_sq", "step")
+_MOMENTUM = ("momentum_buffer",)
+_MOMENTS = ("exp_avg", "exp_avg_sq", "step")
 OPTIMIZERS = {
     "sgd": OptimizerEntry(
         "SGD with momentum, or with Nesterov momentum under `--nesterov` (Sutskever et al., 2013)", _MOMENTUM

@@ -113,7 +113,8 @@ def encoding_of(start: bytes) -> str:
 
 
 def _lines(file: io.BufferedReader, name: str, errors: str) -> Iterator[str]:
-    encoding, done = "utf-8", 0
+    encoding = "utf-8"
+    done = 0
     try:
         encoding = encoding_of(file.peek(4))
         with io.TextIOWrapper(file, encoding=encoding, errors=errors) as text:

@@ -84,7 +84,8 @@ def load_yaml(text: str, *, as_text: bool = False) -> Any:
 
 
 def _explained(error: yaml.MarkedYAMLError, text: str) -> str:
-    problem, mark = shorten(" ".join(str(error.problem).split()), 150), error.problem_mark
+    problem = shorten(" ".join(str(error.problem).split()), 150)
+    mark = error.problem_mark
     if problem.startswith("but "):
         problem = f"{error.context} {problem}"
     if mark is None:
@@ -139,7 +140,8 @@ def _check(events: Iterable[yaml.Event]) -> None:
             size = sizes[event.anchor] = (1, len(event.value))
         else:
             stack.append(_OpenCollection(event.anchor, (values, characters), isinstance(event, yaml.MappingStartEvent)))
-        values, characters = values + size[0], characters + size[1]
+        values = values + size[0]
+        characters = characters + size[1]
         if len(stack) > MAX_YAML_DEPTH:
             raise _RefusedYaml(event, f"nested too deeply, past the limit of {MAX_YAML_DEPTH} levels")
         if values > MAX_YAML_VALUES or characters > MAX_CONFIG_BYTES:

@@ -111,7 +111,8 @@ def flags_of(config: type) -> tuple[Flag, ...]:
 
 @cache
 def _cached_flags(config: type) -> tuple[Flag, ...]:
-    flags, group = [], ""
+    flags = []
+    group = ""
     for field in dataclasses.fields(config):
         declared: Flag | None = field.metadata.get("flag")
         if declared is None:
@@ -120,7 +121,8 @@ def _cached_flags(config: type) -> tuple[Flag, ...]:
         if declared.choices and NAMES not in declared.help:  # --help then shows the choices as the metavar
             metavar = None
         group = declared.group or group
-        convert, metavar = declared.convert or convert, declared.metavar or metavar
+        convert = declared.convert or convert
+        metavar = declared.metavar or metavar
         flags.append(dataclasses.replace(declared, field=field.name, group=group, convert=convert, metavar=metavar))
     return tuple(flags)
 

@@ -32,7 +32,8 @@ def bytes_per_second(text: str) -> float:
         raise ValueError(f"{quoted(text)} is not a data rate")
     number, prefix, binary, unit, per = (part or "" for part in match.groups())
     value = float(number) * ((1024.0 if binary else 1000.0) ** ("KMGT".index(prefix.upper()) + 1) if prefix else 1.0)
-    name, ends_in_ps = prefix.upper() + binary.lower(), per.lower() == "ps"
+    name = prefix.upper() + binary.lower()
+    ends_in_ps = per.lower() == "ps"
     if (unit == "b" and prefix.islower() and ends_in_ps) or (unit == "B" and per == "PS"):
         raise AmbiguousUnit(f"{quoted(text)} may be bits or bytes; write {name}bit or {name}B")
     if unit == "b" and not prefix.isupper() and not ends_in_ps:

@@ -19,7 +19,8 @@ def matching(replicas: Iterable[int], *seed: int) -> dict[int, int | None]:
     order = shuffled(sorted(replicas), *seed)
     partners: dict[int, int | None] = {}
     for one, other in zip(order[::2], order[1::2], strict=False):
-        partners[one], partners[other] = other, one
+        partners[one] = other
+        partners[other] = one
     if len(order) % 2:
         partners[order[-1]] = None
     return partners
@@ -49,7 +50,8 @@ class Components:
 
     def find(self, member: int) -> int:
         """Return a member's component ID, which is equal for two members exactly if they are connected."""
-        parents, node = self._parents, self._nodes[member]
+        parents = self._parents
+        node = self._nodes[member]
         while parents[node] != node:
             parents[node] = parents[parents[node]]
             node = parents[node]

@@ -86,7 +86,8 @@ def is_undirected(graph: Graph) -> bool:
 
 def reachable(graph: Graph, start: int = 0) -> frozenset[int]:
     """Return `start` and all nodes that it receives from, directly or indirectly."""
-    found, new = {start}, [start]
+    found = {start}
+    new = [start]
     while new:
         further = graph[new.pop()] - found
         found |= further

@@ -121,17 +121,21 @@ def random_regular(nodes: int, degree: int) -> Matrices | None:
         return complete(nodes)
     if degree < 2 or nodes * degree % 2:
         return None
-    drawn, attempt = None, 0
+    drawn = None
+    attempt = 0
     while drawn is None or len(reachable(drawn)) < nodes:
-        drawn, attempt = _draw_regular(nodes, degree, attempt), attempt + 1
+        drawn = _draw_regular(nodes, degree, attempt)
+        attempt = attempt + 1
     return (metropolis(drawn),)
 
 
 def _draw_regular(nodes: int, degree: int, attempt: int) -> Graph | None:
     """Pair edge stubs at random, retrying those that form a loop or a duplicate edge; None after 50 rounds."""
-    ends, edges = [node for node in range(nodes) for _ in range(degree)], set[tuple[int, int]]()
+    ends = [node for node in range(nodes) for _ in range(degree)]
+    edges = set[tuple[int, int]]()
     for turn in range(50):
-        order, ends = shuffled(ends, SEED, attempt, turn), []
+        order = shuffled(ends, SEED, attempt, turn)
+        ends = []
         for one, other in zip(order[::2], order[1::2], strict=True):
             edge = min(one, other), max(one, other)
             if one == other or edge in edges:

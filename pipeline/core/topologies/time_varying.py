@@ -95,20 +95,24 @@ def _by_digits(nodes: Sequence[int], base: int) -> list[Pairs]:
 
 def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
     """Split nodes by the digits of their count, highest first, into pairs (block of a * base^e nodes, base^e)."""
-    found, power, start = [], 1, 0
+    found = []
+    power = 1
+    start = 0
     while power * base <= len(nodes):
         power *= base
     while start < len(nodes):
         size = (len(nodes) - start) // power * power
         if size:
             found.append((nodes[start : start + size], power))
-        start, power = start + size, power // base
+        start = start + size
+        power = power // base
     return found
 
 
 def _averages(nodes: Sequence[int], base: int) -> list[Pairs]:
     """Return the steps of a hyper-hypercube: groups of at most `base` nodes average until all nodes agree."""
-    steps, stride = [], 1
+    steps = []
+    stride = 1
     for side in _factors(len(nodes), base) or ():
         firsts = [at for at in range(len(nodes)) if at // stride % side == 0]
         groups = [nodes[at : at + side * stride : stride] for at in firsts]

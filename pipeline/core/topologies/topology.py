@@ -174,7 +174,8 @@ def _parse_edges(text: str) -> dict[int, set[int]]:
         edge = _EDGE.fullmatch(cleaned)
         if edge is None:
             raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as 0 1 or 0 > 1")
-        one, other = int(edge[1]), int(edge[3])
+        one = int(edge[1])
+        other = int(edge[3])
         sources.setdefault(other, set()).add(one)
         sources.setdefault(one, set()).update(() if edge[2] else (other,))
     return sources

@@ -24,7 +24,9 @@ from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, requ
 from pipeline.errors import UserError
 from pipeline.loading.loader import Key
 
-UNKNOWN, PADDING, END = "<unk>", "<pad>", "<eos>"
+UNKNOWN = "<unk>"
+PADDING = "<pad>"
+END = "<eos>"
 IGNORE = -1  # the target beyond the end of a short window
 PIECE = 35  # the default window length, in words
 
@@ -40,7 +42,8 @@ def load_ptb(options: Options) -> Splits:
 
 
 def _load(name: str, files: str, directories: Sequence[str], options: Options) -> Splits:
-    train, valid = files.format("train"), files.format("valid")
+    train = files.format("train")
+    valid = files.format("valid")
     remedy = f"give --data DIR with {train} and {valid} in it"
     given = required_data_dir(options.data_dir, what=name, remedy=remedy)
     found = next((given / directory for directory in directories if (given / directory / train).is_file()), None)
@@ -83,7 +86,8 @@ def numbered(text: Iterable[str], vocabulary: Mapping[str, int]) -> Tensor:
 
 
 def _split(text: Tensor, vocabulary: Mapping[str, int], options: Options, *, apart: int) -> Split:
-    length, places = options.sequence_length or PIECE, options.batch_size * options.pipelines
+    length = options.sequence_length or PIECE
+    places = options.batch_size * options.pipelines
     pieces = BpttWindows(batchify(text, places, padding=vocabulary[PADDING]), length, apart)
     return Split(
         inputs=BpttInputs(pieces),
@@ -136,7 +140,8 @@ class BpttWindows:
         """Return each sample's stream and the offset of its first word, both (samples,)."""
         indices = torch.tensor([epoch_and_index(key)[1] for key in keys])
         together = len(self.columns) // self.apart
-        group, within = indices // (together * self.steps), indices % (together * self.steps)
+        group = indices // (together * self.steps)
+        within = indices % (together * self.steps)
         return group * together + within % together, within // together * self.length
 
 

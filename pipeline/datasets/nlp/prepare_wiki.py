@@ -330,7 +330,9 @@ def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: SampleConfig) -
 
 def to_arrays(samples: Sequence[Sample], recipe: SampleConfig) -> dict[str, NDArray[np.signedinteger[Any]]]:
     """Return the six zero-padded arrays that `pipeline.datasets.nlp.bert_shards` reads."""
-    rows, length, predictions = len(samples), recipe.sequence_length, recipe.max_predictions
+    rows = len(samples)
+    length = recipe.sequence_length
+    predictions = recipe.max_predictions
     arrays: dict[str, NDArray[np.signedinteger[Any]]] = {
         "input_ids": np.zeros((rows, length), np.int32),
         "input_mask": np.zeros((rows, length), np.int8),
@@ -426,7 +428,8 @@ def _describe_os_error(error: OSError, output: Path) -> str:
 def losses(written: Sequence[Written], *, trained: bool) -> list[str]:
     """Return report lines on unknown and truncated tokens, with a warning for each above 1 %."""
     tokens = max(1, sum(shard.tokens for shard in written))
-    unknown, cut = sum(shard.unknown for shard in written) / tokens, sum(shard.cut for shard in written) / tokens
+    unknown = sum(shard.unknown for shard in written) / tokens
+    cut = sum(shard.cut for shard in written) / tokens
     lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text stands in no sequence, cut off"]
     if unknown > WARN_ABOVE:
         remedy = "a larger --train-vocab or --character-coverage" if trained else "a vocabulary made for this text"

@@ -45,7 +45,8 @@ def _tagged(lines: Iterator[str]) -> Iterator[list[str]]:
     for line in lines:
         text = line.strip()
         if text.startswith("<doc"):
-            article, title = [], _attribute(text, "title")
+            article = []
+            title = _attribute(text, "title")
         elif text.startswith("</doc"):
             yield article
             article = []
@@ -131,7 +132,8 @@ def sentences(paragraph: str) -> list[str]:
     """
     text = " ".join(_WIKITEXT_JOINS.sub(r"\1", paragraph).split())
     ends = _END_WITHOUT_CASE if text == text.lower() else _END_WITH_CASE
-    found, start = [], 0
+    found = []
+    start = 0
     for end in ends.finditer(text):
         if _is_end(text, end):
             found.append(text[start : end.start("gap")])

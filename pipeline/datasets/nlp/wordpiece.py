@@ -31,7 +31,8 @@ def read_tokens(path: Path) -> list[str]:
     """
     if is_hub_model_id(path):
         path = fetch(path, [VOCABULARY], option="--vocab") / VOCABULARY
-    unreadable, remedy = f"{path}: not a readable vocabulary", "give a vocab.txt, one token a line"
+    unreadable = f"{path}: not a readable vocabulary"
+    remedy = "give a vocab.txt, one token a line"
     try:
         with open_text(path, remedy=remedy) as lines:
             tokens = [line.rstrip(" \t\n") or line.rstrip("\n") for line in lines]
@@ -118,7 +119,8 @@ def _frequent_characters(words: Counter[str], *, coverage: float, room: int) -> 
             counts[character] += count
     forms = Counter({*((word[0], "first") for word in words), *((c, "later") for word in words for c in word[1:])})
     kept: set[str] = set()
-    covered, tokens = 0, 0
+    covered = 0
+    tokens = 0
     for character in sorted(counts, key=lambda character: (-counts[character], character)):
         tokens += forms[character, "first"] + forms[character, "later"]
         if len(kept) >= ALPHABET and (covered >= coverage * counts.total() or tokens > room):

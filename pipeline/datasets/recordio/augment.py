@@ -155,7 +155,8 @@ class Warp:
 
 def warp_matrix(*, angle: float, shear: float, scale: float, ratio: float) -> NDArray[np.float64]:
     """Return the (2, 2) matrix that maps a point (x, y) relative to the centre; y points down; `angle` in degrees."""
-    cos, sin = math.cos(math.radians(angle)), math.sin(math.radians(angle))
+    cos = math.cos(math.radians(angle))
+    sin = math.sin(math.radians(angle))
     high = 2 * scale / (1 + ratio)
     wide = ratio * high
     return np.array(
@@ -214,7 +215,8 @@ class SizedCrop:
 
     def __call__(self, image: Pillow.Image, generator: Generator) -> Pillow.Image:
         side = min(integer(self.smallest, self.largest, generator), *image.size)
-        at_random, size = self.plain.at_random, (side, side)
+        at_random = self.plain.at_random
+        size = (side, side)
         box = anywhere(image, size, generator) if at_random else middle(image, size)
         return cut(image, box, (self.plain.width, self.plain.height))
 
@@ -283,7 +285,8 @@ class ShiftHls:
     def __call__(self, pixels: Tensor, generator: Generator) -> Tensor:
         shifts = []
         for most in (self.hue, self.lightness, self.saturation):
-            u1, u2 = uniform(0, 1, generator), uniform(0, 1, generator)
+            u1 = uniform(0, 1, generator)
+            u2 = uniform(0, 1, generator)
             shifts.append(most * (2 * (u1 + 4 * u2) / 5 - 1))
         limits = torch.tensor([HUES, 255.0, 255.0])[:, None, None]
         moved = to_hls(pixels) + torch.tensor(shifts)[:, None, None]
@@ -305,7 +308,9 @@ def to_hls(pixels: Tensor) -> Tensor:
 
 def from_hls(hls: Tensor) -> Tensor:
     """The inverse of `to_hls`."""
-    hue, lightness, saturation = hls[0] * (12 / HUES), hls[1] / 255, hls[2] / 255
+    hue = hls[0] * (12 / HUES)
+    lightness = hls[1] / 255
+    saturation = hls[2] / 255
     reach = saturation * torch.minimum(lightness, 1 - lightness)
     k = (hue + torch.tensor([0.0, 8.0, 4.0])[:, None, None]) % 12  # red, green, blue lie thirds of a circle apart
     return (lightness - reach * torch.minimum(k - 3, 9 - k).clamp(-1, 1)) * 255
@@ -339,7 +344,8 @@ class Standardise:
 
 def middle(image: Pillow.Image, size: tuple[int, int]) -> Box:
     """Return the centred box of `size` (width, height)."""
-    left, top = (image.width - size[0]) // 2, (image.height - size[1]) // 2
+    left = (image.width - size[0]) // 2
+    top = (image.height - size[1]) // 2
     return left, top, left + size[0], top + size[1]
 
 

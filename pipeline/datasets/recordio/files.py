@@ -100,17 +100,20 @@ def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
     Raises:
         ValueError: a chunk header is invalid, or the file is truncated.
     """
-    at, inside = 0, False
+    at = 0
+    inside = False
     while at < size:
         head = read(at, HEAD.size)
         if len(head) < HEAD.size:
             raise ValueError(f"truncated: the file ends at byte {size}, in the head of a record")
         magic, word = HEAD.unpack(head)
-        flag, length = word >> 29, word & LONGEST
+        flag = word >> 29
+        length = word & LONGEST
         if magic != MAGIC or flag not in ((MIDDLE, LAST) if inside else (WHOLE, FIRST)):
             raise ValueError(f"not RecordIO: found {head.hex()} at byte {at}, expected a record header")
         chunk = Chunk(flag, at, at + HEAD.size, at + HEAD.size + length)
-        at, inside = chunk.stop + -length % 4, flag in (FIRST, MIDDLE)
+        at = chunk.stop + -length % 4
+        inside = flag in (FIRST, MIDDLE)
         if at > size:
             raise ValueError(f"truncated: the record at byte {chunk.at} ends at byte {at}, the file at {size}")
         yield chunk

@@ -67,7 +67,8 @@ def _listed(fields: list[str]) -> ListEntry:
     if len(fields) < 3:
         raise ValueError("expected a number, a label and a path with tabs between them")
     try:
-        number, labels = int(fields[0]), tuple(map(float, fields[1:-1]))
+        number = int(fields[0])
+        labels = tuple(map(float, fields[1:-1]))
     except ValueError:
         raise ValueError(
             f"expected a whole number and labels such as 3 or 3.0, without quotes; found {quoted(fields[:-1])}"

@@ -65,7 +65,8 @@ def split_lists(
         if train == 1:
             yield name, listed
             continue
-        tested, trained = int(size * test), int(size * train)
+        tested = int(size * test)
+        trained = int(size * train)
         if test:
             yield f"{name}_test", listed[:tested]
         if train + test < 1:
@@ -120,7 +121,8 @@ def _as_stored(image: Pillow.Image) -> Pillow.Image:
 
 def _center_square(image: Pillow.Image) -> Pillow.Image:
     side = min(image.size)
-    left, top = (image.width - side) // 2, (image.height - side) // 2
+    left = (image.width - side) // 2
+    top = (image.height - side) // 2
     return image.crop((left, top, left + side, top + side))
 
 

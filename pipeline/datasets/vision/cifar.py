@@ -105,7 +105,8 @@ def _read(path: Path, variant: Variant) -> tuple[Tensor, Tensor]:
     for key in ("data", variant.label_key):
         if key not in content:
             raise UserError(f"{path}: no {key!r} in it; unpack {variant.archive} again")
-    pixels, labels = np.asarray(content["data"]), np.asarray(content[variant.label_key])
+    pixels = np.asarray(content["data"])
+    labels = np.asarray(content[variant.label_key])
     if pixels.dtype != np.uint8 or pixels.ndim != 2 or pixels.shape[1] != 3072 or labels.shape != pixels.shape[:1]:
         raise UserError(
             f"{path}: {pixels.dtype} images {pixels.shape} with labels {labels.shape}, expected "

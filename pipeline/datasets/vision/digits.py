@@ -66,7 +66,8 @@ def _read_table() -> NDArray[np.float64]:
 
 def _held_out(labels: Tensor) -> tuple[Tensor, Tensor]:
     """Return training and validation indices; a fifth of each class is held out."""
-    train, val = [], []
+    train = []
+    val = []
     for label in range(10):
         of_class = torch.nonzero(labels == label)[:, 0]
         shuffled = of_class[torch.randperm(len(of_class), generator=generator_for(_SPLIT_SEED, label))]

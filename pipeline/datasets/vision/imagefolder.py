@@ -89,9 +89,11 @@ def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
 def treatments(size: int) -> tuple[Step, Step]:
     """Return the training and the validation transform for an output of `size` pixels."""
     if size <= THUMBNAIL:
-        training, validation = cifar_train_transforms(size), cifar_eval_transforms(size)
+        training = cifar_train_transforms(size)
+        validation = cifar_eval_transforms(size)
     else:
-        training, validation = imagenet_train_transforms(size), imagenet_eval_transforms(size)
+        training = imagenet_train_transforms(size)
+        validation = imagenet_eval_transforms(size)
     return Chain((*training, NORMALISE)), Chain((*validation, NORMALISE))
 
 

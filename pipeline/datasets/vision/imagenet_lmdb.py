@@ -66,7 +66,8 @@ class LmdbImages:
         try:
             with _opened(self.path).begin() as reading:
                 image, label = msgpack.unpackb(reading.get(bytes(self.keys[index])), raw=True, object_hook=_array)
-            image, label = memoryview(image).tobytes(), whole_number(np.asarray(label).item())
+            image = memoryview(image).tobytes()
+            label = whole_number(np.asarray(label).item())
         except (*_NOT_MESSAGEPACK, lmdb.Error):
             raise UserError(
                 f"{self.place(index)}: expected an image and its class in MessagePack; "
@@ -102,7 +103,8 @@ def load(options: Options) -> Splits:
     if directory is None:
         raise UserError(f"imagenet-lmdb: no train.lmdb in {given} or {given / 'lmdb'}; {_REMEDY}")
     training, validation = treatments(options.image_size or 224)
-    train, val = _split(directory / "train.lmdb", training, options.seed), directory / "val.lmdb"
+    train = _split(directory / "train.lmdb", training, options.seed)
+    val = directory / "val.lmdb"
     if options.validation and not val.exists():
         options.warn(f"imagenet-lmdb: no {val}; training goes on without validation")
     return Splits(train, _split(val, validation, options.seed) if options.validation and val.exists() else None)

@@ -34,7 +34,8 @@ class EmulatedDevice:
         halves = {
             op: share * durations[Op.BACKWARD] for op, share in BACKWARD_SHARES.items() if Op.BACKWARD in durations
         }
-        self._durations, self._clock = {**halves, **durations}, clock
+        self._durations = {**halves, **durations}
+        self._clock = clock
         self._free_at = inf  # when the device finishes its queued work; unknown at first
 
     def wrap(self, handlers: Handlers) -> Handlers:

@@ -84,7 +84,8 @@ class EmulatedCriterion:
         return (torch.full((), float(len(targets[0])), device=targets[0].device),)
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
-        total, samples = outputs[0][:, 1].sum(), self.count(targets)[0]
+        total = outputs[0][:, 1].sum()
+        samples = self.count(targets)[0]
         return total / counts[0], {"loss": total.detach(), "samples": samples}
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:

@@ -56,7 +56,8 @@ class BatchFormat:
                 f"the example is {example!r:.60}; give a batch of tensors, such as a dict or (input, label)"
             )
         self.example: Tensors = tuple(tensor.detach().cpu() for tensor in found.tensors)
-        self._tree, self._paths = found.tree, found.paths
+        self._tree = found.tree
+        self._paths = found.paths
         self._text = json.dumps(found.tree)  # unlike the tree, it tells 1 from 1.0 and True
         self._read: Callable[[int], Any] = lambda size: None
         self._singles: Callable[[], Iterable[Any]] = tuple
@@ -71,7 +72,10 @@ class BatchFormat:
             singles: yields batches of one sample from all over the data, for `longest`.
         """
         twin = copy.copy(self)
-        twin._read, twin._singles, twin._samples, twin._longest = read, singles, {}, None
+        twin._read = read
+        twin._singles = singles
+        twin._samples = {}
+        twin._longest = None
         return twin
 
     @property

@@ -90,7 +90,8 @@ class Recipe:
     def chunk_loss(self) -> str | None:
         """Compute the head and the loss in chunks from now on, or return why not. Call it before stages are built."""
         if self._inspected.is_compiled:
-            self.head.path, self.head.obstacle = None, "the model or the loss function is compiled"
+            self.head.path = None
+            self.head.obstacle = "the model or the loss function is compiled"
         self.head.switch_on(self.module(), self.loss, self.batches, self.conditions)
         return self.head.obstacle
 
@@ -113,7 +114,8 @@ class Recipe:
         """Provide the blocks one by one in a trial; see `LayeredModel.scratch`."""
         conditions = Conditions(device)
         with trial_of(self.module(), self.loss, conditions) as trial, without_collectives(self.plan.is_traced):
-            instance, probe = Instance(self, trial.model, device), trial.probe
+            instance = Instance(self, trial.model, device)
+            probe = trial.probe
             holders = probe.reachable.holders
             changing = {name: holders[name] for name, _ in self.plan.changed.values() if name in holders}
             instance.before_forward = PythonState(changing).restore  # each block must see the same forward
@@ -143,7 +145,9 @@ class Instance(ModuleTree):
 
     def __init__(self, recipe: Recipe, model: nn.Module, device: torch.device | None = None, *, seed: int = 0) -> None:
         super().__init__(model, recipe.plan)
-        self.recipe, self.device, self._seed = recipe, device, seed
+        self.recipe = recipe
+        self.device = device
+        self._seed = seed
         self.loaded: dict[str, Loaded] = {}
         self.before_forward: Callable[[], object] = lambda: None
         self._built: set[int] = set()
@@ -255,7 +259,8 @@ class Instance(ModuleTree):
             self._restore_modes = saved_modes(self.model)
             self.model.eval()
         elif training and self._restore_modes is not None:
-            restore, self._restore_modes = self._restore_modes, None
+            restore = self._restore_modes
+            self._restore_modes = None
             enter_training_mode(self.model)
             restore()
 
@@ -272,10 +277,12 @@ class ReplayBlock(nn.Module):
 
     def __init__(self, instance: Instance, index: int) -> None:
         super().__init__()
-        self._replay_instance, self._replay_index = instance, index
+        self._replay_instance = instance
+        self._replay_index = index
         self._replay_segment: Segment | None = None  # for running this block by itself
         self.gradient_checkpointing = instance.plan.recomputes  # as `forward_code.may_recompute` looks for it
-        model, contents = instance.model, instance.plan.contents[index]
+        model = instance.model
+        contents = instance.plan.contents[index]
         for path in contents.units:
             for other in instance.paths[id(model.get_submodule(path))]:
                 parent, _, name = other.rpartition(".")
@@ -340,7 +347,8 @@ class _Subset(MutableMapping[str, Any]):
     """A live view of some of a module's parameters or buffers."""
 
     def __init__(self, table: Any) -> None:
-        self._table, self.shown = table, dict[str, None]()
+        self._table = table
+        self.shown = dict[str, None]()
 
     @override
     def __getitem__(self, key: str) -> Any:
@@ -350,7 +358,8 @@ class _Subset(MutableMapping[str, Any]):
 
     @override
     def __setitem__(self, key: str, value: Any) -> None:
-        self._table[key], self.shown[key] = value, None
+        self._table[key] = value
+        self.shown[key] = None
 
     @override
     def __delitem__(self, key: str) -> None:
@@ -377,7 +386,10 @@ class Segment:
     """
 
     def __init__(self, instance: Instance, blocks: range, device: torch.device, compute: Compute = _plainly) -> None:
-        self.instance, self._blocks, self._device, self._compute = instance, blocks, device, compute
+        self.instance = instance
+        self._blocks = blocks
+        self._device = device
+        self._compute = compute
         self._shell = None if len(blocks) == len(instance.plan.starts) else Shell(instance, blocks, device, compute)
 
     def __call__(self, inputs: Tensors, seeds: UnitSeeds | None = None) -> Tensors:
@@ -390,12 +402,14 @@ class Segment:
         return recorder.run_stage(partial(self._run, inputs, seeds), received, is_last=is_last)
 
     def _run(self, inputs: Tensors, seeds: UnitSeeds | None) -> Tensors:
-        instance, recipe = self.instance, self.instance.recipe
+        instance = self.instance
+        recipe = self.instance.recipe
         instance.before_forward()
         defers = self._blocks.stop == len(instance.plan.starts) and not outputs_are_needed()
         with self._redirect(), recipe.head.deferring(instance.model) if defers else nullcontext():
             if self._shell is None:
-                batch, loss = recipe.batches.unflatten(inputs), with_recording(recipe.loss)
+                batch = recipe.batches.unflatten(inputs)
+                loss = with_recording(recipe.loss)
                 if instance.is_compiled and self._compute is _plainly:
                     return outputs_of(loss(instance.model, batch), instance.plan)
                 return outputs_of(run_whole(instance, loss, batch, seeds, self._compute), instance.plan)
@@ -424,7 +438,8 @@ class Segment:
     @property
     def units(self) -> list[Unit]:
         """The units that are computed here."""
-        contents, units = self.instance.plan.contents, self.instance.interceptor.units
+        contents = self.instance.plan.contents
+        units = self.instance.interceptor.units
         held = {path for block in self._blocks for path in contents[block].units}
         return [unit for path, unit in units.items() if path in held or self._shell is None]
 
@@ -451,7 +466,8 @@ def fused(blocks: Sequence[nn.Module], wrap: Callable[[nn.Module], Callable[...,
     replayed = [block for block in blocks if isinstance(block, ReplayBlock)]
     if not replayed:
         return None
-    instance, indices = replayed[0]._replay_instance, range(replayed[0]._replay_index, replayed[-1]._replay_index + 1)
+    instance = replayed[0]._replay_instance
+    indices = range(replayed[0]._replay_index, replayed[-1]._replay_index + 1)
     for path in (path for index in indices for path in instance.plan.contents[index].units) if wrap else ():
         unit = instance.interceptor.units[path]
         unit.call = unit.module if instance.recipe.head.is_in(unit) else wrap(unit.module)  # type: ignore[misc]

@@ -41,7 +41,8 @@ class AttributeWatch:
     """
 
     def __init__(self, model: nn.Module, names: Collection[str], place: Callable[[], tuple[int, Unit | None]]) -> None:
-        modules, self._place = dict(model.named_modules()), place
+        modules = dict(model.named_modules())
+        self._place = place
         homes = {name: name.rpartition(".") for name in names}
         self._names = {(id(modules[path]), key): name for name, (path, _, key) in homes.items() if path in modules}
         self.accesses = defaultdict[str, list[Access]](list)
@@ -53,7 +54,8 @@ class AttributeWatch:
         if not self._names:
             yield
             return
-        assign, names = nn.Module.__setattr__, self._names
+        assign = nn.Module.__setattr__
+        names = self._names
 
         def read(module: nn.Module, key: str) -> Any:
             if (id(module), key) in names:
@@ -84,13 +86,15 @@ class AttributeWatch:
 
 def dependencies(name: str, accesses: list[Access]) -> tuple[list[Span], bool]:
     """Return the spans that an attribute joins, and whether it carries a value between forwards outside one unit."""
-    spans, is_carried = [], False
+    spans = []
+    is_carried = False
     write = next((each for each in reversed(accesses) if each.is_write), None)
     from_before = True  # whether `write` is that of the previous forward
     for access in accesses if write is not None else ():
         assert write is not None
         if access.is_write:
-            write, from_before = access, False
+            write = access
+            from_before = False
         elif access.unit is None or (access.unit, access.position) != (write.unit, write.position):
             first, last = sorted((access.position, write.position))
             if not write.is_repeated:

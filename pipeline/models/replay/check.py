@@ -80,7 +80,8 @@ def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | No
 
 
 def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, *, training: bool) -> None:
-    name, mode = type(recipe.template).__name__, "training" if training else "evaluation"
+    name = type(recipe.template).__name__
+    mode = "training" if training else "evaluation"
 
     def run(model: nn.Module, starts: Sequence[int]) -> list[Outcome]:
         what = "in stages" if len(starts) > 1 else "in a trial forward"
@@ -88,7 +89,8 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
             return _run(recipe, model, starts, training=training)
 
     reference = recipe.module() if original is None else original
-    expected, found = run(reference, [0]), run(recipe.module(), starts)
+    expected = run(reference, [0])
+    found = run(recipe.module(), starts)
     tolerance = _tolerance(recipe)
     if _difference(expected, found, tolerance, mode) is None:
         return
@@ -181,7 +183,9 @@ def _paths(loss: Tensor) -> dict[int, int]:
             if child is not None:
                 nodes += [] if waiting[child] else [child]
                 waiting[child] += 1
-    counts, ready, found = Counter(nodes[:1]), nodes[:1], Counter[int]()
+    counts = Counter(nodes[:1])
+    ready = nodes[:1]
+    found = Counter[int]()
     for node in ready:
         is_custom = isinstance(node, torch.autograd.function.BackwardCFunction)
         count = counts[node] * (zlib.crc32(node.name().encode()) if is_custom else 1) % PRIME
@@ -252,11 +256,13 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
         UserError: it does.
     """
     copy = recipe.module()
-    of_copy, of_loss = Reachable(copy), Reachable(None, {"loss": recipe.loss})
+    of_copy = Reachable(copy)
+    of_loss = Reachable(None, {"loss": recipe.loss})
     modules = {id(vars(part)) for part in original.modules()} | {id(part._buffers) for part in original.modules()}
     of_code = _holder_ids(of_copy) - _holder_ids(Reachable(copy, functions=False))  # reached by hooks and closures
     shared = _holder_ids(of_copy) & _holder_ids(of_loss) | of_code - _holder_ids(Reachable(original))
-    reachable, ids = Reachable(copy, {"loss": recipe.loss}), modules | shared if threads else modules
+    reachable = Reachable(copy, {"loss": recipe.loss})
+    ids = modules | shared if threads else modules
     watched = {name: each for name, each in reachable.holders.items() if id(each) in ids}
     tensors = {id(each): name for name, each in (*original.named_parameters(), *original.named_buffers())}
     if not watched and tensors.keys().isdisjoint(reachable.tensors):

@@ -26,7 +26,8 @@ class WeightedMean:
 
     def __init__(self, metrics: Sequence[str] = (), *, uneven: bool = True) -> None:
         self._means = ("loss", *metrics)
-        self.names, self.uneven = (*self._means, WEIGHT, "samples"), uneven
+        self.names = (*self._means, WEIGHT, "samples")
+        self.uneven = uneven
         shown = " ".join(f"{name} {{{name}:.4f}}" for name in self._means if name.isidentifier())
         self.log_format = LogFormat(
             f"{{epoch}} TRAIN {shown} lr {{lr:.2e}}, time {{seconds:.4f}}", f"{{epoch}} EVAL  {shown}", "loss={loss:f}"

@@ -115,7 +115,8 @@ class CutModel(LayeredModel):
         plan = self.recipe.plan
         if not plan.joined:
             return ""
-        paths, (start, stop, reason) = list(plan.positions), plan.joined[0]
+        paths = list(plan.positions)
+        (start, stop, reason) = plan.joined[0]
         return f" ({paths[start]} to {paths[stop]} are one block, because {reason})"
 
 
@@ -143,7 +144,8 @@ def cut(
     check_loss(loss)
     if stored is None:
         check_has_values(model)
-    batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss
+    batches = example if isinstance(example, BatchFormat) else BatchFormat(example)
+    loss = loss or default_loss
     prepare_for_training(model)
     if options.split:
         check_is_cuttable(model)
@@ -211,7 +213,9 @@ def _cut(
         with phase, explained(what, remedy) if options.split or stored or not options.in_place else nullcontext():
             plan, example, conditions = _on_an_example(plan_of, batches, options)
     else:
-        plan, example, conditions = single_block(template), batches.example, options.conditions
+        plan = single_block(template)
+        example = batches.example
+        conditions = options.conditions
     if plan.problem_type and options.in_place:  # only the last stage would note it, and any rank may save the config
         vars(template.config)["problem_type"] = plan.problem_type
     recipe = Recipe(
@@ -281,7 +285,8 @@ def _initialise_lazy_modules(model: nn.Module, batches: BatchFormat, loss: Loss)
     """Give lazy modules their shapes and initial values, as a plain loop's first forward does."""
     lazy = [each for each in (*model.parameters(), *model.buffers()) if is_lazy(each)]
     if lazy:
-        restore, device = saved_modes(model), lazy[0].device
+        restore = saved_modes(model)
+        device = lazy[0].device
         with kept_generators(device), torch.no_grad():
             loss(model.eval(), batches.unflatten(tuple(each.to(device) for each in batches.example)))
         restore()
@@ -289,7 +294,8 @@ def _initialise_lazy_modules(model: nn.Module, batches: BatchFormat, loss: Loss)
 
 def _warn_of_second_calls(model: CutModel) -> None:
     """Warn if one block must hold the layers of many others, because the forward calls them again."""
-    plan, template = model.recipe.plan, model.recipe.template
+    plan = model.recipe.plan
+    template = model.recipe.template
     seen: set[str] = set()
     for block, contents in zip(model.blocks, plan.contents, strict=True):
         again = [path for path in contents.units if path in seen]

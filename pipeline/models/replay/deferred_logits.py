@@ -98,7 +98,8 @@ def _forward(head: Any, input: Tensor) -> Tensor:
         """Keep this forward's values, whichever memory the parameters have when the loss is computed."""
         return tensor.to(torch.get_autocast_dtype(kind) if casts else tensor.dtype).view(tensor.shape)
 
-    hidden, weight = view(input.clone(memory_format=torch.contiguous_format)), view(head.weight)
+    hidden = view(input.clone(memory_format=torch.contiguous_format))
+    weight = view(head.weight)
     bias = None if head.bias is None else view(head.bias)
     return _HeadCall(hidden, weight, bias, uses).defer(hidden, hidden.dim() - 1, hidden.dtype)
 
@@ -107,7 +108,10 @@ class _HeadCall:
     """One call of the head, and the reshapings and casts of its result so far."""
 
     def __init__(self, hidden: Tensor, weight: Tensor, bias: Tensor | None, uses: LogitUses) -> None:
-        self.hidden, self.weight, self.bias, self.uses = hidden, weight, bias, uses
+        self.hidden = hidden
+        self.weight = weight
+        self.bias = bias
+        self.uses = uses
         self.has_graph = torch.is_grad_enabled()
         self.steps: list[tuple[int, Callable[[Tensor], Tensor]]] = []  # (number of the input, function)
         self.values: list[Tensor] = []  # of all results by number, once they are computed
@@ -160,7 +164,8 @@ class DeferredLogits(Tensor):
     @classmethod
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function_name(function)
+        kwargs = kwargs or {}
+        name = function_name(function)
         first = next(iter(tensors_in((args, kwargs))), None)
         if name in _WITHOUT_VALUES or (name in FIRST_ARGUMENT_ONLY and not isinstance(first, cls)):
             with torch._C.DisableTorchFunctionSubclass():
@@ -182,7 +187,11 @@ class DeferredLogits(Tensor):
 
 def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -> DeferredLogits | None:
     """Apply a function that leaves each token's logits as they are; return None for any other."""
-    name, call, hidden, axis, dtype = function_name(function), logits.call, logits.hidden, logits.axis, logits.dtype
+    name = function_name(function)
+    call = logits.call
+    hidden = logits.hidden
+    axis = logits.axis
+    dtype = logits.dtype
     if any(isinstance(each, DeferredLogits) for each in tensors_in((args, kwargs))):
         return None
 
@@ -200,7 +209,8 @@ def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -
         like = step(torch.empty(logits.shape, dtype=dtype, device="meta"))
         if like.dim() < 2 or like.shape[-1] != logits.shape[-1] or like.dtype != dtype:
             return None
-        hidden, axis = hidden.reshape(*like.shape[:-1], hidden.shape[-1]), like.dim() - 1
+        hidden = hidden.reshape(*like.shape[:-1], hidden.shape[-1])
+        axis = like.dim() - 1
     elif name == "__getitem__" and axis == hidden.dim() - 1 and _selects_tokens(args[0], axis):
         hidden = step(hidden)
         axis = hidden.dim() - 1
@@ -225,8 +235,11 @@ def _loss(logits: DeferredLogits, *args: Any, **kwargs: Any) -> Tensor | None:
     """Return `F.cross_entropy` of class indices, computed in chunks; None for its other forms."""
     bound = _CROSS_ENTROPY.bind(logits, *args, **kwargs)
     bound.apply_defaults()
-    given, call, hidden = bound.arguments, logits.call, logits.hidden.movedim(logits.axis, -1)
-    labels, reduction = given["target"], given["reduction"]
+    given = bound.arguments
+    call = logits.call
+    hidden = logits.hidden.movedim(logits.axis, -1)
+    labels = given["target"]
+    reduction = given["reduction"]
     is_plain = all(given[name] is None for name in ("weight", "size_average", "reduce"))
     is_indices = labels.dtype is torch.int64 and labels.shape == hidden.shape[:-1] and labels.numel() > 0
     if not (is_plain and is_indices and logits.axis == 1 and reduction in ("mean", "sum", "none")):

@@ -34,7 +34,9 @@ class Unit:
     """
 
     def __init__(self, path: str, module: nn.Module, dispatch: Callable[..., Any]) -> None:
-        self.path, self.module, self.parts = path, module, tuple(module.modules())
+        self.path = path
+        self.module = module
+        self.parts = tuple(module.modules())
         self.call: Callable[..., Any] = module
         self._call, self._forward = partial(dispatch, self, False), partial(dispatch, self, True)
         self._own: list[tuple[str, Any, Any]] = []  # (attribute, ours, what the module had)
@@ -42,7 +44,8 @@ class Unit:
         patches.INTERCEPTED_LAYERS.check(module, _CALL)
 
     def intercept(self) -> None:
-        module, attributes = self.module, vars(self.module)
+        module = self.module
+        attributes = vars(self.module)
         vars(self._forward)["__wrapped__"] = module.forward  # for callers that inspect its signature
         self._class = type(module)
         has_own_call = (
@@ -91,7 +94,8 @@ class Interceptor:
         finally:
             for unit in reversed(self.units.values()):
                 unit.restore()
-            self._handler, self._intercepted = None, set()
+            self._handler = None
+            self._intercepted = set()
 
     def _dispatch(self, unit: Unit, directly: bool, /, *args: Any, **kwargs: Any) -> Any:
         if unit not in self._intercepted:  # the model's code has kept `forward`, as torch.utils.checkpoint does
@@ -106,7 +110,8 @@ class Interceptor:
         if unit not in self._intercepted:
             yield None
             return
-        handler, self._handler = self._handler, None
+        handler = self._handler
+        self._handler = None
         self._intercepted.remove(unit)
         unit.restore()
         try:
@@ -155,7 +160,8 @@ class UnitSeeds:
 def checkpoint_region() -> Any:
     """Return the frame of the outermost torch.utils.checkpoint call in progress, or None."""
     frame: Any = sys._getframe()
-    region, file = None, torch.utils.checkpoint.__file__
+    region = None
+    file = torch.utils.checkpoint.__file__
     while frame is not None:
         if frame.f_code.co_filename == file and frame.f_code.co_name != "checkpoint_sequential":
             region = frame

@@ -115,8 +115,12 @@ class OutputRecorder:
         function: Loss | None = None,
         keeps: bool = True,
     ) -> None:
-        self._labels, self._metrics, self._preprocess = labels, metrics, preprocess
-        self._ignored, self._function, self._keeps = ignored, function, keeps
+        self._labels = labels
+        self._metrics = metrics
+        self._preprocess = preprocess
+        self._ignored = ignored
+        self._function = function
+        self._keeps = keeps
         self._newest: tuple[list[Any], Any] = [], None  # the outputs, if the model was called, and the labels
         self._device = device
         self._parts: list[tuple[Any, Any]] = []
@@ -154,7 +158,8 @@ class OutputRecorder:
 
     def _kept(self, model: nn.Module, output: Any) -> Any:
         """Return a model's result without its loss and its cache: one value, a tuple of several, or None."""
-        output, ignored = _plain(output), self._ignored
+        output = _plain(output)
+        ignored = self._ignored
         if ignored is None:
             ignored = getattr(getattr(model, "config", None), "keys_to_ignore_at_inference", None) or ()
         if isinstance(output, dict):
@@ -184,7 +189,8 @@ class OutputRecorder:
 
     def take(self) -> tuple[Any, Any] | None:
         """Return (outputs, labels) of all micro-batches; None if there were none, or if `error` is set."""
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         try:
             if parts and self.error is None:
                 return parts[0] if self._function is not None else concatenated(parts)

@@ -106,7 +106,8 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
     plan = tree.plan
     order = _merged_order([list(tracer.order) for tracer in tracers])
     plan.positions = {path: position for position, path in enumerate(order)}
-    calls, reads = defaultdict[str, set[int]](set), defaultdict[str, set[int]](set)
+    calls = defaultdict[str, set[int]](set)
+    reads = defaultdict[str, set[int]](set)
     spans: set[Span] = set()
     for tracer in tracers:
         moved = {-1: -1, 0: 0, END: END} | _running_maximum(tracer.order, plan.positions)
@@ -143,7 +144,8 @@ def _merged_order(orders: Sequence[list[str]]) -> list[str]:
 
 def _running_maximum(order: Iterable[str], positions: dict[str, int]) -> dict[int, int]:
     """Map a trace's positions to those of the plan; like a run's position, they never decrease."""
-    moved, latest = {}, 0
+    moved = {}
+    latest = 0
     for index, path in enumerate(order):
         moved[index] = latest = max(latest, positions[path])
     return moved
@@ -172,7 +174,9 @@ def _assign_state(tree: ModuleTree, calls: Positions, reads: Positions) -> None:
 
     Extra state outside the units goes to the last block, which runs all of the code there.
     """
-    plan, model, homes = tree.plan, tree.model, tree.homes
+    plan = tree.plan
+    model = tree.model
+    homes = tree.homes
 
     def blocks_of(positions: Iterable[int]) -> list[int]:
         return sorted({bisect_right(plan.starts, position) - 1 for position in positions})

@@ -20,7 +20,8 @@ class GpuRedirect(TorchFunctionMode):
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
-        self._device, self.named = device, set[int]()
+        self._device = device
+        self.named = set[int]()
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

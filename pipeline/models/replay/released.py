@@ -50,7 +50,8 @@ class Released(Tensor):
     @classmethod
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function_name(function)
+        kwargs = kwargs or {}
+        name = function_name(function)
         if name.startswith("_foreach_") and len(args[0]) > 1:
             return _one_by_one(function, args, kwargs)
         with torch._C.DisableTorchFunctionSubclass():
@@ -144,7 +145,8 @@ def parameter_like(parameter: Tensor, value: Tensor) -> nn.Parameter:
 
 def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     tensors = tensors_in((kwargs.get("out"), args, kwargs))
-    source, first = next(each for each in tensors if isinstance(each, Released)), tensors[0]
+    source = next(each for each in tensors if isinstance(each, Released))
+    first = tensors[0]
     device = FORWARD_DEVICE.get()
     if device is None and name == "device" and _in_device_property():
         device = source._stage_device

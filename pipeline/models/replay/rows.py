@@ -27,7 +27,8 @@ class Rows:
     def __init__(self, batch: Any) -> None:
         self._known = Known()
         described = Described(batch, self._known)
-        self._tree, self._tensors = described.tree, described.tensors
+        self._tree = described.tree
+        self._tensors = described.tensors
 
     @property
     def lengths(self) -> list[int]:

@@ -104,7 +104,8 @@ def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Te
         _, paths, tensors = batches.parse(inputs)
     else:
         _, paths, everywhere = from_host_data(inputs[0])[3]
-        paths, tensors = list(compress(paths, everywhere)), inputs[1:]
+        paths = list(compress(paths, everywhere))
+        tensors = inputs[1:]
     found = {path.strip("[]'."): each for path, each in zip(paths, tensors, strict=False) if travels_everywhere(each)}
     ids = next((found[key] for key in TOKEN_KEYS if key in found and found[key].dim() > 1), None)
     if ids is None:
@@ -122,9 +123,13 @@ class Run(TorchFunctionMode):
 
     def __init__(self, shell: Shell, plan: Plan, blocks: range, seeds: UnitSeeds | None = None) -> None:
         super().__init__()
-        self._shell, self._plan, self._seeds, self._is_first = shell, plan, seeds, blocks.start == 0
+        self._shell = shell
+        self._plan = plan
+        self._seeds = seeds
+        self._is_first = blocks.start == 0
         self._stop = plan.starts[blocks.stop] if blocks.stop < len(plan.starts) else END + 1
-        self._position, self._inside = 0, False
+        self._position = 0
+        self._inside = False
         self._events: list[Any] = []
         self._replayed = 0  # events of `_events` that this forward has passed
         self._count = 0  # tensors that events have made so far; each is known by its number
@@ -145,7 +150,9 @@ class Run(TorchFunctionMode):
             common = [tensor for tensor, travels in zip(given, everywhere, strict=True) if travels]
         else:
             events, numbers, have_graphs, (tree, paths, everywhere) = from_host_data(inputs[0])
-            given, common, rest = (), list(inputs[1 : 1 + sum(everywhere)]), inputs[1 + sum(everywhere) :]
+            given = ()
+            common = list(inputs[1 : 1 + sum(everywhere)])
+            rest = inputs[1 + sum(everywhere) :]
             received = (each if has_graph else each.detach() for each, has_graph in zip(rest, have_graphs, strict=True))
             self._events, self._received = list(events), dict(zip(numbers, received, strict=True))
         try:
@@ -157,12 +164,14 @@ class Run(TorchFunctionMode):
                     result = _call_loss(with_recording(loss), self._shell.model, batch)
                 return self._finish(result)
         except _Leave:
-            numbers, device = sorted(self._outgoing), self._shell.device
+            numbers = sorted(self._outgoing)
+            device = self._shell.device
             sent = [self._outgoing[number].to(device) for number in numbers]
             have_graphs = [tensor.requires_grad for tensor in sent]
             return (to_host_data([self._events, numbers, have_graphs, [tree, paths, everywhere]]), *common, *sent)
         finally:  # this object may live until the next garbage collection, and must not keep the graph
-            self._outgoing, self._received = {}, {}
+            self._outgoing = {}
+            self._received = {}
 
     def _inputs(self, given: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
         """Run the first events, whose results are the inputs with the indices in `paths`, and the shared buffers.
@@ -187,7 +196,8 @@ class Run(TorchFunctionMode):
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function_name(function)
+        kwargs = kwargs or {}
+        name = function_name(function)
         if self._inside or name in METADATA or (name in GRAD_FLAGS and isinstance(args[0], nn.Parameter)):
             return function(*args, **kwargs)
         if getattr(function, "__module__", None) == "torch.distributed.distributed_c10d":
@@ -307,7 +317,8 @@ class Run(TorchFunctionMode):
         tensors = [(index, each) for index, each in enumerate(arguments) if isinstance(each, Tensor)]
         self._read([tensor for _, tensor in tensors], name)
         versions = [(index, each, each._version) for index, each in tensors if not self._is_tracked(each)]
-        result, written = compute(), []
+        result = compute()
+        written = []
         for index, tensor, version in versions:  # a local tensor that an event writes to becomes a result
             for target in (tensor, tensor._base) if tensor._version != version else ():
                 if target is not None and target not in self._numbers:

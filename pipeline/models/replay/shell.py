@@ -52,7 +52,8 @@ class ModuleTree:
     """A module tree with its units and the homes of its state; the shells of all stages in it share them."""
 
     def __init__(self, model: nn.Module, plan: Plan) -> None:
-        self.model, self.plan = model, plan
+        self.model = model
+        self.plan = plan
 
     @cached_property
     def interceptor(self) -> Interceptor:
@@ -71,10 +72,8 @@ class ModuleTree:
     @cached_property
     def paths(self) -> dict[int, list[str]]:
         """The id of a module -> all of its paths, except those through a unit."""
-        found, inside = (
-            defaultdict[int, list[str]](list),
-            {id(self.model.get_submodule(each)) for each in self.plan.units},
-        )
+        found = defaultdict[int, list[str]](list)
+        inside = {id(self.model.get_submodule(each)) for each in self.plan.units}
 
         def add(path: str, module: nn.Module) -> None:
             found[id(module)].append(path)
@@ -110,8 +109,12 @@ class Shell:
     """
 
     def __init__(self, tree: ModuleTree, blocks: range | None, device: torch.device, compute: Compute) -> None:
-        self.model, self.interceptor, self.device, self.compute = tree.model, tree.interceptor, device, compute
-        plan, homes = tree.plan, tree.homes.values()
+        self.model = tree.model
+        self.interceptor = tree.interceptor
+        self.device = device
+        self.compute = compute
+        plan = tree.plan
+        homes = tree.homes.values()
         self.held = set(plan.units if blocks is None else (path for n in blocks for path in plan.contents[n].units))
         own = {home.identity for home in homes} if blocks is None else tree.identities(blocks)
         self._parameters = {home.identity: home.name for home in homes if not (home.is_buffer or home.identity in own)}

@@ -132,12 +132,14 @@ class Described:
         return ["bytes", value.hex()] if type(value) is bytes else None
 
     def _object(self, value: Any, path: str) -> Node:
-        kind, base = type(value), _base(type(value))
+        kind = type(value)
+        base = _base(type(value))
         attributes = _attributes(value)
         if attributes is None:
             is_mapping = isinstance(value, Mapping)
             return self._dict(value, path) if is_mapping else ["constant", self._known.constant(value, path)]
-        name, contents = self._known.class_name(value, path), None
+        name = self._known.class_name(value, path)
+        contents = None
         self._ancestors.append(id(value))
         if issubclass(base, dict):
             contents = self._dict(value, path)
@@ -188,7 +190,8 @@ class _Builder:
     """Not closures, which would refer to each other and keep the tensors until a garbage collection."""
 
     def __init__(self, tensor_at: Callable[[int], Tensor], known: Known) -> None:
-        self._tensor_at, self._known = tensor_at, known
+        self._tensor_at = tensor_at
+        self._known = known
         self._ancestors: list[Any] = []
 
     def build(self, node: Node) -> Any:

@@ -47,7 +47,8 @@ class Tracer(Run):
     """
 
     def __init__(self, trial: Trial, plan: Plan, watched: Collection[str] = ()) -> None:
-        self._trial, self._tree = trial, ModuleTree(trial.model, plan)
+        self._trial = trial
+        self._tree = ModuleTree(trial.model, plan)
         super().__init__(Shell(self._tree, None, trial.conditions.device, trial.compute), plan, range(0))
         self.order: dict[str, int] = {}
         self.calls = defaultdict[str, set[int]](set)
@@ -95,9 +96,11 @@ class Tracer(Run):
                 self.state_reads[name].update(each.position for each in accesses if each.is_write)
         trial.probe.note_writes()
         for key in self._foreign_uses.keys() & trial.probe.written:
-            name, positions = trial.probe.reachable.tensors[key][0], self._foreign_uses[key]
+            name = trial.probe.reachable.tensors[key][0]
+            positions = self._foreign_uses[key]
             self.spans.add(Span(min(positions), max(positions), f"the forward changes {name}, and they all use it"))
-        self._regions, self._state = {}, {}
+        self._regions = {}
+        self._state = {}
         return self
 
     def follow_attributes(self) -> None:
@@ -115,7 +118,8 @@ class Tracer(Run):
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, function_name(function)
+        kwargs = kwargs or {}
+        name = function_name(function)
         tensors = tensors_in((args, kwargs))
         if self._inside:
             return self._inside_unit(name, tensors, lambda: function(*args, **kwargs))
@@ -123,7 +127,8 @@ class Tracer(Run):
         if getattr(function, "__name__", "") in ("grad", "backward"):
             first = min((self._origins[each][0].position for each in tensors if each in self._origins), default=0)
             self._forbid(first, "the forward computes gradients, whose graph must be on one stage")
-        state, events = self._random_state(), len(self._events)
+        state = self._random_state()
+        events = len(self._events)
         result = super().__torch_function__(function, types, args, kwargs)
         self._check_registered(name, tensors, result)
         if len(self._events) == events and name not in METADATA:

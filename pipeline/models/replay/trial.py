@@ -57,7 +57,9 @@ class Trial:
     """A model in a `Probe`, in training mode."""
 
     def __init__(self, probe: Probe, conditions: Conditions) -> None:
-        self.probe, self.model, self.conditions = probe, probe.model, conditions
+        self.probe = probe
+        self.model = probe.model
+        self.conditions = conditions
         self.redirect = GpuRedirect(conditions.device)
         self._set_mode(True)
 
@@ -84,7 +86,8 @@ class Trial:
     @contextmanager
     def forward(self) -> Iterator[None]:
         """Context of one forward, with gradients in training mode. Its graph is built, but holds no tensor."""
-        device, autocast = self.conditions.device, self.conditions.autocast
+        device = self.conditions.device
+        autocast = self.conditions.autocast
         with ExitStack() as stack:
             stack.callback(self.probe.unload)
             stack.enter_context(torch.set_grad_enabled(self.model.training))
@@ -137,7 +140,8 @@ def keeping_if_needed(run: Callable[[Conditions], T], conditions: Conditions) ->
 @contextmanager
 def without_collectives(in_stages: bool) -> Iterator[None]:
     """Refuse this thread's collectives in a model that is to run `in_stages`, where they would wait for ever."""
-    thread, group = threading.get_ident(), dist.ProcessGroup
+    thread = threading.get_ident()
+    group = dist.ProcessGroup
     methods = {name: vars(group)[name] for name in _COLLECTIVES if in_stages and name in vars(group)}
 
     def guarded(name: str, method: Any) -> Callable[..., Any]:

@@ -37,7 +37,8 @@ def find_units(model: nn.Module, *, levels: bool = True) -> list[str]:
     Args:
         levels: also split large levels of layers, as in Swin, ConvNeXt and U-Nets.
     """
-    found, total = list(_units_below(model, "")), _size(model)
+    found = list(_units_below(model, ""))
+    total = _size(model)
     while found:
         path, largest = max(found, key=lambda unit: _size(unit[1]))
         has_peers = any(type(other) is type(largest) and other is not largest for _, other in found)

@@ -28,7 +28,8 @@ from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Timeout
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.host_reduce.signals import Member, Signals
 
-FILLED, DONE = 0, 1
+FILLED = 0
+DONE = 1
 _ALIGNMENT = 64  # bytes: a cache line
 _TILE_BYTES = 256 << 10  # per thread; a tile stays in the core's cache from its sum to its last copy
 
@@ -72,7 +73,9 @@ class HostAllReduce:
         ranks = sorted(members) or [rank]
         buckets = {each: _buckets_in(members.get(each), specs) for each in ranks}
         self.buckets = buckets[rank]
-        self._members, self._replicas, self._across_hosts = members, replicas, across_hosts
+        self._members = members
+        self._replicas = replicas
+        self._across_hosts = across_hosts
         self._signals = Signals(rank, members, timeout) if members else None
         self._peers = [each for each in ranks if each != rank]
         self._other_owners = [each for each in ranks[:owners] if each != rank]
@@ -109,13 +112,15 @@ class HostAllReduce:
             self._across_hosts.wait(work)
             for tiles in _tiles(chunks):
                 self._spread_mean(tiles)
-        self._updates, self._summed = self._updates + 1, 0
+        self._updates = self._updates + 1
+        self._summed = 0
         if signals is not None:
             signals.send(DONE, self._peers if self._is_owner else ())
             signals.wait(DONE, self._updates, self._other_owners)
 
     def close(self) -> None:
-        self.buckets, self._chunks = [], []
+        self.buckets = []
+        self._chunks = []
         if self._thread is not None:
             self._thread.close()
         for member in self._members.values():

@@ -111,7 +111,8 @@ class HostRendezvous:
 
     def _share(self, local: Sequence[int], nbytes: int, members: dict[int, Member]) -> dict[int, str]:
         """Fill `members` with the `local` ranks, as far as that works; return the problems of all ranks by rank."""
-        address, problem = None, ""
+        address = None
+        problem = ""
         try:
             if local:
                 own = members[self.rank] = Member(create(nbytes), create_pipe())

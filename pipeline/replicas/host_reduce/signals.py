@@ -76,7 +76,9 @@ class Signals:
     """
 
     def __init__(self, rank: int, members: Mapping[int, Member], timeout: Timeout) -> None:
-        self._rank, self._members, self._timeout = rank, members, timeout
+        self._rank = rank
+        self._members = members
+        self._timeout = timeout
         self._inbox = members[rank].pipe
         self._received = Counter[tuple[int, int]]()
         self._poll = select.poll()
@@ -84,7 +86,8 @@ class Signals:
 
     def send(self, kind: int, ranks: Collection[int]) -> None:
         """Send a signal to each of `ranks`. This waits only if a pipe is full, which takes thousands of signals."""
-        signal, unsent = _SIGNAL.pack(self._rank, kind), list(ranks)
+        signal = _SIGNAL.pack(self._rank, kind)
+        unsent = list(ranks)
 
         def refused() -> list[int]:
             unsent[:] = [rank for rank in unsent if not self._members[rank].pipe.write(signal)]

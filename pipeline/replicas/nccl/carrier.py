@@ -38,8 +38,11 @@ class NcclCarrier:
         report: Callable[[str], object],
         unusable: str = "",
     ) -> None:
-        self._p2p, self._device, self._table = p2p, device, PairTable(make_pair, unusable)
-        self._report, self._reported = report, False
+        self._p2p = p2p
+        self._device = device
+        self._table = PairTable(make_pair, unusable)
+        self._report = report
+        self._reported = False
 
     def average(
         self,
@@ -71,7 +74,8 @@ class NcclCarrier:
 
         Two members swap everything. More do a reduce-scatter and an all-gather, in which each sums one chunk.
         """
-        me, mean = self._p2p.pipeline, torch.empty_like(x)
+        me = self._p2p.pipeline
+        mean = torch.empty_like(x)
         whole = len(members) == 2
         chunks = dict(zip(members, [x, x] if whole else x.tensor_split(len(members)), strict=True))
         means = dict(zip(members, [mean, mean] if whole else mean.tensor_split(len(members)), strict=True))
@@ -124,7 +128,8 @@ class NcclCarrier:
         }
         answers = dict(self._p2p.exchange(rest, stream, number, generations=generations)) if rest else {}
         for peer in good:
-            on_device, on_host = iter(incoming[peer][1]), iter(answers.get(peer) or ())
+            on_device = iter(incoming[peer][1])
+            on_host = iter(answers.get(peer) or ())
             answers[peer] = tuple(next(on_device if flag else on_host) for flag in theirs[peer][0])
         return {peer: answers[peer] for peer in payloads}
 
@@ -168,7 +173,8 @@ def _mean_into(parts: Sequence[Tensor], result: Tensor) -> None:
 
 def _allocate(layouts: Sequence[Layout], device: torch.device) -> tuple[Tensor, list[Tensor]]:
     """One buffer of bytes, and tensors of these layouts that lie in it at aligned offsets."""
-    starts, end = [], 0
+    starts = []
+    end = 0
     for layout in layouts:
         starts.append(end + -end % ALIGNED)
         end = starts[-1] + layout.nbytes

@@ -25,10 +25,12 @@ from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of
 
 # Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
-FIRST_PART, PARTS = 1 << 20, 4
+FIRST_PART = 1 << 20
+PARTS = 4
 HELLO, CONNECT, VERDICT = 0, 1, 3  # CONNECT alternates between two parts
 CONNECT_SHARE, TRANSFER_SHARE = 1 / 4, 1 / 2  # of the timeout: peers must still be waiting when this one falls back
-MIN_POLL_S, MAX_POLL_S = 5e-5, 5e-3
+MIN_POLL_S = 5e-5
+MAX_POLL_S = 5e-3
 
 MakePair = Callable[[int], PairCommunicator]  # from this replica's rank in the pair
 
@@ -49,7 +51,8 @@ class PairTable:
     """
 
     def __init__(self, make_pair: MakePair, unusable: str = "") -> None:
-        self.make_pair, self._unusable = make_pair, unusable
+        self.make_pair = make_pair
+        self._unusable = unusable
         self.held: dict[PairKey, PairCommunicator] = {}
         self.failed: dict[PairKey, str] = {}
 
@@ -78,18 +81,23 @@ class NcclRound:
     def __init__(
         self, p2p: Communicator, tcp_round: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
     ) -> None:
-        self._p2p, self._tcp_round, self._table, self._keys = p2p, tcp_round, table, keys
+        self._p2p = p2p
+        self._tcp_round = tcp_round
+        self._table = table
+        self._keys = keys
         self._first_part = FIRST_PART + PARTS * part
         self._hellos: Mapping[int, Any] = {}
         self._errors: dict[int, str] = {}
-        self.completed, self.launched = True, False
+        self.completed = True
+        self.launched = False
 
     def hello(self, contents: Mapping[int, Any], *, all_or_none: bool) -> tuple[dict[int, Any], dict[int, str]]:
         """Tell each peer what it will be sent. Returns what the peers will send, and the problem of each pair.
 
         With `all_or_none`, a problem of any pair is told to all peers.
         """
-        table, keys = self._table, self._keys
+        table = self._table
+        keys = self._keys
         own = {peer: table.problem(keys.values() if all_or_none else [key]) for peer, key in keys.items()}
         vendor = gpu_vendor()
         messages = {
@@ -119,7 +127,8 @@ class NcclRound:
 
     def _connect(self, peer: int, deadline: float) -> str:
         """Copy rendezvous entries in lockstep, so that both ends stop at the same step. Returns the error, if any."""
-        key, held = self._keys[peer], self._table.held
+        key = self._keys[peer]
+        held = self._table.held
         for step in count():
             mine: dict[str, Any] = {"connected": False, "entries": {}, "error": ""}
             try:
@@ -150,7 +159,8 @@ class NcclRound:
                     self._p2p.count_sent(outgoing.numel())
                 except RuntimeError as error:
                     self._fail(peer, self._describe(peer, _first_line(error)))
-        began, limit_s = self._p2p.now(), TRANSFER_SHARE * self._p2p.timeout_s
+        began = self._p2p.now()
+        limit_s = TRANSFER_SHARE * self._p2p.timeout_s
         while self.completed:
             pending = {peer: work for peer, work in pending.items() if not self._has_ended(peer, work)}
             if not pending:
@@ -192,13 +202,15 @@ class NcclRound:
         return good, self._table.problem(self._keys[peer] for peer in peers)
 
     def _fail(self, peer: int, error: str) -> None:
-        self.completed, self._errors[peer] = False, error
+        self.completed = False
+        self._errors[peer] = error
 
     def _describe(self, peer: int, error: str) -> str:
         return f"NCCL failed between pipelines {self._p2p.pipeline} and {peer} ({error})"
 
     def _swap_messages(self, messages: Mapping[int, Any], kind: int) -> dict[int, Any]:
-        peers, part = list(messages), self._first_part + kind
+        peers = list(messages)
+        part = self._first_part + kind
         self._tcp_round.send_pieces({peer: [json.dumps(message).encode()] for peer, message in messages.items()}, part)
         return dict(zip(peers, map(_decode, self._tcp_round.collect_bytes(peers, part)), strict=True))
 

@@ -68,14 +68,17 @@ class TorchPair:
     """A `PairCommunicator` on a c10d backend: NCCL, or Gloo in tests."""
 
     def __init__(self, make_backend: MakeBackend, rank: int, device: torch.device, timeout_s: float) -> None:
-        self._rank, self._device, self._timeout_s = rank, device, timeout_s
+        self._rank = rank
+        self._device = device
+        self._timeout_s = timeout_s
         self._store: Any = dist.HashStore()  # type: ignore[attr-defined]
         if not hasattr(self._store, "list_keys"):
             raise RuntimeError(f"PyTorch {torch.__version__} has no Store.list_keys; upgrade it")
         self._store.set_timeout(timedelta(seconds=timeout_s))
         self._shared: set[str] = set()
         self._backend: Any = None
-        self._lock, self._aborted = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._aborted = threading.Event()
         self._connected = False
         self._error: Exception | None = None
         self._aborting = DeviceThread(target=self._abort, name="nccl-abort")
@@ -115,7 +118,8 @@ class TorchPair:
 
     def swap(self, outgoing: Tensor, incoming: Tensor) -> PairTransfer:
         """An all-to-all of two ranks is one batched send and receive, on the backend's own stream."""
-        received, sent = [0, 0], [0, 0]
+        received = [0, 0]
+        sent = [0, 0]
         received[1 - self._rank], sent[1 - self._rank] = incoming.numel(), outgoing.numel()
         work: PairTransfer = self._backend.alltoall_base(incoming, outgoing, received, sent)
         return work
@@ -131,7 +135,8 @@ class TorchPair:
 
     def _abort(self) -> None:
         with self._lock:
-            backend, self._backend = self._backend, None
+            backend = self._backend
+            self._backend = None
         if backend is not None:
             backend.abort()
 

@@ -54,7 +54,10 @@ class Round:
         *,
         stream: int = 0,
     ) -> None:
-        self._p2p, self._mailbox, self.number, self.deadline = p2p, mailbox, number, deadline
+        self._p2p = p2p
+        self._mailbox = mailbox
+        self.number = number
+        self.deadline = deadline
         self.stream = stream
         self.generations = members
         self._members = tuple(members)

@@ -77,13 +77,17 @@ class Communicator(ABC):
         now: Callable[[], float] = monotonic,
         waiter: DeviceWaiter = DEFAULT_WAITER,
     ) -> None:
-        self.pipeline, self.memory = pipeline, BufferPool()
-        self._mailbox, self.timeout_s, self.now = mailbox, timeout_s, now
+        self.pipeline = pipeline
+        self.memory = BufferPool()
+        self._mailbox = mailbox
+        self.timeout_s = timeout_s
+        self.now = now
         self._handlers: dict[int, Handler] = {}  # by stream
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
         self._open_rounds: dict[Round, tuple[Sequence[int], float]] = {}  # their members and start, oldest first
-        self.waiter, self._copier = waiter, HostCopier(waiter)
+        self.waiter = waiter
+        self._copier = HostCopier(waiter)
 
     # implemented by the network layer
 
@@ -334,7 +338,8 @@ class Communicator(ABC):
             payload = self._provided() if memory is None else self._served(header, memory)
             kind = FrameKind.REFUSED if payload is None else FrameKind.REPLY
         except Exception as error:
-            payload, kind = [f"{type(error).__name__}: {error}".encode()], FrameKind.REFUSED
+            payload = [f"{type(error).__name__}: {error}".encode()]
+            kind = FrameKind.REFUSED
         return Header(kind, self.pipeline, self._mailbox.generation), payload or []
 
     def _served(self, header: Header, memory: Tensor) -> Pieces | None:

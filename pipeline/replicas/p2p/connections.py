@@ -33,7 +33,8 @@ class ReplySender:
     """
 
     def __init__(self, wire: Wire, count: Callable[[SentBytes], None]) -> None:
-        self._wire, self._count = wire, count
+        self._wire = wire
+        self._count = count
         self._waiting: Queue[tuple[Header, Pieces] | None] = Queue(MAX_QUEUED_REPLIES)
         self._sender: threading.Thread | None = None
         self._failure: Exception | None = None
@@ -78,8 +79,12 @@ class OutgoingConnection:
     def __init__(
         self, address: str, key: bytes, timeout_s: float, generation: int, *, once: bool, hello: Hello
     ) -> None:
-        self.address, self.generation, self.once = address, generation, once
-        self._key, self.timeout_s, self._hello = key, timeout_s, hello
+        self.address = address
+        self.generation = generation
+        self.once = once
+        self._key = key
+        self.timeout_s = timeout_s
+        self._hello = hello
         self._using = threading.Lock()
         self._sock: socket.socket | None = None
         self._wire: Wire | None = None  # once the handshake is over
@@ -136,12 +141,17 @@ class IncomingConnection:
     """An accepted connection: its sender, the generations of both ends, and whether it closed cleanly."""
 
     def __init__(self, sock: socket.socket, own: int) -> None:
-        self.sock, self.own = sock, own
-        self.sender, self.generation, self.kind = -1, 0, -1
+        self.sock = sock
+        self.own = own
+        self.sender = -1
+        self.generation = 0
+        self.kind = -1
         self.closed_cleanly = False
 
     def record_header(self, header: Header) -> None:
-        self.sender, self.generation, self.kind = header.sender, header.generation, header.kind
+        self.sender = header.sender
+        self.generation = header.generation
+        self.kind = header.kind
 
 
 def end_all(links: Iterable[OutgoingConnection], callers: Iterable[IncomingConnection]) -> None:

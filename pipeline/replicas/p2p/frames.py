@@ -245,7 +245,8 @@ def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list
     """
     flat = {name: tensor.detach().contiguous().view(-1) for name, tensor in tensors.items()}
     body: list[View | bytes] = []
-    places, at = {}, 0
+    places = {}
+    at = 0
     for name, tensor in flat.items():
         places[name] = [str(tensor.dtype).removeprefix("torch."), list(tensors[name].shape), at]
         padding = -tensor.nbytes % ALIGNED

@@ -72,7 +72,8 @@ class HostCopier:
         """Return `host` on `device`, ready for the current stream; raises as `to_host`."""
         if device.type == "cpu":
             return host
-        stream, current = self._stream(device, "in"), torch.cuda.current_stream(device)
+        stream = self._stream(device, "in")
+        current = torch.cuda.current_stream(device)
         with torch.cuda.stream(stream):
             result = host.to(device, non_blocking=True)
         result.record_stream(current)

@@ -51,7 +51,8 @@ class Mailbox:
     """
 
     def __init__(self, pipeline: int, *, changed: Changed | None = None, now: Callable[[], float] = monotonic) -> None:
-        self.pipeline, self._now = pipeline, now
+        self.pipeline = pipeline
+        self._now = now
         self.generation = 0
         self._generations: Mapping[int, int] = {}
         self._known: AbstractSet[int] | None = None  # live pipelines; None before the first update

@@ -88,7 +88,9 @@ class SocketRpcConnection:
         blaming: Callable[[], AbstractContextManager[None]],
         count: Callable[[SentBytes], None],
     ) -> None:
-        self._wire, self._blaming, self._count = wire, blaming, count
+        self._wire = wire
+        self._blaming = blaming
+        self._count = count
         self._credit = Credit(frames.round_trip_s(wire.sock))
         self._failure: Exception | None = None  # from the sender thread
         self._replies: SimpleQueue[tuple[int, Any] | Exception] | None = None  # filled by the reader thread

@@ -71,7 +71,8 @@ class TcpCommunicator(Communicator):
         self._parallel_sends = parallel_sends
         self._senders: dict[Peer, SenderThread] = {}
         self.on_broken = on_broken
-        self._key, self._encrypt = frames.p2p_key(key), encrypt
+        self._key = frames.p2p_key(key)
+        self._encrypt = encrypt
         self._lock = threading.Lock()
         self._peers: dict[int, str] = {}
         self._links: dict[tuple[int, str], OutgoingConnection] = {}
@@ -288,7 +289,8 @@ class TcpCommunicator(Communicator):
                 caller.closed_cleanly = True
         except RecordRejected:
             if hello is not None and caller.sender < 0:  # its first header, which a round may be waiting for
-                caller.sender, caller.generation = hello.sender, hello.generation
+                caller.sender = hello.sender
+                caller.generation = hello.generation
         except (OSError, EOFError):
             pass  # reported by `_on_closed`
         finally:
@@ -341,7 +343,9 @@ class TcpCommunicator(Communicator):
         """Close all connections cleanly and end all waits."""
         with self._lock:
             self._closed = True
-            links, callers, threads = list(self._links.values()), list(self._callers.values()), list(self._threads)
+            links = list(self._links.values())
+            callers = list(self._callers.values())
+            threads = list(self._threads)
             self._links.clear()
             while self._senders:
                 self._senders.popitem()[1].close()

@@ -28,7 +28,8 @@ RECORD_BYTES = 256 << 10  # a record and its copies stay in the L2 cache
 
 View = memoryview
 
-_HELLO, _ACCEPTED = struct.Struct("!II?"), b"+"
+_HELLO = struct.Struct("!II?")
+_ACCEPTED = b"+"
 
 logger = get_logger(__name__)
 
@@ -96,7 +97,8 @@ class EncryptedWire(Wire):
 
     @override
     def send(self, head: bytes, payload: Sequence[View | bytes]) -> int:
-        first, records = self._sends.encrypt(head), map(self._sends.encrypt, _records(payload))
+        first = self._sends.encrypt(head)
+        records = map(self._sends.encrypt, _records(payload))
         total = super().send(first, [next(records, b"")])
         for record in records:
             total += super().send(record, ())
@@ -122,7 +124,8 @@ class EncryptedWire(Wire):
 
 def client_wire(sock: socket.socket, key: bytes, nonces: bytes, hello: Hello) -> Wire:
     """Return the wire of an authenticated connection, which is encrypted if `hello` asks and it leaves this host."""
-    wire, encrypt = EncryptedWire(sock, key, nonces, is_client=True), hello.encrypt and leaves_host(sock)
+    wire = EncryptedWire(sock, key, nonces, is_client=True)
+    encrypt = hello.encrypt and leaves_host(sock)
     wire.send(_HELLO.pack(hello.sender, hello.generation, encrypt), ())
     try:
         wire.receive_into(View(bytearray(len(_ACCEPTED))))
@@ -133,7 +136,8 @@ def client_wire(sock: socket.socket, key: bytes, nonces: bytes, hello: Hello) ->
 
 def server_wire(sock: socket.socket, key: bytes, nonces: bytes) -> tuple[Wire, Hello]:
     """Return the wire that the client has chosen, and its hello."""
-    wire, data = EncryptedWire(sock, key, nonces, is_client=False), bytearray(_HELLO.size)
+    wire = EncryptedWire(sock, key, nonces, is_client=False)
+    data = bytearray(_HELLO.size)
     wire.receive_into(View(data))
     wire.send(_ACCEPTED, ())
     hello = Hello(*_HELLO.unpack(data))
@@ -157,7 +161,9 @@ def _records(pieces: Iterable[View | bytes]) -> Iterator[View | bytes]:
         piece = View(each)
         while len(piece) >= room:
             yield b"".join([*parts, piece[:room]]) if parts else piece[:room]
-            parts, piece, room = [], piece[room:], RECORD_BYTES
+            parts = []
+            piece = piece[room:]
+            room = RECORD_BYTES
         if len(piece):
             parts.append(piece)
             room -= len(piece)

@@ -44,12 +44,16 @@ def watch(
     Args:
         pause: sleeps for the given seconds, and returns true to stop the checks.
     """
-    pause_s, silent_s, was_live = min(limit_s / 8, MAX_INTERVAL_S), 0.0, True
+    pause_s = min(limit_s / 8, MAX_INTERVAL_S)
+    silent_s = 0.0
+    was_live = True
     while not pause(pause_s):
         is_live = listener.is_live(number)
         if is_live != was_live:
-            was_live, silent_s = is_live, 0.0
-        within_s, began = min(limit_s / 2, limit_s - silent_s), p2p.now()
+            was_live = is_live
+            silent_s = 0.0
+        within_s = min(limit_s / 2, limit_s - silent_s)
+        began = p2p.now()
         try:
             if is_live or listener.should_probe(number):
                 p2p.ask([((server if is_live else returning_server)(number), ())], PING, within_s=within_s)

@@ -50,7 +50,8 @@ def main() -> None:
         address=options.address,
         timeout_s=timeout_s,
     )
-    store, event_log = ShardStore(), EventLog.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
+    store = ShardStore()
+    event_log = EventLog.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(p2p, store)
     serve_slots(p2p, store)
     ended = threading.Event()

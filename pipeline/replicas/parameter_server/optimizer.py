@@ -23,7 +23,10 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.parameter_server.dist_async import SQUARES
 
-COMPENSATION, ADAPTIVE_COMPENSATION, SQUARES_DECAY, EPSILON = 0.04, 2.0, 0.95, 1e-7
+COMPENSATION = 0.04
+ADAPTIVE_COMPENSATION = 2.0
+SQUARES_DECAY = 0.95
+EPSILON = 1e-7
 STEP = "step"
 
 
@@ -97,7 +100,8 @@ class ShardOptimizer:
             return self._squares.clone()
         flat = torch.zeros_like(self._w.detach())
         for parameter in self._parameters:
-            value, at = self._optimizer.state[parameter].get(key), parameter.storage_offset()
+            value = self._optimizer.state[parameter].get(key)
+            at = parameter.storage_offset()
             if value is not None:
                 flat[at : at + parameter.numel()] = value.flatten()
         return flat
@@ -117,7 +121,8 @@ def _groups(w: Tensor, rules: Mapping[str, Any], start: int) -> list[dict[str, A
     """Return the slice's parameters, as views of w, in groups with and without weight decay."""
     groups: list[dict[str, Any]] = [{"params": []}, {"params": [], "weight_decay": 0.0}]
     for begin, *shape in rules["parts"]:
-        at, count = begin - start, prod(shape)
+        at = begin - start
+        count = prod(shape)
         piece = w[max(0, at) : max(0, at + count)]
         if piece.numel():
             spares = rules["spares_norms"] and len(shape) <= 1

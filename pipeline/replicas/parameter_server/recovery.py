@@ -28,7 +28,8 @@ class ServerRecovery:
     """
 
     def __init__(self, elastic_group: ElasticGroup, find: Callable[[int], str]) -> None:
-        self._elastic_group, self._find = elastic_group, find
+        self._elastic_group = elastic_group
+        self._find = find
         self._reachable: set[int] = set()
 
     def is_live(self, number: int) -> bool:
@@ -76,7 +77,8 @@ def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> boo
 
 def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
     """Copy one slice from a live server to this one. Returns False if the servers have fenced this pipeline."""
-    context, source = comm_context.replica_context, comm_context.ring.live_copies(slice.server)[0]
+    context = comm_context.replica_context
+    source = comm_context.ring.live_copies(slice.server)[0]
     generation = context.generations.get(context.pipeline, 0)
     generation_table = torch.tensor([*context.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(context.stage, slice.start, generation, 0))

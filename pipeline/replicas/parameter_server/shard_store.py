@@ -57,7 +57,8 @@ class Shard:
 
     def __init__(self, config: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
         self.lock = threading.Lock()
-        self.x, self._config_json = x.clone(), config.clone()
+        self.x = x.clone()
+        self._config_json = config.clone()
         self.lent = False
         rules: Mapping[str, Any] = json.loads(bytes(config.numpy()).decode())
         spec = rules.get("compressor")

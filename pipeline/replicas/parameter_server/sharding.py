@@ -37,7 +37,8 @@ def shares(
 
 def _mixed(servers: Sequence[str], workers: set[str]) -> tuple[float, ...] | None:
     colocated = [host in workers for host in servers]
-    n, k = sum(colocated), len(servers) - sum(colocated)
+    n = sum(colocated)
+    k = len(servers) - sum(colocated)
     if n < 2 or k > n or len(set(servers)) < len(servers) or n < len(workers):
         return None
     total = n * n + k * n - 2 * k

@@ -66,8 +66,10 @@ class Slots:
     """A segment divided into `SLOTS` equal slots."""
 
     def __init__(self, segment: Segment) -> None:
-        self._segment, self._bytes = segment, segment.tensor(torch.uint8)
-        self.handle, self.slot_bytes = segment.handle, segment.nbytes // SLOTS
+        self._segment = segment
+        self._bytes = segment.tensor(torch.uint8)
+        self.handle = segment.handle
+        self.slot_bytes = segment.nbytes // SLOTS
 
     def write(self, slot: int, pieces: Pieces, text: str = "") -> Notice:
         """Copy a packed payload into a slot of this process's own segment, and return its announcement."""
@@ -140,7 +142,8 @@ class _Tunnel:
     stream = STREAM
 
     def __init__(self, peer: Peer, slot_bytes: int, p2p: Communicator) -> None:
-        self.peer, self.p2p = peer, p2p
+        self.peer = peer
+        self.p2p = p2p
         self.requests = Slots(shared_memory.create(SLOTS * slot_bytes))
         self._replies: Slots | None = None
 
@@ -170,7 +173,9 @@ class _SlotConnection:
     """
 
     def __init__(self, tunnel: _Tunnel, connection: RpcConnection, stream: str) -> None:
-        self._tunnel, self._connection, self._stream = tunnel, connection, stream
+        self._tunnel = tunnel
+        self._connection = connection
+        self._stream = stream
         self._header: Header
         self._unsent: Iterator[tuple[int, Pieces]] = iter(())
         self._unanswered: deque[int] = deque()  # their slots
@@ -212,7 +217,9 @@ class LocalServers:
     """
 
     def __init__(self, p2p: Communicator, peers: Collection[Peer], *, report: Callable[[str], object]) -> None:
-        self._p2p, self._peers, self._report = p2p, frozenset(peers), report
+        self._p2p = p2p
+        self._peers = frozenset(peers)
+        self._report = report
         self._asking = threading.Lock()
         self._addresses: Mapping[Peer, str] = {}
         self._idle: dict[str, _Tunnel] = {}  # by address; a tunnel returns here only after a success
@@ -238,7 +245,8 @@ class LocalServers:
         """As `Communicator.ask`, but `keep` must copy what it needs. A reply holds at most `reply_bytes`."""
         if not self._asking.acquire(blocking=False):  # another thread has the slots
             return self._p2p.ask(requests, stream, keep=keep)
-        addresses, tunnels = self._addresses, dict[Peer, _Tunnel]()
+        addresses = self._addresses
+        tunnels = dict[Peer, _Tunnel]()
         try:
             for peer in self._peers.intersection(addresses, (peer for peer, _ in requests)):
                 needed = _slot_bytes([payload for to, payload in requests if to == peer], reply_bytes)

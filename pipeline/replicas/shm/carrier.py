@@ -46,8 +46,10 @@ class SharedMemoryCarrier:
     def __init__(
         self, p2p: Communicator, name: str, local: Collection[int], *, report: Callable[[str], object]
     ) -> None:
-        self._p2p, self._copier = p2p, HostCopier(p2p.waiter)
-        self._report, self._reported = report, False
+        self._p2p = p2p
+        self._copier = HostCopier(p2p.waiter)
+        self._report = report
+        self._reported = False
         self._peers = LocalPeers(p2p, f"outbox of {name}", local, self._note)
         self._readers: dict[int, Reader] = {}
 
@@ -93,7 +95,8 @@ class SharedMemoryCarrier:
                 x.copy_(mean)
             return
         with self._round(round, members, generations) as active:
-            parts, posted = self._swap_whole(active, x, 0), active.posted()
+            parts = self._swap_whole(active, x, 0)
+            posted = active.posted()
             before = self._p2p.memory.like(x).copy_(x) if posted is None else posted.view(x.dtype)
             parts[2:] = [before if each is x else each for each in parts[2:]]  # by then x holds a partial sum
             with guard:
@@ -118,10 +121,12 @@ class SharedMemoryCarrier:
         return self._in_order(active, active.swap(dict.fromkeys(others, (view_of(x),)), 2 * part, counted=counted), x)
 
     def _scatter_gather(self, active: SharedRound, x: Tensor, part: int) -> Tensor:
-        members, result = list(active.tcp.generations), self._p2p.memory.like(x)
+        members = list(active.tcp.generations)
+        result = self._p2p.memory.like(x)
         chunks = dict(zip(members, split(x, members), strict=True))
         means = dict(zip(members, split(result, members), strict=True))
-        mine, mean = chunks.pop(self._p2p.pipeline), means.pop(self._p2p.pipeline)
+        mine = chunks.pop(self._p2p.pipeline)
+        mean = means.pop(self._p2p.pipeline)
         for peer in means.keys() - active.linked.keys():
             active.tcp.post(peer, 2 * part + 1, means[peer])
         scattered = {peer: (view_of(chunk),) for peer, chunk in chunks.items()}

@@ -29,15 +29,21 @@ from pipeline.transport import shared_memory
 from pipeline.transport.shared_memory import Handle, Segment, SharedMemoryUnavailable
 
 _SYSCALLS = {"x86_64": 202, "aarch64": 98}
-_WAIT, _WAKE = 0, 1
+_WAIT = 0
+_WAKE = 1
 _EVERYBODY = 0x7FFFFFFF
 _TIMESPEC = struct.Struct("ll")
 
 
-WRITING, POSTED, FINISHED, PHASES = 0, 1, 2, 4
+WRITING = 0
+POSTED = 1
+FINISHED = 2
+PHASES = 4
 _LENGTH = struct.Struct("=I")
-_LENGTH_AT, _NOTICE_AT = 4, 8
-_CONTROL_BYTES, _BYTES_PER_PEER = 1024, 32
+_LENGTH_AT = 4
+_NOTICE_AT = 8
+_CONTROL_BYTES = 1024
+_BYTES_PER_PEER = 32
 
 Pieces = Sequence[View | bytes]
 
@@ -138,7 +144,8 @@ class Outbox:
 
     def __init__(self, peers: int, report: Callable[[str], object]) -> None:
         self._control = shared_memory.create(_CONTROL_BYTES + _BYTES_PER_PEER * peers)
-        self.handle, self._report = self._control.handle, report
+        self.handle = self._control.handle
+        self._report = report
         self._state, self._memory = Futex(self._control), self._control.view()
         self._sequence = 0
         self._data: Segment | None = None
@@ -148,11 +155,14 @@ class Outbox:
     def post(self, label: Label, payloads: Mapping[int, Pieces]) -> Notice:
         """Replace the content with a payload for each peer; one that several peers get is stored once."""
         self.withdraw(wake=False)
-        places, end = {}, 0
+        places = {}
+        end = 0
         distinct = {id(pieces): pieces for pieces in payloads.values()}
         for key, pieces in distinct.items():
-            start, length = end + -end % ALIGNED, sum(map(len, pieces))
-            places[key], end = (start, length), start + length
+            start = end + -end % ALIGNED
+            length = sum(map(len, pieces))
+            places[key] = (start, length)
+            end = start + length
         data = self._reserve(max(end, ALIGNED))
         if data is not None:
             for key, pieces in distinct.items():
@@ -182,7 +192,9 @@ class Outbox:
     def release(self) -> None:
         """Free the data segment."""
         self.withdraw()
-        self._data, self._bytes, self._no_room_for = None, torch.empty(0, dtype=torch.uint8), float("inf")
+        self._data = None
+        self._bytes = torch.empty(0, dtype=torch.uint8)
+        self._no_room_for = float("inf")
 
     def _reserve(self, nbytes: int) -> Segment | None:
         """Return a data segment of at least this size, or None if there is no room."""
@@ -210,7 +222,8 @@ class PeerOutbox:
 
     def __init__(self, handle: Handle) -> None:
         control = shared_memory.attach(handle)
-        self.state, self._memory = Futex(control), control.view()
+        self.state = Futex(control)
+        self._memory = control.view()
         self._decode = msgspec.msgpack.Decoder(Notice).decode
         self._data: tuple[Handle, Tensor] | None = None
 
@@ -249,7 +262,8 @@ class PeerOutbox:
 
 def copy_pieces(pieces: Pieces, target: View) -> None:
     """Concatenate the pieces in `target`. NumPy releases the GIL, and its large copies are faster than torch's."""
-    array, start = np.frombuffer(target, np.uint8), 0
+    array = np.frombuffer(target, np.uint8)
+    start = 0
     for piece in pieces:
         array[start : start + len(piece)] = np.frombuffer(piece, np.uint8)
         start += len(piece)

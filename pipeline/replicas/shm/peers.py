@@ -36,7 +36,9 @@ class LocalPeers:
 
     def __init__(self, p2p: Communicator, stream: str, local: Collection[int], report: Callable[[str], object]) -> None:
         self.local = frozenset(local)
-        self._p2p, self._stream, self._report = p2p, stream, report
+        self._p2p = p2p
+        self._stream = stream
+        self._report = report
         self._lock = threading.Lock()  # guards the tables
         self._mapped: dict[int, tuple[Handle, PeerOutbox | str]] = {}  # the outbox, or why it cannot be mapped
         self._links: dict[int, tuple[tuple[int, int], PeerOutbox | None]] = {}  # with (its, our) generation
@@ -88,7 +90,8 @@ class LocalPeers:
     def close(self) -> None:
         """Give up all segments."""
         with self._lock:
-            self.outbox, self._unusable = None, ""
+            self.outbox = None
+            self._unusable = ""
             self._mapped.clear()
             self._links.clear()
 

@@ -69,8 +69,11 @@ class SharedRound:
         linked: Mapping[int, PeerOutbox],
         readers: dict[int, Reader],
     ) -> None:
-        self.tcp, self.linked = tcp, linked
-        self._p2p, self._outbox, self._readers = p2p, outbox, readers
+        self.tcp = tcp
+        self.linked = linked
+        self._p2p = p2p
+        self._outbox = outbox
+        self._readers = readers
         self._posted: Notice | None = None  # by the latest swap
         self._postings: dict[int, Posting] = {}
 
@@ -85,7 +88,8 @@ class SharedRound:
             PeerOverdue: the deadline passed.
         """
         shared = {peer: pieces for peer, pieces in payloads.items() if peer in self.linked}
-        self._posted, self._postings = self._post(shared, part, counted) if shared else None, {}
+        self._posted = self._post(shared, part, counted) if shared else None
+        self._postings = {}
         served = shared if self._posted is not None and self._posted.data is not None else {}
         if len(served) < len(payloads):
             self.tcp.send_pieces({peer: pieces for peer, pieces in payloads.items() if peer not in served}, part)
@@ -136,13 +140,16 @@ class SharedRound:
         wait_for_readers(self._p2p, self._readers, self.tcp.deadline)
         notice = self._outbox.post(self._label(self._p2p.pipeline, part), payloads)
         if notice.data is not None:
-            tensors, total = sum(map(tensor_bytes, payloads.values())), sum(n for _, n in notice.extents.values())
+            tensors = sum(map(tensor_bytes, payloads.values()))
+            total = sum(n for _, n in notice.extents.values())
             self._p2p.count_sent(round(counted * tensors), metadata=total - tensors)
         return notice
 
     def _receive(self, peer: int, part: int) -> Tensor | None:
         """Wait for a linked peer's posting, and return its payload; None if that comes over TCP."""
-        outbox, label, problem = self.linked[peer], self._label(peer, part), ""
+        outbox = self.linked[peer]
+        label = self._label(peer, part)
+        problem = ""
         while True:
             state = outbox.state.load()
             if (posting := outbox.posting(state, label)) is not None:

@@ -75,7 +75,9 @@ class VirtualCoordinator:
         make_scheduler: Callable[..., GroupScheduler],
         serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.engine, self.delay_s, self.serializer = engine, delay_s, serializer
+        self.engine = engine
+        self.delay_s = delay_s
+        self.serializer = serializer
         self.state_machine = CoordinatorStateMachine(engine.now, make_scheduler, serializer)
         self._lines: dict[bytes, VirtualConnection] = {}
         self._wake_at: float | None = None
@@ -123,7 +125,8 @@ class ReplaceableCoordinator(VirtualCoordinator):
         self, engine: Engine, delay_s: Callable[[], float], make_scheduler: Callable[..., GroupScheduler]
     ) -> None:
         super().__init__(engine, delay_s, make_scheduler)
-        self._storage, self._make_scheduler = MemoryStorage(), make_scheduler
+        self._storage = MemoryStorage()
+        self._make_scheduler = make_scheduler
         self._start(recover=False)
         self.number = 0
         self._running = True
@@ -176,7 +179,9 @@ class ReplaceableCoordinator(VirtualCoordinator):
 
     def _replace(self) -> None:
         self._start(recover=True)
-        self._running, self._unread, self._wake_at = True, [], None
+        self._running = True
+        self._unread = []
+        self._wake_at = None
         self.number += 1
         for line in self._lines.values():
             line.cut(self.delay_s())  # each worker learns the new address at its own time
@@ -192,7 +197,8 @@ class VirtualConnection:
     """
 
     def __init__(self, coordinator: VirtualCoordinator, client: VirtualClient) -> None:
-        self._coordinator, self.client = coordinator, client
+        self._coordinator = coordinator
+        self.client = client
         self.name = client.identity
         self._connection = 0
         self._free_at = {True: 0.0, False: 0.0}  # towards the coordinator, and back
@@ -226,7 +232,8 @@ class VirtualConnection:
     def cut(self, seconds: float) -> None:
         """Drop everything in flight, and reconnect after `seconds`."""
         if self.up:
-            self._connection, self.up = self._connection + 1, False
+            self._connection = self._connection + 1
+            self.up = False
             self._coordinator.engine.at(self._coordinator.engine.now + seconds, self._reconnect)
 
     def _reconnect(self) -> None:
@@ -256,7 +263,9 @@ class VirtualClient(ClientApi):
         self.machine = machine
         self._engine = coordinator.engine
         self._session = Session(hello, serializer=coordinator.serializer)
-        self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
+        self._on_lost = on_lost
+        self._on_joined = on_joined
+        self._on_server = on_server
         self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with the type and time of the request
         self.waited: defaultdict[type, float] = defaultdict(float)
         self.line = coordinator.join(self)

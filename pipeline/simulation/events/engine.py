@@ -65,7 +65,8 @@ class Engine:
         self._moments: list[float] = []  # a heap of distinct times; identical replicas share many of them
         self._later: dict[float, Events] = {}
         self._soon: Events = deque()  # the events of the current instant
-        self._hub, self._stopped = getcurrent(), False
+        self._hub = getcurrent()
+        self._stopped = False
 
     def time(self) -> float:
         """Return `now`, for callers that need a clock function."""
@@ -89,8 +90,10 @@ class Engine:
 
     def run(self, until: float = float("inf")) -> None:
         """Run until no event is left, the time `until`, or a call of `stop`."""
-        self._hub, self._stopped = getcurrent(), False
-        moments, soon = self._moments, self._soon
+        self._hub = getcurrent()
+        self._stopped = False
+        moments = self._moments
+        soon = self._soon
         while not self._stopped:
             if not soon:
                 if not moments or moments[0] > until:
@@ -135,7 +138,8 @@ class Engine:
 
     def wait_for(self, wake: Callable[[Callable[..., object]], object]) -> None:
         """Suspend the calling task until the callback passed to `wake` is called; further calls are ignored."""
-        task, woken = current_task(), False
+        task = current_task()
+        woken = False
 
         def resume(*args: object) -> None:
             nonlocal woken
@@ -148,7 +152,8 @@ class Engine:
 
     def pause(self) -> None:
         """Suspend the calling task until `wake`; faster than `wait_for`."""
-        local, self.now = self.now, self._global_now
+        local = self.now
+        self.now = self._global_now
         self._hub.switch()
         if local > self.now:
             self.now = local
@@ -179,7 +184,8 @@ class Engine:
     def thaw(self, machine: Machine) -> None:
         """Unfreeze a machine, and run its deferred events in order."""
         machine.frozen = False
-        deferred, machine.deferred = machine.deferred, []
+        deferred = machine.deferred
+        machine.deferred = []
         for act in deferred:
             self.at(self.now, act, machine)
 
@@ -213,7 +219,8 @@ class VirtualFuture:
 
     def set_result(self, value: Any) -> None:
         assert not self._done, "it ends once"
-        self._done, self._value = True, value
+        self._done = True
+        self._value = value
         for who in self._waiting:
             if isinstance(who, VirtualTask):
                 self._engine.wake(who)
@@ -251,7 +258,8 @@ class VirtualCondition:
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for `notify_all`; return False on a timeout."""
-        began, notified = self._engine.now, False
+        began = self._engine.now
+        notified = False
 
         def register(resume: Callable[[], object]) -> None:
             def notify() -> None:
@@ -267,6 +275,7 @@ class VirtualCondition:
         return notified
 
     def notify_all(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for notify in waiting:
             notify()

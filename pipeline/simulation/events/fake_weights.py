@@ -27,14 +27,16 @@ class FakeWeights:
         trained: stands in for the stage's `Weights`.
     """
 
-    size, vectors = 2, 1
+    size = 2
+    vectors = 1
     waited_s = 0.0
     scaler = LossScaler()
     parts: tuple[Part, ...] = ()
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         self.x = torch.tensor([1.0, float(stage)], dtype=torch.float64)
-        self._seed, self._place = seed, (stage, pipeline)
+        self._seed = seed
+        self._place = (stage, pipeline)
         self._slot = SimpleNamespace(name="x", dtype=self.x.dtype)
         self.trained = SimpleNamespace(slots=(self._slot,), gradients=[None], device=self.x.device)
         self.in_flight: list[int] = []

@@ -54,7 +54,8 @@ class CheckedScheduler(GroupScheduler):
 
     def __init__(self, stages: int, pipelines: int, rules: Rules, **more: Any) -> None:
         super().__init__(stages, pipelines, rules, **more)
-        self.rules, self.pipelines = rules, pipelines
+        self.rules = rules
+        self.pipelines = pipelines
         self.limit = 10 * pipelines if rules.connect_within is None else rules.connect_within
         self.open: list[dict[int, str]] = [{} for _ in range(stages)]  # pipeline -> the type of its request
         self._drained: list[set[int]] = [set() for _ in range(stages)]
@@ -104,7 +105,8 @@ class CheckedScheduler(GroupScheduler):
             self._parts[stage] = [{pipeline} for pipeline in self.live - self._drained[stage]]
 
     def _check_form(self, form: Form, holders: set[int | None]) -> None:
-        stage, members = form.stage, set(form.members)
+        stage = form.stage
+        members = set(form.members)
         assert form.round > self._round and form.members == tuple(sorted(members)) and form.reason, form
         self._round = form.round
         kinds = {self.open[stage].pop(member, "not asked, or answered before") for member in members}
@@ -154,7 +156,10 @@ class JobRun:
         schedulers: Callable[..., GroupScheduler] = CheckedScheduler,
         watched: Watched = lambda place, handlers: handlers,
     ) -> None:
-        self.job, self.engine, self._schedulers, self.watched = job, Engine(), schedulers, watched
+        self.job = job
+        self.engine = Engine()
+        self._schedulers = schedulers
+        self.watched = watched
         sync = job.sync()
         servers = job.servers if sync.uses_servers else 0
         depths = tuple(map(len, job.partitions))
@@ -307,7 +312,8 @@ class JobRun:
 
     def _kill(self, pipeline: int, seconds: float) -> None:
         """Kill a whole pipeline and notify the coordinator, as the launcher does."""
-        workers, now = self._of(pipeline), self.engine.now
+        workers = self._of(pipeline)
+        now = self.engine.now
         incarnation = workers[0].incarnation
         for worker in workers:
             self.engine.kill(worker.machine)

@@ -43,7 +43,9 @@ class VirtualPair:
     """Stands in for `replicas.nccl.pair.PairCommunicator`."""
 
     def __init__(self, nccl: VirtualNccl, machine: Machine, rank: int) -> None:
-        self._nccl, self._machine, self._aborted = nccl, machine, False
+        self._nccl = nccl
+        self._machine = machine
+        self._aborted = False
         self._other: VirtualPair | None = None
         self._unmatched: deque[VirtualTransfer] = deque()
         self._entries = {"id": str(len(nccl.roots))} if rank == 0 else {}
@@ -54,7 +56,8 @@ class VirtualPair:
         return self._other is not None
 
     def new_entries(self) -> Mapping[str, str]:
-        entries, self._entries = self._entries, {}
+        entries = self._entries
+        self._entries = {}
         return entries
 
     def add_entries(self, entries: Mapping[str, str]) -> None:
@@ -63,7 +66,8 @@ class VirtualPair:
             self._other._other = self
 
     def swap(self, outgoing: Tensor, incoming: Tensor) -> VirtualTransfer:
-        other, mine = self._other, VirtualTransfer(outgoing, incoming.fill_(GARBAGE))
+        other = self._other
+        mine = VirtualTransfer(outgoing, incoming.fill_(GARBAGE))
         assert other is not None and not self._aborted, "a communicator that is not connected, or aborted, was used"
         if not other._unmatched:
             self._unmatched.append(mine)

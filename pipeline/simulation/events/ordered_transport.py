@@ -97,7 +97,8 @@ class ObservedGroups:
     """A coordinator client that notifies the transport when a group is requested."""
 
     def __init__(self, groups: ClientApi, transport: OrderedPipeEnd) -> None:
-        self._groups, self._transport = groups, transport
+        self._groups = groups
+        self._transport = transport
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._groups, name)

@@ -37,7 +37,8 @@ class VirtualNetwork:
     def __init__(
         self, engine: Engine, delay_s: Callable[[str, str, int], float] = lambda source, to, nbytes: 0.0
     ) -> None:
-        self.engine, self._delay_s = engine, delay_s
+        self.engine = engine
+        self._delay_s = delay_s
         self.listeners: dict[str, VirtualCommunicator] = {}
         self._free_at: dict[tuple[str, str], float] = {}
 
@@ -76,7 +77,10 @@ class VirtualCommunicator(Communicator):
         engine = links.engine
         mailbox = Mailbox(pipeline, changed=VirtualCondition(engine), now=engine.time)
         super().__init__(pipeline, mailbox, timeout_s=timeout_s, now=engine.time)
-        self._links, self._machine, self.address, self.on_broken = links, machine, address, on_broken
+        self._links = links
+        self._machine = machine
+        self.address = address
+        self.on_broken = on_broken
         self._peers: Mapping[int, str] = {}
         self._first: dict[str, tuple[int, int]] = {}  # address -> (its generation, ours) when it was first announced
         self._met: dict[str, tuple[int, int]] = {}  # the same at the last frame from that address
@@ -86,7 +90,8 @@ class VirtualCommunicator(Communicator):
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
         """Replace the live peers, their addresses, and the generations below which frames are dropped."""
         self._mailbox.update(peers.keys(), generations, own_generation)
-        before, self._peers = self._peers, peers
+        before = self._peers
+        self._peers = peers
         for peer, address in before.items():
             if peers.get(peer) != address:
                 self._fail([future for future, to in self._pending.items() if to == address], peer)
@@ -222,7 +227,10 @@ class VirtualRpcConnection:
     """An `RpcConnection` whose sends never block."""
 
     def __init__(self, p2p: VirtualCommunicator, peer: Peer, address: str, within_s: float | None = None) -> None:
-        self._p2p, self._peer, self._address, self._within_s = p2p, peer, address, within_s
+        self._p2p = p2p
+        self._peer = peer
+        self._address = address
+        self._within_s = within_s
         self._pending: deque[Future[Frame]] = deque()
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:

@@ -26,7 +26,8 @@ class VirtualServers:
     """
 
     def __init__(self, links: VirtualNetwork, count: int, *, timeout_s: float) -> None:
-        self._links, self._timeout_s = links, timeout_s
+        self._links = links
+        self._timeout_s = timeout_s
         self.alive: dict[str, ShardStore] = {}  # by address
         self.stores = [ShardStore() for _ in range(count)]
         self._machines = [Machine("") for _ in range(count)]
@@ -35,10 +36,13 @@ class VirtualServers:
             self._start(number, 0)
 
     def _start(self, number: int, incarnation: int) -> None:
-        store, machine = ShardStore(), Machine(machine_of(number, incarnation))
+        store = ShardStore()
+        machine = Machine(machine_of(number, incarnation))
         p2p = VirtualCommunicator(self._links, machine, server(number), machine.name, timeout_s=self._timeout_s)
         serve(p2p, store)
-        self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, p2p.address
+        self.stores[number] = store
+        self._machines[number] = machine
+        self.addresses[server(number)] = p2p.address
         self.alive[p2p.address] = store
 
     @property
@@ -48,7 +52,8 @@ class VirtualServers:
 
     def inject(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
         """Kill a server and restart it after `seconds`, or freeze it for that long. "cut" does not apply."""
-        machine, engine = self._machines[number], self._links.engine
+        machine = self._machines[number]
+        engine = self._links.engine
         if not machine.alive:
             return
         if kind == "killed":

@@ -17,7 +17,8 @@ class Pipe:
     """The message queues of one incarnation of a pipeline."""
 
     def __init__(self, engine: Engine, delay_s: Callable[[], float]) -> None:
-        self.engine, self.delay_s = engine, delay_s
+        self.engine = engine
+        self.delay_s = delay_s
         self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
         self.waiting: dict[Edge, VirtualTask] = {}
         self.free_at: defaultdict[Edge, float] = defaultdict(float)
@@ -53,7 +54,8 @@ class PipeEnd(BaseTransport):
     bytes_sent = 0
 
     def __init__(self, pipe: Pipe, worker: int) -> None:
-        self._pipe, self._worker = pipe, worker
+        self._pipe = pipe
+        self._worker = worker
 
     def post(self, source: int, channel: str, microbatch: int) -> None:
         return None

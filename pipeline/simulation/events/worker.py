@@ -114,7 +114,8 @@ class VirtualBackgroundRunner:
     """A `BackgroundRunner` that starts tasks on the worker's machine."""
 
     def __init__(self, engine: Engine, machine: Machine) -> None:
-        self._engine, self._machine = engine, machine
+        self._engine = engine
+        self._machine = machine
 
     def start(self, work: Callable[[], None]) -> Any:
         done = self._engine.future()
@@ -138,7 +139,9 @@ class VirtualEarlyGradients:
     """`EarlyGradients` whose gradients are all ready when the last backward begins."""
 
     def __init__(self, numbers: FakeWeights, background: BackgroundRunner, send: Callable[[Tensor, int], None]) -> None:
-        self._numbers, self._background, self._send = numbers, background, send
+        self._numbers = numbers
+        self._background = background
+        self._send = send
         self._flat = numbers.joined({})
         self._under_way: Any = None
 
@@ -158,7 +161,8 @@ class VirtualState:
     """The `ReplicaState` of a worker's sections, which are given by number."""
 
     def __init__(self, sections: Mapping[int, FakeWeights], syncs: Mapping[int, BaseSynchroniser]) -> None:
-        self._sections, self._syncs = sections, syncs
+        self._sections = sections
+        self._syncs = syncs
         self._numbers = next(iter(sections.values()))  # vectors are only read and written one section at a time
 
     def frozen(self) -> dict[str, Tensor]:
@@ -211,14 +215,18 @@ class VirtualWorker:
     mixer: Mixer | SectionMixer | NullMixer
 
     def __init__(self, run: Simulation, place: Place, pipe: Pipe, incarnation: int) -> None:
-        self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
+        self.run = run
+        self.job = run.job
+        self.place = place
+        self.incarnation = incarnation
         self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
         held = [section.number for section in run.job.sections.held_by(place.pipeline, place.stage)]
         self.sections = {section: self._make_numbers(section) for section in held or [place.stage]}
         self.numbers, *self._others = self.sections.values()
         self.syncs: dict[int, BaseSynchroniser] = {}
         self.replica_state = VirtualState(self.sections, self.syncs)
-        self.pipe, self.transport = pipe, (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
+        self.pipe = pipe
+        self.transport = (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
         self.ended = ""  # how it ended; empty while it runs
         self.position = "saying hello"
         self.faults: list[Fault] = []  # that strike at its next update
@@ -233,7 +241,9 @@ class VirtualWorker:
 
     def _connect(self) -> None:
         """Create the coordinator client and the peer-to-peer communicator."""
-        run, job, place = self.run, self.job, self.place
+        run = self.run
+        job = self.job
+        place = self.place
         *others, p2p = (
             run.make_communicator(self.machine, place._replace(stage=section), name)
             for section in self.sections
@@ -256,7 +266,8 @@ class VirtualWorker:
             on_server=self.elastic_group.on_server,
         )
         self.elastic_group.client = self.client
-        self.elastic_group.servers, self.elastic_group.copies = dict(run.servers.addresses), job.server_replicas
+        self.elastic_group.servers = dict(run.servers.addresses)
+        self.elastic_group.copies = job.server_replicas
         if job.sections:
             self.elastic_group.hold(job.sections, cast(Any, partial(others.pop, 0)))
         for endpoint in self.elastic_group.endpoints:
@@ -292,7 +303,8 @@ class VirtualWorker:
         self.run.ended()
 
     def _watch_servers(self) -> None:
-        engine, limit_s = self.run.engine, self.run.rules.heartbeat_timeout_s
+        engine = self.run.engine
+        limit_s = self.run.rules.heartbeat_timeout_s
         returns = ServerRecovery(self.elastic_group, lambda number: self.run.servers.addresses[server(number)])
         self.elastic_group.restore_servers = returns.fill
 
@@ -306,7 +318,8 @@ class VirtualWorker:
 
     def _build(self, *, late: bool) -> None:
         self.syncs |= {section: self._make_sync(section) for section in self.sections}
-        job, sync = self.job, next(iter(self.syncs.values()))
+        job = self.job
+        sync = next(iter(self.syncs.values()))
         self.sync, self.segments = sync, replace(self.run.segments)
         on_device = "parameters" in sync.acts_on and mixes_on_device(job.replica_transport, sync)
         if on_device and isinstance(self.transport, OrderedPipeEnd):
@@ -327,7 +340,9 @@ class VirtualWorker:
         return self.job.sync()
 
     def _make_builder(self) -> ReplicaBuilder:
-        job, engine, numbers = self.job, self.run.engine, cast(Any, self.numbers)
+        job = self.job
+        engine = self.run.engine
+        numbers = cast(Any, self.numbers)
         parts = zip(
             self.syncs.values(), cast(Iterable[Any], self.sections.values()), self.elastic_group.endpoints, strict=True
         )
@@ -424,7 +439,8 @@ class VirtualWorker:
 
     def train_segment(self, work: BatchAssignment) -> None:
         self.position = f"in segment {self.replicas.segment}"
-        self.work, self.counted = work, work.first
+        self.work = work
+        self.counted = work.first
         self.executor.run(self._program(self.spec.for_segment(work.first, mixed=self.mixer.step), work))
         self.position = f"at the end of segment {self.replicas.segment}"
 

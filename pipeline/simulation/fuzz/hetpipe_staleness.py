@@ -58,7 +58,8 @@ def random_staleness_case(seed: int) -> StalenessCase:
     rng = Random(seed)
     stages = rng.choice((1, 1, 2, 3))
     waves = Waves(stages=stages, length=rng.choice((stages, 1, 2, 3)), staleness=rng.choice((0, 0, 1, 2)))
-    pipelines, most = rng.choice((2, 2, 3)), int(waves.bound) + 4
+    pipelines = rng.choice((2, 2, 3))
+    most = int(waves.bound) + 4
     return StalenessCase(
         seed=seed,
         waves=waves,
@@ -89,7 +90,8 @@ def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) ->
 
 def _interleave(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
     """Advance the workers in a random order; return those that are blocked when none can advance."""
-    rng, waiting = Random(job.seed), dict[tuple[int, int], Iterator[bool]]()
+    rng = Random(job.seed)
+    waiting = dict[tuple[int, int], Iterator[bool]]()
     while workers:
         (place,) = rng.choices(list(workers), [job.speeds[pipeline] for pipeline, _ in workers])
         advanced = next(workers[place], None)
@@ -138,7 +140,8 @@ class _StageWeights:
     """A stage's weights `x`, and a server reply not yet applied to them, as in a mixer."""
 
     def __init__(self, x: Tensor, sync: HetPipe) -> None:
-        self.x, self._sync = x, sync
+        self.x = x
+        self._sync = sync
         self._coming: Tensor | None = None
 
     def become(self, result: Tensor) -> None:
@@ -147,7 +150,8 @@ class _StageWeights:
 
     def adopt(self) -> None:
         if self._coming is not None:
-            self.x, self._coming = self.x + self._coming, None
+            self.x = self.x + self._coming
+            self._coming = None
             self._sync.adopted()
 
     @property
@@ -159,7 +163,8 @@ class _StalenessRun:
     """The state shared by the workers of a case; `lacking` is the maximum staleness so far."""
 
     def __init__(self, job: StalenessCase, make: Callable[..., HetPipe]) -> None:
-        self._job, self._make = job, make
+        self._job = job
+        self._make = make
         self.servers = [_Sum(len(job.counts)) for _ in range(job.waves.stages)]
         self._clock = WaveClock(job.waves.stages)
         self._clock.begin(range(len(job.counts)))
@@ -169,10 +174,13 @@ class _StalenessRun:
 
     def worker(self, pipeline: int, stage: int) -> Iterator[bool]:
         """Run a worker, yielding True after each step visible to others, and False while it is blocked."""
-        waves, server, timing = self._job.waves, self.servers[stage], self._job.timing
+        waves = self._job.waves
+        server = self.servers[stage]
+        timing = self._job.timing
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
         context = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
-        weights, step = _StageWeights(server.x, sync), 0
+        weights = _StageWeights(server.x, sync)
+        step = 0
         sync.begin(server.x, (), context)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
             if op.traits.receives:
@@ -189,7 +197,8 @@ class _StalenessRun:
             elif op is Op.FORWARD:
                 self._check_forward(weights.x, pipeline, microbatch)
             elif op is Op.UPDATE:
-                weights.x, step = weights.x.clone(), step + 1
+                weights.x = weights.x.clone()
+                step = step + 1
                 weights.x[pipeline] += 1
             # otherwise the reply is still in flight
             elif op is Op.MIX and (weights.complete or self._chance.random() < 0.5):

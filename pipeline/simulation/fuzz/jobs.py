@@ -203,7 +203,8 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
 
 def _with_partitions(case: Case) -> Case:
     """Give each pipeline a random depth and partition; the first two differ."""
-    seed, partitions = case.job.seed, list[tuple[int, ...]]()
+    seed = case.job.seed
+    partitions = list[tuple[int, ...]]()
     for number in range(1000):
         cuts = sorted(shuffled(range(1, BLOCKS), seed, 15, number)[: draw(seed, 16, number) % 4])
         counts = tuple(stop - start for start, stop in pairwise([0, *cuts, BLOCKS]))
@@ -223,7 +224,8 @@ def _worker_fault(job: VirtualJob, kind: Literal["stuck", "diverged"], number: i
 def _interrupt(job: VirtualJob, number: int) -> Fault:
     at, span, kind, pipeline, stage, lasts = (draw(job.seed, 13, number, what) for what in range(6))
     within_s = (0.02, 0.05, 0.2, 1.5)[span % 4] + 20 * job.delay_s
-    place, seconds = (pipeline % job.pipelines, stage % job.stages), (0.0, 0.01, 0.1, 1.2)[lasts % 4]
+    place = (pipeline % job.pipelines, stage % job.stages)
+    seconds = (0.0, 0.01, 0.1, 1.2)[lasts % 4]
     return Fault(at % 1000 / 1000 * within_s, "checkpoint" if kind % 3 else "signalled", *place, seconds)
 
 
@@ -241,10 +243,13 @@ def _random_job(seed: int, *, unequal: bool) -> Case:
     def pick(*choices: Any) -> Any:
         return choices[draw(seed, next(rng)) % len(choices)]
 
-    pipelines, stages = pick(1, 2, 2, 3, 3, 4, 5), pick(1, 1, 2, 2, 3)
+    pipelines = pick(1, 2, 2, 3, 3, 4, 5)
+    stages = pick(1, 1, 2, 2, 3)
     sync = pick("preduce", "preduce", *SYNCS)
     if unequal:
-        sync, pipelines, stages = SECTIONED_SYNCS[draw(seed, 1) % len(SECTIONED_SYNCS)], max(2, pipelines), 4
+        sync = SECTIONED_SYNCS[draw(seed, 1) % len(SECTIONED_SYNCS)]
+        pipelines = max(2, pipelines)
+        stages = 4
     elif draw(seed) % 4 == 0:  # a separate draw, so that adding an algorithm leaves other seeds' jobs unchanged
         sync = list(GOSSIPS)[draw(seed, 1) % len(GOSSIPS)]
     elif draw(seed) % 4 == 1:
@@ -367,7 +372,8 @@ def _checkpoint_violations(run: JobRun) -> Iterator[str]:
     for segment, found in run.sync_points.items():
         if len(found) > 1:
             yield f"workers disagree on the end of segment {segment}: after {sorted(found)} batches"
-    schedule, trained = run.segments.step_schedule, any(worker.ended == "finished" for worker in run.workers.values())
+    schedule = run.segments.step_schedule
+    trained = any(worker.ended == "finished" for worker in run.workers.values())
     last = schedule.total_batches
     if run.job.interruptible and trained and schedule.checkpoints(last) and last not in run.written:
         yield "the last checkpoint was not written"
@@ -418,16 +424,15 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
 
 def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iterator[str]:
     """Report servers whose count of applied changes differs from this worker's."""
-    changes, ring, whose = (
-        worker.syncs[section].notes().get("changes"),
-        worker.elastic_group.comm_context.ring,
-        worker.place.pipeline,
-    )
+    changes = worker.syncs[section].notes().get("changes")
+    ring = worker.elastic_group.comm_context.ring
+    whose = worker.place.pipeline
     for each in worker.syncs[section].slices:
         for number in ring.live_copies(each.server):
             store = run.servers.alive.get(worker.elastic_group.live_servers[server(number)])
             if store is not None:  # otherwise it was killed after the last request
-                ledger, generation = store.shards[section, each.start].made, worker.client.generation
+                ledger = store.shards[section, each.start].made
+                generation = worker.client.generation
                 made = {ledger.get((whose, generation), LedgerEntry()).changes}
                 if (whose, generation) not in ledger:  # it may have been lost after its last change
                     made.add(ledger.get((whose, generation - 1), LedgerEntry()).changes)
@@ -440,7 +445,8 @@ def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iter
 
 def smaller(case: Case) -> Iterator[Case]:
     """Yield the cases that are simpler than this one in one respect."""
-    job, overrides = case.job, case.overrides()
+    job = case.job
+    overrides = case.overrides()
     for at in range(len(job.faults)):
         yield case.but(faults=job.faults[:at] + job.faults[at + 1 :])
     if job.partitions and all(fault.pipeline != job.pipelines - 1 for fault in job.faults) and job.pipelines > 2:

@@ -36,7 +36,9 @@ class TimedAllReduce:
     BUCKET_BYTES = 4 << 20
 
     def __init__(self, job: TimedJob, section: int, engine: Engine, network: HostLinks) -> None:
-        self._engine, self._network, self._hosts = engine, network, job.hosts[section]
+        self._engine = engine
+        self._network = network
+        self._hosts = job.hosts[section]
         nbytes = job.weight_bytes[section]
         self._last_bytes = 0 if job.early else min(nbytes, self.BUCKET_BYTES)
         self._first_bytes = nbytes - self._last_bytes
@@ -89,7 +91,9 @@ class TimedReducer:
     bytes_sent = 0
 
     def __init__(self, sums: Sequence[TimedAllReduce], now: Callable[[], float]) -> None:
-        self._sums, self._now, self._update = sums, now, 0
+        self._sums = sums
+        self._now = now
+        self._update = 0
         self.waited_s = 0.0
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -143,7 +147,9 @@ class AllReduceWorker(TimedWorker):
 
     @override
     def live(self) -> None:
-        job, run, alone = self.job, self.run, self.job.pipelines == 1
+        job = self.job
+        run = self.run
+        alone = self.job.pipelines == 1
         plan = TrainSampler(
             size=job.samples,
             batch_size=job.batch_size,

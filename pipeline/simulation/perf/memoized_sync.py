@@ -31,7 +31,9 @@ class MemoizedSynchroniser:
     """
 
     def __init__(self, sync: BaseSynchroniser, stage: int, memo: MutableMapping[CollectiveKey, int]) -> None:
-        self._sync, self._stage, self._memo = sync, stage, memo
+        self._sync = sync
+        self._stage = stage
+        self._memo = memo
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
@@ -47,7 +49,9 @@ class MemoizedSynchroniser:
     ) -> CommGenerator[Tensor]:
         if group is None:
             return (yield from generator)
-        key, replies, identical = CollectiveKey(self._stage, group.round, what), 0, True
+        key = CollectiveKey(self._stage, group.round, what)
+        replies = 0
+        identical = True
         try:
             request = next(generator)
             while True:

@@ -44,14 +44,16 @@ class HostLinks:
     """
 
     def __init__(self, engine: Engine, speed_between: Callable[[str, str], LinkSpeed]) -> None:
-        self._engine, self._speed_between = engine, cache(speed_between)
+        self._engine = engine
+        self._speed_between = cache(speed_between)
         self.way = cache(self._way)
         self._free_at: dict[tuple[str, str], float] = {}
         self.sent = defaultdict[tuple[str, str], float](int)
 
     def due(self, source: str, to: str, nbytes: float) -> float:
         """Return the arrival time of `nbytes` sent now."""
-        link, now = (source, to), self._engine.now
+        link = (source, to)
+        now = self._engine.now
         latency_s, rate = self._speed_between(source, to)
         self.sent[link] += nbytes
         if source == to or nbytes < SMALL_BYTES:

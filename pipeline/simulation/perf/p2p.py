@@ -31,7 +31,8 @@ class Collectives:
     """Rendezvous points at which the members of a group wait for each other and for their transfer time."""
 
     def __init__(self, engine: Engine, hosts: Hosts) -> None:
-        self._engine, self._hosts = engine, hosts
+        self._engine = engine
+        self._hosts = hosts
         self._open: dict[Hashable, tuple[Future[None], dict[Peer, Any], Collection[int]]] = {}
         self._broken: dict[Hashable, int] = {}  # failed collective -> the pipeline that left
 
@@ -89,7 +90,9 @@ class Exchanges:
     """Numbered exchanges between neighbours; `due(from, to, bytes)` gives the arrival time of a message sent now."""
 
     def __init__(self, engine: Engine, hosts: Hosts, due: Callable[[str, str, float], float]) -> None:
-        self._engine, self._hosts, self._due = engine, hosts, due
+        self._engine = engine
+        self._hosts = hosts
+        self._due = due
         self._open: dict[tuple[int, str, int], _Exchange] = {}
 
     def meet(
@@ -100,7 +103,8 @@ class Exchanges:
         if key not in self._open:
             self._open[key] = _Exchange()
         exchange = self._open[key]
-        hosts, mine = self._hosts[me.stage], me.pipeline
+        hosts = self._hosts[me.stage]
+        mine = me.pipeline
         to = Counter[str]()
         for peer, size in nbytes.items():
             to[hosts[peer]] += size  # type: ignore[assignment]  # a share of some bytes
@@ -132,7 +136,8 @@ class Others(Mapping[Peer, Payload]):
     """A view of all payloads but one, which saves a copy per replica."""
 
     def __init__(self, but: Peer, memo: Mapping[Peer, Payload]) -> None:
-        self._but, self._memo = but, memo
+        self._but = but
+        self._memo = memo
 
     @override
     def __getitem__(self, peer: Peer) -> Payload:
@@ -166,7 +171,9 @@ class TimedAveragingCommunicator(VirtualCommunicator):
 
     def __init__(self, run: TimedNetwork, machine: Machine, place: Place, address: str) -> None:
         super().__init__(run.links, machine, place.pipeline, address, timeout_s=NO_TIMEOUT_S)
-        self._run, self._place, self._bytes_scale = run, place, run.bytes_scale(place.stage)
+        self._run = run
+        self._place = place
+        self._bytes_scale = run.bytes_scale(place.stage)
 
     @override
     def average(
@@ -212,7 +219,8 @@ class TimedCommunicator(TimedAveragingCommunicator):
 
     def _gather(self, payloads: Mapping[Peer, Payload], stream: str, number: int) -> Mapping[Peer, Payload | None]:
         """All-gather one payload among all replicas."""
-        payload, everybody = next(iter(payloads.values())), range(len(payloads) + 1)
+        payload = next(iter(payloads.values()))
+        everybody = range(len(payloads) + 1)
         nbytes = self._nbytes(payload)
         due = partial(self._run.network.gather_due, nbytes=nbytes)
         return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))

@@ -131,7 +131,8 @@ def format_prediction(found: Prediction, title: str, *, by_worker: bool = False)
     for label, here in rows.items():
         names = [worker.device for worker in here]
         shown = ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
-        busy, waited = mean(worker.busy for worker in here), mean(worker.waited for worker in here)
+        busy = mean(worker.busy for worker in here)
+        waited = mean(worker.waited for worker in here)
         lines.append(f"{label} {busy:>7.1%} {waited:>7.1%} {human_bytes(here[0].memory_bytes):>9}  {shown}")
     lines += ["", f"{'link':<24} {'an update':>10} {'a second':>10}"]
     for source, to, nbytes in found.links:

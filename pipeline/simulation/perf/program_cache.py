@@ -17,7 +17,8 @@ class CachedProgram:
     """The cached output of `write` for the micro-batches from `first` on."""
 
     def __init__(self, write: Callable[[Iterable[int]], Program], first: int) -> None:
-        self._write, self._first = write, first
+        self._write = write
+        self._first = first
         self._actions: list[Action] = []
         self._asked: list[int] = []  # how many actions were written when the next micro-batch was asked for
         self._endings: dict[int, list[Action]] = {}  # by the number of micro-batches
@@ -36,7 +37,9 @@ class CachedProgram:
 
     def _stretches(self, numbers: Iterator[int], ahead: int) -> Iterator[list[Action]]:
         """Yield the actions between two pulls from the feed."""
-        actions, asked, at = self._actions, self._asked, 0
+        actions = self._actions
+        asked = self._asked
+        at = 0
         for known in count():
             while known == len(asked):
                 actions.append(next(self._rest))

@@ -109,7 +109,9 @@ class TimedCoordinator(VirtualCoordinator):
         self._in_flight[due].append((name, payload))
 
     def _handle_batch(self) -> None:
-        handle, now, outgoing = self.state_machine.handle, self.engine.now, Outgoing()
+        handle = self.state_machine.handle
+        now = self.engine.now
+        outgoing = Outgoing()
         for name, payload in self._in_flight.pop(now):
             outgoing += handle(name, payload, now)
         self._send(outgoing)
@@ -136,7 +138,8 @@ class TimedRun(JobRun):
     client_class: type[VirtualClient] = TimedClient
 
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
-        self._left, self._training = sum(map(job.depth, range(job.pipelines))), False
+        self._left = sum(map(job.depth, range(job.pipelines)))
+        self._training = False
         sync = job.sync()
         self.gossips = sync.gossips  # in gossip, only some replicas may have all others as neighbours
         self.streams = sync.timing == "delayed"
@@ -181,7 +184,8 @@ class TimedRun(JobRun):
         return self.job.weight_bytes[section] / (4 * ConstantWeights.COUNT)
 
     def _transfer_s(self, source: str, to: str, nbytes: int) -> float:
-        (host, one), (other, another) = self._at[source], self._at[to]
+        (host, one) = self._at[source]
+        (other, another) = self._at[to]
         return self.network.due(host, other, nbytes * max(one, another)) - self.engine.now
 
     @override
@@ -211,8 +215,10 @@ class TimedRun(JobRun):
     @override
     def _start(self, pipeline: int, incarnation: int) -> None:
         super()._start(pipeline, incarnation)
-        place, hetero = Place(pipeline, 0, self.job.hosts[0][pipeline]), self.job.hetero
-        lifetime, next_lifetime = hetero.lifetime(place, incarnation), hetero.lifetime(place, incarnation + 1)
+        place = Place(pipeline, 0, self.job.hosts[0][pipeline])
+        hetero = self.job.hetero
+        lifetime = hetero.lifetime(place, incarnation)
+        next_lifetime = hetero.lifetime(place, incarnation + 1)
         if lifetime is not None and next_lifetime is not None:
             end = Fault(self.engine.now + lifetime.stays_s, "killed", pipeline, 0, next_lifetime.away_s)
             self.engine.at(end.at, partial(self._inject, end))

@@ -27,7 +27,8 @@ class TimedEdge:
     __slots__ = ("_due", "_engine", "_sent", "_waiting")
 
     def __init__(self, engine: Engine, due: Callable[[], float]) -> None:
-        self._engine, self._due = engine, due
+        self._engine = engine
+        self._due = due
         self._sent: list[tuple[float, Message]] = []  # a few at most
         self._waiting: VirtualTask | None = None
 
@@ -56,7 +57,10 @@ class TimedPipe(Pipe):
 
     def __init__(self, job: TimedJob, network: HostLinks, row: Sequence[Place], engine: Engine) -> None:
         super().__init__(engine, lambda: 0.0)
-        self._job, self._network, self._row, self._spec = job, network, row, job.shape(row[0].pipeline)
+        self._job = job
+        self._network = network
+        self._row = row
+        self._spec = job.shape(row[0].pipeline)
         self._limits = job.hetero.edges(row) if job.hetero.links else {}
         self._limited_until = defaultdict[tuple[int, int], float](float)
         self._edges: dict[Edge, TimedEdge] = {}
@@ -74,7 +78,8 @@ class TimedPipe(Pipe):
         found = self._edges.get(edge)
         if found is None:
             source, to, _ = edge
-            nbytes, limit = self._bytes_on(*edge), self._limits.get((source, to))
+            nbytes = self._bytes_on(*edge)
+            limit = self._limits.get((source, to))
             due = self._network.way(self._row[source].host, self._row[to].host, nbytes)
             if limit is not None:
                 due = partial(self._limited, due, (source, to), nbytes / limit)
@@ -87,7 +92,8 @@ class TimedPipe(Pipe):
         return max(due(), self._limited_until[ends])
 
     def _bytes_on(self, source: int, to: int, channel: str) -> int:
-        kind, chunk = channel[0], int(channel[1:] or 0)
+        kind = channel[0]
+        chunk = int(channel[1:] or 0)
         if kind in SMALL_MESSAGES:
             return SMALL_MESSAGES[kind]
         if kind in "TW":

@@ -86,7 +86,8 @@ class ConstantWeights(FakeWeights):
     updates = 0
 
     def __init__(self, vectors: int) -> None:
-        self.size, self.vectors = self.COUNT * vectors, vectors
+        self.size = self.COUNT * vectors
+        self.vectors = vectors
         self.x = torch.linspace(-1.0, 1.0, self.size)
         self.trained = SimpleNamespace(slots=(), gradients=[], device=self.x.device)
         self.in_flight = []
@@ -142,7 +143,8 @@ class TimedExecutor(Executor):
 
     @override
     def _run(self, program: Program, handlers: Handlers) -> None:
-        update, updated = Op.UPDATE, self.hooks.updated
+        update = Op.UPDATE
+        updated = self.hooks.updated
         assert updated is not None
         for action in program:
             op = action.op
@@ -177,14 +179,20 @@ class TimedWorker(VirtualWorker):
 
     def __init__(self, run: TimedSimulation, place: Place, pipe: Pipe, incarnation: int) -> None:
         self.began = self.stopped = self.first = self.last = self.busy_s = self.waited_before_s = 0.0
-        self.batches, self._engine = 0, run.engine
+        self.batches = 0
+        self._engine = run.engine
         super().__init__(run, place, pipe, incarnation)
         self.job = self.job.of(place.pipeline)
 
     def inherit_timings(self, earlier: TimedWorker) -> None:
         """Continue the statistics of the previous incarnation."""
-        self.began, self.stopped, self.first, self.last = earlier.began, earlier.stopped, earlier.first, earlier.last
-        self.busy_s, self.batches, self.waited_before_s = earlier.busy_s, earlier.batches, earlier.waited_s
+        self.began = earlier.began
+        self.stopped = earlier.stopped
+        self.first = earlier.first
+        self.last = earlier.last
+        self.busy_s = earlier.busy_s
+        self.batches = earlier.batches
+        self.waited_before_s = earlier.waited_s
 
     @override
     def _make_numbers(self, section: int) -> FakeWeights:
@@ -229,12 +237,14 @@ class TimedWorker(VirtualWorker):
 
     def _computing(self, handlers: Handlers) -> Handlers:
         """Return the handlers of the operations that take time."""
-        seconds, held = self._seconds(), self.spec.stages_of(self.place.stage)
+        seconds = self._seconds()
+        held = self.spec.stages_of(self.place.stage)
         found = {
             op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
         }
         if Op.UPDATE in seconds:
-            update, lasting = handlers[Op.UPDATE], self._lasting(seconds[Op.UPDATE][0])
+            update = handlers[Op.UPDATE]
+            lasting = self._lasting(seconds[Op.UPDATE][0])
             found[Op.UPDATE] = lambda action: (update(action), lasting(action))
         return found
 
@@ -243,7 +253,8 @@ class TimedWorker(VirtualWorker):
 
     def _messages(self) -> Handlers:
         """Return the handlers that send and receive activations and their gradients."""
-        me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
+        me = self.place.stage
+        found = defaultdict[Op, dict[int | None, Act]](dict)
         for name, buffers in make_buffers(me, self.spec).items():
             for op, (other, channel, _) in buffers.routes.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
@@ -252,7 +263,8 @@ class TimedWorker(VirtualWorker):
 
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
         """Return the successive durations of each timed operation, by stage of the model."""
-        job, worker = self.job, self.place.stage
+        job = self.job
+        worker = self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
         twice = recomputed_stages(schedule_of(job.schedule), self.spec, worker) if job.recompute else ()
@@ -281,7 +293,8 @@ class TimedWorker(VirtualWorker):
 
     @override
     def _program(self, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-        programs, first = self.run.programs, self.work.first * self.job.microbatches
+        programs = self.run.programs
+        first = self.work.first * self.job.microbatches
         key = (self.place.stage, first, spec)
         if key not in programs:
             programs[key] = CachedProgram(partial(super()._program, spec), first)
@@ -298,7 +311,8 @@ class TimedWorker(VirtualWorker):
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)
         made = microbatch // self.job.microbatches + 1
-        self.batches, self.counted = self.batches + made - self.counted, made
+        self.batches = self.batches + made - self.counted
+        self.counted = made
 
     @override
     def on_sync_point(self, segment: int) -> None:

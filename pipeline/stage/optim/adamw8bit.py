@@ -18,7 +18,8 @@ from pipeline.errors import UserError
 from pipeline.stage.optim.base import ForeachOptimizer
 
 BLOCK, MIN_QUANTISED = 256, 4096  # elements per scale, and in a parameter with 8-bit moments
-MOMENTS, SCALES = ("state1", "state2"), ("absmax1", "absmax2")
+MOMENTS = ("state1", "state2")
+SCALES = ("absmax1", "absmax2")
 
 
 class AdamW8bit(ForeachOptimizer):

@@ -48,9 +48,12 @@ class BoundOptimizer:
         scheduler: LRScheduler | None = None,
         lr_factors: Sequence[float] | None = None,
     ) -> None:
-        self.optimizer, self.scheduler, self.lr_factors = optimizer, scheduler, lr_factors
+        self.optimizer = optimizer
+        self.scheduler = scheduler
+        self.lr_factors = lr_factors
         self.refusal: str | None = None
-        self._weights, self._parameters = weights, tuple(parameters)
+        self._weights = weights
+        self._parameters = tuple(parameters)
         self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
         self._placed: object = None  # the `optimizer.state` whose tensors are on the stage's device
         # The schedule may advance before this worker's first step: after an overflow, or on a slow pipeline.
@@ -63,7 +66,8 @@ class BoundOptimizer:
 
     def states(self) -> list[dict[str, Any]]:
         """Return the live state of each slot; that of a parameter in no group is empty."""
-        groups, state = self.groups(), self.optimizer.state
+        groups = self.groups()
+        state = self.optimizer.state
         found: list[dict[str, Any]] = [
             state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)
         ]
@@ -103,7 +107,8 @@ class BoundOptimizer:
     def _holding(self, leaves: Sequence[Tensor]) -> Iterator[None]:
         """Make the optimiser see these leaves in place of its parameters, and no parameter of another stage."""
         self.states()
-        groups, state = self.optimizer.param_groups, self.optimizer.state
+        groups = self.optimizer.param_groups
+        state = self.optimizer.state
         own = [{key: group[key] for key in MEMBER_LISTS if key in group} for group in groups]
         copies = (slot for slot in self.groups() if self._parameters[slot] is not leaves[slot])
         pairs = [(self._parameters[slot], leaves[slot]) for slot in copies]

@@ -143,12 +143,14 @@ def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate:
     probe, _ = copy_optimizer(optimizer, None, fresh=True)
     group = next(group for group in probe.param_groups if group["params"])
     shape = [PROBE_WIDTH] * max(each.dim() for each in group["params"])
-    weight, changes = nn.Parameter(torch.full(shape, 1.5, dtype=dtype, device=device)), []
+    weight = nn.Parameter(torch.full(shape, 1.5, dtype=dtype, device=device))
+    changes = []
     for each in probe.param_groups:
         each["params"] = [weight] if each is group else []
     group["lr"] = torch.tensor(rate) if isinstance(group["lr"], Tensor) else rate
     for _ in range(ROUNDING_STEPS):
-        before, weight.grad = weight.detach().clone(), torch.ones_like(weight)
+        before = weight.detach().clone()
+        weight.grad = torch.ones_like(weight)
         probe.step()
         changes.append(float((weight.detach() - before).abs().max()))
     return changes

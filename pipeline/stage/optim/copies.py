@@ -40,7 +40,8 @@ def copy_optimizer(
     Raises:
         UserError: they cannot be copied.
     """
-    cls, attributes = type(optimizer), dict(vars(optimizer))
+    cls = type(optimizer)
+    attributes = dict(vars(optimizer))
     problem = f"{cls.__name__} cannot be copied for workers that are threads"
     if "step" in attributes and not hasattr(attributes.pop("step"), SCHEDULER_MARK) and not fresh:
         raise UserError(f"{problem}, since its `step` was replaced; use a step hook, or leave out --launcher threads")

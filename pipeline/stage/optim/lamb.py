@@ -41,7 +41,8 @@ class Lamb(ForeachOptimizer):
         """Return the update direction r of every parameter."""
         b1, b2 = group["betas"]
         states = [self._state(weight) for weight in weights]
-        m, v = [state["exp_avg"] for state in states], [state["exp_avg_sq"] for state in states]
+        m = [state["exp_avg"] for state in states]
+        v = [state["exp_avg_sq"] for state in states]
         torch._foreach_lerp_(m, gradients, 1 - b1)
         torch._foreach_mul_(v, b2)
         torch._foreach_addcmul_(v, gradients, gradients, 1 - b2)
@@ -60,13 +61,15 @@ class Lamb(ForeachOptimizer):
         state: dict[str, Any] = self.state[weight]
         if not state:
             state["step"] = torch.tensor(0.0, dtype=torch.float32)
-            state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(weight), torch.zeros_like(weight)
+            state["exp_avg"] = torch.zeros_like(weight)
+            state["exp_avg_sq"] = torch.zeros_like(weight)
         return state
 
 
 def _ratios(weights: list[Tensor], updates: list[Tensor], decay: float) -> list[Tensor]:
     """Return the trust ratio |w| / |r| of every parameter."""
-    w, r = l2_norms(weights), l2_norms(updates)
+    w = l2_norms(weights)
+    r = l2_norms(updates)
     ratios = torch.where((w > 0) & (r > 0), w / r, 1.0)
     one = ratios.new_ones(())
     return [ratio if decay or weight.dim() > 1 else one for weight, ratio in zip(weights, ratios, strict=True)]

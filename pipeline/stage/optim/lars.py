@@ -17,7 +17,8 @@ from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 
-PHI, EPS = 0.001, 1e-9
+PHI = 0.001
+EPS = 1e-9
 VELOCITY = "velocity"  # m includes the learning rate, unlike SGD's momentum_buffer
 Rates = Callable[[list[Tensor], list[Tensor], float], list[Tensor]]  # weights, gradients, lambda
 
@@ -29,7 +30,8 @@ def l2_norms(tensors: list[Tensor]) -> Tensor:
 
 def lars_rates(weights: list[Tensor], gradients: list[Tensor], decay: float) -> list[Tensor]:
     """Return LARS's trust ratios: 1 for one-dimensional parameters, and for all-zero ones, which would never move."""
-    w, g = l2_norms(weights), l2_norms(gradients)
+    w = l2_norms(weights)
+    g = l2_norms(gradients)
     rates = torch.where(w > 0, PHI * w / (g + decay * w + EPS), 1.0)
     one = rates.new_ones(())
     return [rate if weight.dim() > 1 else one for weight, rate in zip(weights, rates, strict=True)]
@@ -37,7 +39,8 @@ def lars_rates(weights: list[Tensor], gradients: list[Tensor], decay: float) -> 
 
 def lbsgd_rates(weights: list[Tensor], gradients: list[Tensor], decay: float) -> list[Tensor]:
     """Return lbsgd's rates, which MXNet applies to parameters of every shape."""
-    w, g = l2_norms(weights).square(), l2_norms(gradients).square()
+    w = l2_norms(weights).square()
+    g = l2_norms(gradients).square()
     return list((w / (g + decay * w + 1e-18)).sqrt().clamp(0.01, 100))
 
 

@@ -20,8 +20,10 @@ class LossScaler:
             used: the scale of that update, if it may be an earlier one. All overflows at one scale halve it only once.
         """
         if not finite:
-            self.scale, self.good_steps = max(min(self.scale, (used or self.scale) / 2), 1.0), 0
+            self.scale = max(min(self.scale, (used or self.scale) / 2), 1.0)
+            self.good_steps = 0
             return
         self.good_steps += 1
         if self.good_steps == self.growth_interval:
-            self.scale, self.good_steps = self.scale * 2, 0
+            self.scale = self.scale * 2
+            self.good_steps = 0

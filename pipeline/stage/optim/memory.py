@@ -81,7 +81,8 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
     Args:
         trained: the bytes of the model's trained parameters, of which the groups may lack some.
     """
-    sizes, first = Counter[Any](), dict[Any, tuple[Build, str, Tensor]]()
+    sizes = Counter[Any]()
+    first = dict[Any, tuple[Build, str, Tensor]]()
     for build, named in groups:
         for name, parameter in (each for each in named if each[1].requires_grad and each[1].numel()):
             key = build, parameter.shape, parameter.dtype

@@ -18,7 +18,8 @@ from typing_extensions import override
 
 from pipeline.stage.optim.base import state_dtype
 
-MATRIX_MOMENTA, OTHER_MOMENTA = ("momentum_buffer",), ("exp_avg", "exp_avg_sq")
+MATRIX_MOMENTA = ("momentum_buffer",)
+OTHER_MOMENTA = ("exp_avg", "exp_avg_sq")
 
 
 class MuonWithAdamW(Optimizer):

@@ -14,7 +14,8 @@ from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 
-SQUARES, MOMENTUM = "sum", "momentum_buffer"
+SQUARES = "sum"
+MOMENTUM = "momentum_buffer"
 
 
 class Adagrad(ForeachOptimizer):

@@ -41,7 +41,8 @@ class PluginOptimizer:
     """
 
     def __init__(self, settings: OptimizerConfig) -> None:
-        self._settings, self._given = settings, f"--optimizer {settings.optimizer}"
+        self._settings = settings
+        self._given = f"--optimizer {settings.optimizer}"
         self._make = load_object(settings.optimizer, option="--optimizer")
         declared = list(inspect.signature(self._make).parameters.values()) if callable(self._make) else []
         if not declared:
@@ -52,7 +53,8 @@ class PluginOptimizer:
             raise UserError(f"--no-decay-norm-bias with {self._given}, which forms its own groups; leave it out")
 
     def _choose_arguments(self, declared: list[inspect.Parameter]) -> dict[str, float]:
-        by_name, arguments = {each.name: each for each in declared}, {}
+        by_name = {each.name: each for each in declared}
+        arguments = {}
         takes_any = any(each.kind is each.VAR_KEYWORD for each in declared)
         for field, names in ARGUMENTS.items():
             value = getattr(self._settings, field)
@@ -69,7 +71,8 @@ class PluginOptimizer:
 
     def bind(self, weights: Weights) -> BoundOptimizer:
         """Build the optimiser on the stage's weights."""
-        leaves, learning_rate = weights.parameters, self._settings.learning_rate
+        leaves = weights.parameters
+        learning_rate = self._settings.learning_rate
         named = [(slot.name, leaf) for slot, leaf in zip(weights.slots, leaves, strict=True)]
         optimizer = self.build(named or [("weight", nn.Parameter(torch.zeros(1, 1)))])  # torch refuses an empty list
         knows_rate = isinstance(learning_rate, Default) or self._arguments.keys() & ARGUMENTS["learning_rate"]

@@ -53,7 +53,9 @@ class UserOptimizer:
                 f"an optimiser object needs the nn.Module that it was built on, and the model is a "
                 f"{type(model).__name__}; give the module, or --optimizer {PLUGIN_SYNTAX}"
             )
-        self.optimizer, self.scheduler, self._model = optimizer, scheduler, model
+        self.optimizer = optimizer
+        self.scheduler = scheduler
+        self._model = model
         self._known: set[nn.Parameter] = set()
         self.find_parameters()
 

@@ -51,14 +51,14 @@ class ActivationCodec:
     def __init__(
         self, compression: str, *, device: torch.device, synchronize: Callable[[], object] = lambda: None
     ) -> None:
-        self._device, self._synchronize, self._is_int8 = device, synchronize, compression == "int8"
+        self._device = device
+        self._synchronize = synchronize
+        self._is_int8 = compression == "int8"
         self._bytes_per_value = BYTES_PER_VALUE[compression]
         self._forward = self._backward = _Direction(BFloat16(), MAX_MAGNITUDE)
         if self._is_int8:
-            self._forward, self._backward = (
-                _Direction(Int8(), MASK_MAGNITUDE),
-                _Direction(UnbiasedInt8(), MAX_MAGNITUDE),
-            )
+            self._forward = _Direction(Int8(), MASK_MAGNITUDE)
+            self._backward = _Direction(UnbiasedInt8(), MAX_MAGNITUDE)
 
     def encode(self, tensors: Payload, *, gradients: bool, exact: int = 0) -> Payload:
         """Return the message for `tensors`, of which the first `exact` are not compressed."""
@@ -69,7 +69,8 @@ class ActivationCodec:
         payloads = {index: _compressed(_flat(tensors[index]), direction) for index in chosen}
         if not any(payloads.values()):
             return (*tensors, torch.empty(0, device=self._device))
-        parts, markers = list[Tensor](), list[Tensor]()
+        parts = list[Tensor]()
+        markers = list[Tensor]()
         for index, tensor in enumerate(tensors):
             payload = payloads.get(index)
             parts += payload or (_flat(tensor),)
@@ -81,16 +82,21 @@ class ActivationCodec:
         """Return the tensors of a message, in their dtypes and memory formats, each in memory of its own."""
         if message[-1].dim() == 1:
             return message[:-1]
-        (buffer, *markers), tensors, at = message, [], 0
+        (buffer, *markers) = message
+        tensors = []
+        at = 0
 
         def take(count: int, dtype: torch.dtype) -> Tensor:
             nonlocal at
-            start, at = at, at + _aligned(count * dtype.itemsize)
+            start = at
+            at = at + _aligned(count * dtype.itemsize)
             return buffer[start : start + count * dtype.itemsize].view(dtype)
 
         for marker in markers:
-            kind, shape = marker.shape[1], marker.shape[2:]
-            count, channels_last = shape.numel(), kind > _COMPRESSED
+            kind = marker.shape[1]
+            shape = marker.shape[2:]
+            count = shape.numel()
+            channels_last = kind > _COMPRESSED
             if kind - _CHANNELS_LAST * channels_last == _EXACT:
                 flat = take(count, marker.dtype).clone()
             else:

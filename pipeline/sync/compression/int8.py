@@ -22,7 +22,8 @@ from pipeline.sync.compression.ops.rng import noise, rounded
 from pipeline.sync.compression.ops.stochastic_rounding import quantisation_step
 from pipeline.sync.compression.protocol import RandomCompressor, StatelessCompressor
 
-BLOCK, MAX_LEVEL = 256, 127
+BLOCK = 256
+MAX_LEVEL = 127
 
 
 class Int8(StatelessCompressor):

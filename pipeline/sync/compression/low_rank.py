@@ -34,7 +34,8 @@ class LowRank(StatelessCompressor):
     @override
     def init(self, x: Tensor, seed: int = 0) -> Payload:
         rows = len(x) if x.dim() > 1 else 0
-        columns, r = x.numel() // max(1, rows), int(self.rank)
+        columns = x.numel() // max(1, rows)
+        r = int(self.rank)
         if r * (rows + columns) >= rows * columns:
             return (x.new_zeros((0, r), dtype=_compute_dtype(x)),)
         generator = torch.Generator().manual_seed(seed)

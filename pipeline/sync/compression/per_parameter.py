@@ -67,7 +67,8 @@ class PerParameterCodec:
         Raises:
             UserError: x has a non-finite element.
         """
-        sums, encoded = [], []
+        sums = []
+        encoded = []
         for part, memory in self._with_memories():
             values = part_view(x, part)
             sums.append(values.sum())  # also loads the part into the cache
@@ -136,14 +137,16 @@ def _merge(parts: Sequence[Part], most: int) -> list[Part]:
     room = most
     for member in (rows for part in parts for rows in _split_rows(part, most)):
         if member.shape.numel() > room and filled[-1]:
-            filled, room = [*filled, []], most
+            filled = [*filled, []]
+            room = most
         filled[-1].append(member)
         room -= member.shape.numel()
     return [_bucket(members) for members in filled]
 
 
 def _bucket(members: Sequence[Part]) -> Part:
-    first, count = members[0], sum(member.shape.numel() for member in members)
+    first = members[0]
+    count = sum(member.shape.numel() for member in members)
     if len(members) == 1:
         return first
     bucket = ParameterBucket(f"{first.name} to {members[-1].name}", Size((count,)), first.start)

@@ -85,7 +85,8 @@ def _threshold(x: Tensor, k: int) -> float:
 
 def _indices_at_least(x: Tensor, bound: float) -> Tensor:
     """Return the indices of all |x| >= bound, (m,) int64; it scans eight flags at a time, since most are 0."""
-    groups, found = [], []
+    groups = []
+    found = []
     for number, piece in enumerate(pieces(x)):
         eights = filled(flags(ge, piece.abs(), bound), 8).view(torch.int64)
         nonempty = eights.nonzero().view(-1)

@@ -27,7 +27,8 @@ class Ternary(StatelessCompressor):
         for piece in pieces(x):
             magnitudes = piece.abs()
             large = magnitudes >= threshold
-            total, count = total + (magnitudes * large).sum(dtype=torch.float64), count + large.sum()
+            total = total + (magnitudes * large).sum(dtype=torch.float64)
+            count = count + large.sum()
         return (encode_signs(x, threshold), (total / count.clamp(min=1)).to(torch.float32)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:

@@ -61,7 +61,8 @@ def encode_signs(x: Tensor, threshold: float) -> Tensor:
     words = _zero_words(x)
     packed = torch.split(words.view(torch.uint8), chunk_size(x) // 4)
     for piece, place in zip(pieces(x), packed, strict=True):
-        above, below = flags(ge, piece, threshold), flags(le, piece, -threshold)
+        above = flags(ge, piece, threshold)
+        below = flags(le, piece, -threshold)
         codes = filled(above.mul_(3).add_(below, alpha=2), WORD)
         place.copy_(codes.view(torch.int32) * _GATHER >> 24)
     return words

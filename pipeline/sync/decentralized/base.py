@@ -173,7 +173,8 @@ class Gossip(BaseSynchroniser, ABC):
     def describe(self, stages: int, pipelines: int) -> str:
         if pipelines == 1:
             return ""
-        matrices, name = self._topology.of(pipelines), self._topology.name
+        matrices = self._topology.of(pipelines)
+        name = self._topology.name
         lacking = sorted(self.needs - traits(matrices))
         if lacking:
             suitable = ", ".join(other for other in TOPOLOGIES if self.needs <= _traits_of(other, pipelines))
@@ -183,7 +184,8 @@ class Gossip(BaseSynchroniser, ABC):
 
     def go_local(self, steps: LocalSteps) -> None:
         """Gossip only at the steps of this schedule."""
-        self._local, self.every = steps, steps.every
+        self._local = steps
+        self.every = steps.every
 
     @override
     def scope(self, step: int) -> str | None:
@@ -191,17 +193,20 @@ class Gossip(BaseSynchroniser, ABC):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._count, self._parts = x.numel(), parts
+        self._count = x.numel()
+        self._parts = parts
         self._pipeline = self._pipeline if context is None else context.pipeline
 
     @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         if len(group.members) == 1:
-            self._named, self._shrunk = None, True
+            self._named = None
+            self._shrunk = True
             return x
         near = self._neighbours((yield from locate()).pipeline, group, step)
-        weights, rest = x[: self._count], x[x.numel() if self._count is None else self._count :]
+        weights = x[: self._count]
+        rest = x[x.numel() if self._count is None else self._count :]
         exchanges = [self.gossip(weights, near, learning_rate)]
         if rest.numel():
             exchanges.append(near.mixed(rest, "gossip of the rest"))
@@ -219,7 +224,8 @@ class Gossip(BaseSynchroniser, ABC):
         needs_restart = x.new_tensor([self._shrunk or not self._whole])
         mean = yield from average(group, torch.cat([x, needs_restart]))
         if mean[-1] > 0:
-            self._named, self._resumed = None, 0
+            self._named = None
+            self._resumed = 0
         self._shrunk = False
         return mean[:-1]
 
@@ -252,20 +258,25 @@ class Gossip(BaseSynchroniser, ABC):
     def load_values(self, values: Mapping[str, Any]) -> None:
         """Load the values if they are this pipeline's own; another replica's state forces a restart."""
         own = bool(values) and values["pipeline"] == self._pipeline
-        self._named, self._whole = None, True
+        self._named = None
+        self._whole = True
         self._resumed, self._steps = (values["replicas"], values["steps"]) if own else (0, 0)
 
     def _neighbours(self, pipeline: int, group: Group, step: int) -> Neighbours:
         """Return this step's neighbours, rebuilding W if the membership has changed."""
-        members, generations = group.members, dict(group.generations or {})
+        members = group.members
+        generations = dict(group.generations or {})
         if (members, generations) != self._named:
             if self._named is not None or len(members) != self._resumed or any(generations.values()):
                 self._steps = 0  # the neighbour state is not valid on all replicas
             before = self._resumed if self._named is None else len(self._named[0])
             self._shrunk = self._shrunk or len(members) < before
             self._named, self._matrices = (members, generations), self._topology.among(members)
-            self._resumed, self._whole, self._pipeline = 0, True, pipeline
-        age, self._steps = self._steps, self._steps + 1
+            self._resumed = 0
+            self._whole = True
+            self._pipeline = pipeline
+        age = self._steps
+        self._steps = self._steps + 1
         matrix = self._matrices[age % len(self._matrices)]
         return Neighbours(group, matrix, members.index(pipeline), age, step)
 

@@ -82,7 +82,8 @@ class Choco(EstimatingGossip):
 
     def _tune_stepsize(self, x: Tensor, near: Neighbours) -> CommGenerator[float]:
         """Search for the best gamma on this graph; the first replica broadcasts it, so all get the same bits."""
-        best, replicas = self._stepsize, len(near.matrix)
+        best = self._stepsize
+        replicas = len(near.matrix)
         if near.place == 0:
             topology_now = NamedTopology(self._topology.name, lambda _: (near.matrix,))
             distances = distances_by_stepsize(

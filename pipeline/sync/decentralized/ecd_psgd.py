@@ -53,13 +53,17 @@ class EcdPsgd(Gossip):
 
     @override
     def know(self, known: Mapping[str, Tensor]) -> None:
-        self._codec, self._before, self._heard = None, known[BEFORE], known[HEARD]
+        self._codec = None
+        self._before = known[BEFORE]
+        self._heard = known[HEARD]
 
     @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             x = x.clone()
-            self._codec, self._before, self._heard = None, x, x
+            self._codec = None
+            self._before = x
+            self._heard = x
         elif self._whole:
             x = x + (self._heard - self._before)
         self._codec = self._codec or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)

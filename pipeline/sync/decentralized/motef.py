@@ -65,9 +65,12 @@ class Motef(Gossip):
         afterwards: float = 0.0,
     ) -> None:
         super().__init__(topology)
-        self._compressor, self._lambda, self._afterwards = compressor, follow, afterwards
+        self._compressor = compressor
+        self._lambda = follow
+        self._afterwards = afterwards
         self._stepsize = default_stepsize(compressor) if stepsize is None else stepsize
-        self._x_estimates, self._v_estimates = NeighbourEstimates(compressor), NeighbourEstimates(compressor)
+        self._x_estimates = NeighbourEstimates(compressor)
+        self._v_estimates = NeighbourEstimates(compressor)
         self._m: Tensor | None = None  # (weights,), as v
         self._v: Tensor
 
@@ -124,7 +127,8 @@ class Motef(Gossip):
             self._v = self._m
         elif self._whole:
             x = x + self._stepsize * (self._x_estimates.heard - self._x_estimates.own)
-        x_payload, v_payload = self._x_estimates.advance(x, near), self._v_estimates.advance(self._v, near)
+        x_payload = self._x_estimates.advance(x, near)
+        v_payload = self._v_estimates.advance(self._v, near)
         theirs = yield from near.exchange((*x_payload, *v_payload))
         self._x_estimates.receive({peer: payload[: len(x_payload)] for peer, payload in theirs.items()}, near)
         self._v_estimates.receive({peer: payload[len(x_payload) :] for peer, payload in theirs.items()}, near)

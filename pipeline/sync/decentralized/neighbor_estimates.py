@@ -43,7 +43,8 @@ class NeighbourEstimates(OldEstimatesNames):
     heard: Tensor
 
     def __init__(self, compressor: Compressor, parts: Sequence[Part] = ()) -> None:
-        self._compressor, self._parts = compressor, parts
+        self._compressor = compressor
+        self._parts = parts
         self._codec: PerParameterCodec | None = None
         self._sent: Tensor  # q_i of this step
 
@@ -57,7 +58,8 @@ class NeighbourEstimates(OldEstimatesNames):
     ) -> NeighbourEstimates:
         """Restore the estimates from what `known` returned."""
         estimates = cls(compressor, parts)
-        estimates.own, estimates.heard = known[OWN + of], known[HEARD + of]
+        estimates.own = known[OWN + of]
+        estimates.heard = known[HEARD + of]
         return estimates
 
     def advance(self, x: Tensor, near: Neighbours) -> Payload:
@@ -76,7 +78,8 @@ class NeighbourEstimates(OldEstimatesNames):
 
     def receive(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
         """Add the in-neighbours' payloads of this step to s_i."""
-        sent, codec = self._sent, self._codec
+        sent = self._sent
+        codec = self._codec
         del self._sent  # frees a whole vector
         if near.age % FULL_EVERY == 0:
             self.heard = near.weighted(sent, lambda peer: theirs[peer][0])

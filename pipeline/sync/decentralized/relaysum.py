@@ -55,7 +55,8 @@ class RelaySum(Gossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         trees = [replace(near, matrix=matrix) for matrix in self._matrices]
         before = [{} for _ in trees] if near.first else self._received
-        chunks, parts = x.tensor_split(len(trees)), []
+        chunks = x.tensor_split(len(trees))
+        parts = []
         relays = enumerate(zip(chunks, before, trees, strict=True))
         received = yield from run_all(
             [_relay(part, last, tree, f"tree {number}") for number, (part, last, tree) in relays]

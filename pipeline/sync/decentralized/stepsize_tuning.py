@@ -68,12 +68,15 @@ def distances(syncs: Sequence[BaseSynchroniser], x: Tensor, rounds: int) -> list
         syncs: one fresh synchroniser per replica.
         x: (replicas, ...), one parameter of any shape per replica.
     """
-    shape, x = x.shape[1:], x.flatten(1)
+    shape = x.shape[1:]
+    x = x.flatten(1)
     zeros = torch.zeros_like(x)
     for sync, own in zip(syncs, zeros, strict=True):
         sync.begin(own, (Part("x", shape, 0),))
     mix_all(syncs, list(zeros), 1)
-    first, models, found = _spread(x), list(x), list[float]()
+    first = _spread(x)
+    models = list(x)
+    found = list[float]()
     for step in range(2, rounds + 2):
         models = mix_all(syncs, models, step)
         found.append(_spread(torch.stack(models)) / first)

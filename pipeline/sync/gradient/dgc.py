@@ -65,8 +65,14 @@ class Dgc(GradientSynchroniser):
         clip: float | None = None,
         masks: bool = True,
     ) -> None:
-        self._sparsifier, self._momentum, self._nesterov, self._seed = chosen, momentum, nesterov, seed
-        self._warm_up, self._warm_up_densities, self._clip, self._masks = warm_up, at_first, clip, masks
+        self._sparsifier = chosen
+        self._momentum = momentum
+        self._nesterov = nesterov
+        self._seed = seed
+        self._warm_up = warm_up
+        self._warm_up_densities = at_first
+        self._clip = clip
+        self._masks = masks
         self._density = chosen.part  # the codec's density
         self._parts: Sequence[Part] = ()
         self._codec: PerParameterCodec | None = None
@@ -84,7 +90,9 @@ class Dgc(GradientSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._codec, self._vectors = parts, None, {}
+        self._parts = parts
+        self._codec = None
+        self._vectors = {}
 
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -97,11 +105,13 @@ class Dgc(GradientSynchroniser):
         u = m * u + g
         v = v + (m * u + g if self._nesterov else u)
         if len(group.members) == 1:  # no compression: this is SGD with momentum
-            d, v = v, torch.zeros_like(v)
+            d = v
+            v = torch.zeros_like(v)
         else:
             try:
                 d, sent = yield from self._mean(v, step, group)
-                u, v = u.masked_fill(sent, 0.0) if self._masks else u, v.masked_fill(sent, 0.0)
+                u = u.masked_fill(sent, 0.0) if self._masks else u
+                v = v.masked_fill(sent, 0.0)
             except GroupBroken:
                 d = torch.zeros_like(v)
         given = (d - m * m * b) / (1 + m) if self._nesterov else d - m * b
@@ -115,10 +125,8 @@ class Dgc(GradientSynchroniser):
         mine = (yield from locate()).pipeline
         part = density_after(step - 1, self._sparsifier.part, warm_up=self._warm_up, at_first=self._warm_up_densities)
         if self._codec is None or part != self._density:
-            self._codec, self._density = (
-                self._make_codec(v, part, draw(self._seed, group.members.index(mine), step)),
-                part,
-            )
+            self._codec = self._make_codec(v, part, draw(self._seed, group.members.index(mine), step))
+            self._density = part
         codec = self._codec
         payload = codec.encode(v)
         total = torch.zeros_like(v)

@@ -47,7 +47,10 @@ class Ef21(GradientSynchroniser):
     per_replica_keys: frozenset[str] = frozenset({GRADIENT})
 
     def __init__(self, compressor: Compressor, *, follow: float = 0.1, afterwards: float = 0.0, seed: int = 0) -> None:
-        self._compressor, self._alpha, self._optimizer_momentum, self._seed = compressor, follow, afterwards, seed
+        self._compressor = compressor
+        self._alpha = follow
+        self._optimizer_momentum = afterwards
+        self._seed = seed
         self._parts: Sequence[Part] = ()
         self._v: Tensor | None = None  # (weights,)
         self._membership: tuple[Sequence[int], Mapping[int, int]] | None = None  # members and generations
@@ -64,7 +67,9 @@ class Ef21(GradientSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._v, self._membership = parts, None, None
+        self._parts = parts
+        self._v = None
+        self._membership = None
 
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -111,7 +116,8 @@ class Ef21(GradientSynchroniser):
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         v = tensors.get(GRADIENT)
-        self._v, self._membership = None if v is None else v.clone(), None
+        self._v = None if v is None else v.clone()
+        self._membership = None
 
 
 def ef21(settings: SyncConfig) -> Ef21:

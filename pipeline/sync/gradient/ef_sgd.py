@@ -51,8 +51,11 @@ class EfSgd(GradientSynchroniser):
     def __init__(
         self, compressor: Compressor, *, unit: float = 1.0, seed: int = 0, momentum: float = 0.0, nesterov: bool = False
     ) -> None:
-        self._compressor, self._unit, self._seed = compressor, unit, seed
-        self._momentum, self._nesterov = momentum, nesterov
+        self._compressor = compressor
+        self._unit = unit
+        self._seed = seed
+        self._momentum = momentum
+        self._nesterov = nesterov
         self._u: Tensor | None = None  # (weights,); None: 0
         self._parts: Sequence[Part] = ()
         self._codec: ErrorFeedbackCodec | None = None
@@ -70,7 +73,10 @@ class EfSgd(GradientSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._codec, self._error, self._u = parts, None, None, None
+        self._parts = parts
+        self._codec = None
+        self._error = None
+        self._u = None
 
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -84,7 +90,8 @@ class EfSgd(GradientSynchroniser):
             return p if self._unit == 1 else p * self._unit
         mine = (yield from locate()).pipeline
         codec = self._codec = self._codec or self._make_codec(g, draw(self._seed, group.members.index(mine), step))
-        before, payload = codec.memories, codec.encode(g)
+        before = codec.memories
+        payload = codec.encode(g)
         try:
             payloads = yield from all_gather(group, payload, STREAM, mine=mine)
         except GroupBroken:
@@ -112,6 +119,7 @@ class EfSgd(GradientSynchroniser):
 
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        error, u = tensors.get(ERROR), tensors.get(MOMENTUM)
+        error = tensors.get(ERROR)
+        u = tensors.get(MOMENTUM)
         self._u = None if u is None else u.clone()
         self._codec, self._error = None, None if error is None else error.clone()

@@ -55,7 +55,8 @@ class PowerSgd(GradientSynchroniser):
     """
 
     def __init__(self, factors: LowRank, *, seed: int = 0) -> None:
-        self._factors, self._seed = factors, seed
+        self._factors = factors
+        self._seed = seed
         self._parts: Sequence[Part] = ()
         self._loaded: Mapping[str, Tensor] = {}  # loaded state, until the first step
         self._memory: PowerSgdState | None = None
@@ -67,7 +68,9 @@ class PowerSgd(GradientSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._loaded, self._memory = parts, {}, None
+        self._parts = parts
+        self._loaded = {}
+        self._memory = None
 
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -95,7 +98,8 @@ class PowerSgd(GradientSynchroniser):
         p = all_orthonormal({part: means[part] for part in matrices})
         own = {part: matrix.T @ p[part] for part, matrix in matrices.items()}
         q = _unflatten((yield from average(group, _flatten(own), part=1)), own) if own else {}
-        used, error = torch.zeros_like(m), torch.zeros_like(m)
+        used = torch.zeros_like(m)
+        error = torch.zeros_like(m)
         for part, mean in means.items():
             place = part_view(used, part)
             place.copy_(self._factors.decode((p[part], q[part]), place) if part in q else mean)
@@ -106,7 +110,8 @@ class PowerSgd(GradientSynchroniser):
         )
 
     def _initial_state(self, g: Tensor) -> PowerSgdState:
-        error, known = self._loaded.get(ERROR), self._loaded.get(START)
+        error = self._loaded.get(ERROR)
+        known = self._loaded.get(START)
         starts = {}
         for at, part in enumerate(self._parts or (Part("x", g.shape, 0),)):
             (q,) = self._factors.init(part_view(g, part).view(part.shape), draw(self._seed, at))
@@ -158,7 +163,8 @@ def orthonormal(p: Tensor) -> Tensor:
         left = column
         for other in done:
             left = left - other * _sum(other * left)
-        before, after = _sum(column * column).sqrt(), _sum(left * left).sqrt()
+        before = _sum(column * column).sqrt()
+        after = _sum(left * left).sqrt()
         done.append(torch.where(after > DEPENDENT * before, left / after, 0.0))
     return torch.stack(done, -1).to(p.dtype)
 

@@ -49,7 +49,9 @@ class Signum(GradientSynchroniser):
     one_vote_each: bool = True  # votes are not weighted by the number of samples
 
     def __init__(self, *, momentum: float = 0.9, afterwards: float = 0.0, count: Tally | None = None) -> None:
-        self._beta, self._optimizer_momentum, self._count = momentum, afterwards, count or majority
+        self._beta = momentum
+        self._optimizer_momentum = afterwards
+        self._count = count or majority
         self._parts: Sequence[Part] = ()
         self._m: Tensor | None = None  # (weights,); None: 0
 
@@ -73,7 +75,8 @@ class Signum(GradientSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._m = parts, None
+        self._parts = parts
+        self._m = None
 
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:

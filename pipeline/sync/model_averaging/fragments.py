@@ -51,10 +51,13 @@ class WeightOrder(NamedTuple):
         >>> WeightOrder.of([("embedding", 1, 6), ("bias", 2, 2), ("head", 1, 6)])
         WeightOrder(starts={'embedding': 0, 'bias': 6, 'head': 0}, total=8)
         """
-        starts, seen, total = {}, dict[object, int](), 0
+        starts = {}
+        seen = dict[object, int]()
+        total = 0
         for name, identity, size in parameters:
             if identity not in seen:
-                seen[identity], total = total, total + size
+                seen[identity] = total
+                total = total + size
             starts[name] = seen[identity]
         return cls(starts, total)
 
@@ -69,7 +72,8 @@ def split_into_fragments(parts: Sequence[Part], order: WeightOrder, count: int) 
     """
     fragments: list[list[Part]] = [[] for _ in range(count)]
     for part in (part for part in parts if part.shape.numel()):
-        start, size = order.starts.get(part.name, 0), part.shape.numel()
+        start = order.starts.get(part.name, 0)
+        size = part.shape.numel()
         rows = part.shape[0] if part.shape and size * count > order.total else 1
         width = size // rows
         # The first row whose middle, start + (row + 1/2) width, is at or after total q / count.

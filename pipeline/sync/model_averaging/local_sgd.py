@@ -78,7 +78,8 @@ class LocalSgd(BaseSynchroniser):
     state_on_host: bool = True
 
     def __init__(self, plan: LocalSteps, outer: OuterOptimiser | None = None) -> None:
-        self._plan, self._outer = plan, outer
+        self._plan = plan
+        self._outer = outer
         self.every = plan.every
 
     @property

@@ -50,7 +50,9 @@ class LocalSign(BaseSynchroniser):
     equal_batches: bool = True
 
     def __init__(self, sign: ScaledSign, *, steps: LocalSteps) -> None:
-        self._sign, self._steps, self.every = sign, steps, steps.every
+        self._sign = sign
+        self._steps = steps
+        self.every = steps.every
         self._parts: Sequence[Part] = ()
         self._anchor: Tensor | None = None  # a, (weights,)
         self._codec: ErrorFeedbackCodec | None = None
@@ -123,7 +125,8 @@ class LocalSign(BaseSynchroniser):
 
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        anchor, error = tensors.get(ANCHOR), tensors.get(ERROR)
+        anchor = tensors.get(ANCHOR)
+        error = tensors.get(ERROR)
         self._anchor = self._anchor if anchor is None else anchor.clone()
         self._codec, self._error = None, None if error is None else error.clone()
 

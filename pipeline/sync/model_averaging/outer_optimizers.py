@@ -126,7 +126,8 @@ class OuterOptimiser:
         if ANCHOR not in tensors:
             self._anchor = self._momentum = None
             return
-        anchor, momentum = tensors[ANCHOR], tensors.get(self._rule.momentum_name)
+        anchor = tensors[ANCHOR]
+        momentum = tensors.get(self._rule.momentum_name)
         if anchor is not self._anchor:  # else it was loaded in place
             self._anchor = anchor.to("cpu", copy=True)
         if momentum is None:

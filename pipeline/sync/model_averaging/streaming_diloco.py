@@ -143,7 +143,11 @@ class StreamingDiLoCo(BaseSynchroniser):
         decay: float | None = None,
         seed: int = 0,
     ) -> None:
-        self.schedule, self._rule, self._compressor, self._decay, self._seed = schedule, rule, compressor, decay, seed
+        self.schedule = schedule
+        self._rule = rule
+        self._compressor = compressor
+        self._decay = decay
+        self._seed = seed
         self._order: WeightOrder | None = None
         self._samples = 1
         self._fragments: list[Fragment] = []
@@ -152,13 +156,15 @@ class StreamingDiLoCo(BaseSynchroniser):
 
     @override
     def describe(self, stages: int, pipelines: int) -> str:
-        schedule, name = self.schedule, "Streaming DiLoCo" if self._decay is None else "SparseLoCo"
+        schedule = self.schedule
+        name = "Streaming DiLoCo" if self._decay is None else "SparseLoCo"
         text = f"{name} in {schedule.fragments} fragment(s), each sent every {schedule.local_steps} updates"
         return f"{text} and applied {schedule.overlap} later" if pipelines > 1 else ""
 
     def place(self, order: WeightOrder, *, samples: int) -> None:
         """Learn the whole model's weights and this replica's samples per update, before `lay_out`."""
-        self._order, self._samples = order, samples
+        self._order = order
+        self._samples = samples
 
     def lay_out(self, parts: Sequence[Part]) -> None:
         """Divide the section's parameters into fragments; without `place`, they are the whole model."""
@@ -189,14 +195,16 @@ class StreamingDiLoCo(BaseSynchroniser):
             sent: the fragment's weights after update `step`, as from `Fragment.take`; it is overwritten.
             updates: `Fragment.updates` at that time.
         """
-        context, stream = (yield from locate()), f"last round of {fragment.number}" if is_last else "fragments"
+        context = yield from locate()
+        stream = f"last round of {fragment.number}" if is_last else "fragments"
         is_complete = is_last or set(context.live) <= set(group.members)
         state = {key: fragment.take(vector) for key, vector in self._state.items() if key != ERROR}
         if (codec := fragment.codec) is not None and not fragment.is_seeded:
             codec.reset(sent, draw(self._seed, context.pipeline, fragment.number, step))
             fragment.is_seeded = True
         payload, residual = self._encode(fragment, state[ANCHOR], sent) if updates and is_complete else ((), {})
-        all_rounds, mark = sum(each.rounds for each in self._fragments), _fingerprint(state)
+        all_rounds = sum(each.rounds for each in self._fragments)
+        mark = _fingerprint(state)
         own = Header(fragment.number, fragment.rounds, all_rounds, mark, updates * self._samples if is_complete else -1)
         headers, payloads = yield from _gather(group, own, payload, stream, mine=context.pipeline)
         number = max(headers.values(), key=lambda each: each.all_rounds).fragment
@@ -213,7 +221,8 @@ class StreamingDiLoCo(BaseSynchroniser):
         if not weights or any(each.samples < 0 for each in headers.values()):
             return Outcome(state, state[ANCHOR] - before if context.pipeline in stale else None, 0, rounds)
         if codec is not None:
-            mean, total = torch.zeros_like(sent), sum(weights.values())
+            mean = torch.zeros_like(sent)
+            total = sum(weights.values())
             for member, samples in weights.items():
                 codec.add(payloads[member], mean, weight=samples / total)
             self._outer_step(state, mean)
@@ -243,7 +252,8 @@ class StreamingDiLoCo(BaseSynchroniser):
         """Take over the state of a round that began after update `step`; the caller adds its correction."""
         for key, values in outcome.state.items():
             fragment.put(values, self._state[key])
-        fragment.updates, fragment.rounds = fragment.updates - outcome.updates, outcome.rounds
+        fragment.updates = fragment.updates - outcome.updates
+        fragment.rounds = outcome.rounds
         if outcome.lag and step is not None:
             self._shift = fragment.number + outcome.lag - (self.schedule.due(step) or 0)
 
@@ -264,7 +274,8 @@ class StreamingDiLoCo(BaseSynchroniser):
         outcome = yield from self.round(fragment, sent, group, updates=fragment.updates, step=step, is_last=True)
         self.commit(fragment, outcome)
         fragment.put(outcome.state[ANCHOR], x)
-        fragment.is_seeded, fragment.updates = False, 0
+        fragment.is_seeded = False
+        fragment.updates = 0
 
     def _average_statistics(self, statistics: Tensor, group: Group) -> CommGenerator[None]:
         if len(statistics):
@@ -289,7 +300,9 @@ class StreamingDiLoCo(BaseSynchroniser):
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Load `state`; without an anchor, `begin` has to follow."""
-        live, self._state, self._shift = self._state, {}, 0
+        live = self._state
+        self._state = {}
+        self._shift = 0
         for key in sorted(self.state_keys) if ANCHOR in tensors else ():
             given = tensors.get(key)
             if given is None:
@@ -297,7 +310,9 @@ class StreamingDiLoCo(BaseSynchroniser):
             else:  # it may have been loaded in place
                 self._state[key] = given if given is live.get(key) else given.to("cpu", copy=True)
         for fragment in self._fragments:
-            fragment.updates, fragment.rounds, fragment.is_seeded = 0, 0, False
+            fragment.updates = 0
+            fragment.rounds = 0
+            fragment.is_seeded = False
             if fragment.codec is None and fragment.parts and self._state:  # before training, since it loads kernels
                 like = fragment.take(self._state[ANCHOR])
                 fragment.codec = PerParameterCodec(self._compressor, like, fragment.packed)

@@ -65,5 +65,6 @@ class ParameterServerSynchroniser(BaseSynchroniser):
 
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        self._begun, self._changes = False, 0
+        self._begun = False
+        self._changes = 0
         self._served.load_state(tensors)

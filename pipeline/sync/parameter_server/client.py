@@ -30,7 +30,9 @@ from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import ERROR, Part, Slice
 
 ALIGNED = 16  # elements; no word of a packed payload and no SIMD vector of a fused step spans two slices
-MAX_SLICE_BYTES, MIN_SLICE_BYTES, SLICES_PER_SERVER = 4 << 20, 128 << 10, 16
+MAX_SLICE_BYTES = 4 << 20
+MIN_SLICE_BYTES = 128 << 10
+SLICES_PER_SERVER = 16
 FIRST_SLICE_DIVISOR, SMALLEST_BYTES = (
     8,
     64 << 10,
@@ -103,7 +105,8 @@ def balance_slices(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Sl
 def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: int) -> tuple[Slice, ...]:
     """Move each slice's end to the nearest parameter boundary, so that no parameter spans two slices."""
     starts = [part.start for part in parts] + [count]
-    found, begin = [], 0
+    found = []
+    begin = 0
     for each in slices:
         after = bisect(starts, each.stop)
         end = min(starts[max(0, after - 1) : after + 1], key=lambda start: abs(start - each.stop))
@@ -160,9 +163,12 @@ class ParameterServerClient:
         keys: Sequence[str] = (),
         whole: bool = False,
     ) -> None:
-        self._compressor, self._seed, self._slice_bytes = compressor, seed, slice_bytes
+        self._compressor = compressor
+        self._seed = seed
+        self._slice_bytes = slice_bytes
         self._keys = tuple(sorted(keys))
-        self._rules, self._whole = {**(rules or {}), "whole": whole}, whole
+        self._rules = {**(rules or {}), "whole": whole}
+        self._whole = whole
         self._parts: Sequence[Part] = ()
         self.slices: tuple[Slice, ...] = ()
         self._sliced_for: object = None
@@ -175,7 +181,10 @@ class ParameterServerClient:
 
     def begin(self, parts: Sequence[Part]) -> None:
         """Set the parameter layout, and reset the compression state."""
-        self._parts, self._codecs, self._error, self._sliced_for = parts, {}, None, None
+        self._parts = parts
+        self._codecs = {}
+        self._error = None
+        self._sliced_for = None
 
     def start(self, x: Tensor) -> CommGenerator[Tensor]:
         """Initialise the servers with x unless they already have weights, and return their weights."""
@@ -352,7 +361,8 @@ class ParameterServerClient:
         slices = cut(x.numel(), shares, most // x.itemsize, **lengths)
         if self._whole:
             slices = balance_slices(align_to_parameters(slices, self._parts, x.numel()), context.shares)
-        self.slices, self._sliced_for = slices, (x.nbytes, context.shares)
+        self.slices = slices
+        self._sliced_for = (x.nbytes, context.shares)
         self._largest_bytes = max((each.stop - each.start for each in slices), default=0) * x.itemsize
         return self.slices
 

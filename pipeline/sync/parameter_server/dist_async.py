@@ -62,7 +62,9 @@ class DistAsync(ParameterServerSynchroniser):
 
     @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        n, pulled, self._pulled = self._count, self._pulled, []
+        n = self._count
+        pulled = self._pulled
+        self._pulled = []
         yield from self._start(x[:n])
         pulled.append((yield from self._step(x[n : 2 * n], None, step, learning_rate)))
         if sum(map(len, pulled)) != n:  # this pipeline was declared lost during the backward

@@ -97,9 +97,13 @@ class HetPipe(ParameterServerSynchroniser):
         checks: bool = False,
     ) -> None:
         super().__init__(weights)
-        self._length, self._staleness = length, staleness
-        self._mean, self._push_every, self._batch_size = mean, push_every, batch_size
-        self.timing, self._checks = timing, checks
+        self._length = length
+        self._staleness = staleness
+        self._mean = mean
+        self._push_every = push_every
+        self._batch_size = batch_size
+        self.timing = timing
+        self._checks = checks
         self._lends_result = False
         self._stage = 0
         self.waves = self._waves_of(1)
@@ -127,7 +131,8 @@ class HetPipe(ParameterServerSynchroniser):
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         super().begin(x, parts, context)
         if context is not None and context.workers:
-            self._stage, last = context.workers[context.stage][context.pipeline], context.workers[-1]
+            self._stage = context.workers[context.stage][context.pipeline]
+            last = context.workers[-1]
             self.waves = replace(self._waves_of(max(last) + 1), stages=last[context.pipeline] + 1)
         elif context is not None:
             self._stage, self.waves = context.stage, self._waves_of(context.stages)
@@ -181,7 +186,9 @@ class HetPipe(ParameterServerSynchroniser):
 
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
         """Return x with the servers' weights (all waves before `clock`) plus the updates not yet pushed."""
-        before, self._pushed, self._incoming_clock = self._pushed, weights, clock
+        before = self._pushed
+        self._pushed = weights
+        self._incoming_clock = clock
         if before is not None and before is not weights:  # they are the same after a push, which leaves nothing pending
             weights = sub(x[: self._count], before, out=before).add_(weights)
         elif not self._lends_result:
@@ -224,7 +231,9 @@ class HetPipe(ParameterServerSynchroniser):
         assert self._segment_start is not None
         if self._base_clock is None or self._clock is None or self._pushed is None:
             return x  # this pipeline was declared lost before it had the servers' weights
-        known, segment_start, updates = self._clock, self._segment_start, step - self._segment_start
+        known = self._clock
+        segment_start = self._segment_start
+        updates = step - self._segment_start
         ends = updates % self.waves.length == 0
         next_wave = self._base_clock + self.waves.needed(self._forwards + self.waves.length)
         if ends and self._staleness > 0 and known < next_wave:  # avoids a second pull during the next wave
@@ -249,8 +258,10 @@ class HetPipe(ParameterServerSynchroniser):
         """
         own = x[: self._count]
         assert self._pushed is not None
-        update, self._pushed = sub(own, self._pushed, out=self._pushed), None
-        self._pushed_after, self._learning_rate = updates, rate
+        update = sub(own, self._pushed, out=self._pushed)
+        self._pushed = None
+        self._pushed_after = updates
+        self._learning_rate = rate
         factor = 1 / len((yield from locate()).live) if self._mean else 1.0
         unit = (rate or 1.0) / self._batch_size
         step = (self._segment_start or 0) + updates
@@ -298,7 +309,8 @@ class HetPipe(ParameterServerSynchroniser):
         """
         if not self._checks or not self._count:
             return
-        noted, context = (yield from self._served.waves(x[: self._count])), (yield from locate())
+        noted = yield from self._served.waves(x[: self._count])
+        context = yield from locate()
         for pipeline in context.live:
             generation, segment, wave = noted.get(pipeline, (0, -1, 0))
             if segment != segment_start or generation != context.generations.get(pipeline, 0):

@@ -62,8 +62,10 @@ class DenseLayer(nn.Module):
 
     def __init__(self, channels: int, *, growth: int, dropout: float, memory_efficient: bool) -> None:
         super().__init__()
-        self.norm1, self.conv1 = nn.BatchNorm2d(channels), conv1x1(channels, BOTTLENECK * growth)
-        self.norm2, self.conv2 = nn.BatchNorm2d(BOTTLENECK * growth), conv3x3(BOTTLENECK * growth, growth)
+        self.norm1 = nn.BatchNorm2d(channels)
+        self.conv1 = conv1x1(channels, BOTTLENECK * growth)
+        self.norm2 = nn.BatchNorm2d(BOTTLENECK * growth)
+        self.conv2 = conv3x3(BOTTLENECK * growth, growth)
         self.dropout = nn.Dropout(dropout) if dropout > 0 else nn.Identity()
         self.memory_efficient = memory_efficient
         initialise(self)
@@ -94,7 +96,8 @@ class _RecomputedSqueeze(torch.autograd.Function):
     def forward(ctx: Any, layer: DenseLayer, *tensors: Tensor) -> Tensor:
         """`tensors`: the norm's weight and bias, the kernel, and the features."""
         device = tensors[0].device.type
-        kind, enabled = torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
+        kind = torch.get_autocast_dtype(device)
+        enabled = torch.is_autocast_enabled(device)
         ctx.autocast = partial(torch.autocast, device, dtype=kind, enabled=enabled)
         ctx.eps = layer.norm1.eps
         ctx.save_for_backward(*tensors)

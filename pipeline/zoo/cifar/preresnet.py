@@ -60,7 +60,8 @@ class PreActivated(nn.Module):
 
     def __init__(self, *convolutions: nn.Conv2d, stride: int) -> None:
         super().__init__()
-        channels, outputs = convolutions[0].in_channels, convolutions[-1].out_channels
+        channels = convolutions[0].in_channels
+        outputs = convolutions[-1].out_channels
         self.branch = nn.Sequential(
             *(
                 sequence(norm=nn.BatchNorm2d(each.in_channels), relu=nn.ReLU(inplace=True), conv=each)

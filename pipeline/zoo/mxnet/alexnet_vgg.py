@@ -19,7 +19,8 @@ from pipeline.zoo.registry import numbers_of
 from pipeline.zoo.resnet import sequence
 
 MakeLayers = Mapping[str, Callable[[], nn.Module]]  # by name, in order
-RELU, DROPOUT = partial(nn.ReLU, inplace=True), partial(nn.Dropout, 0.5)
+RELU = partial(nn.ReLU, inplace=True)
+DROPOUT = partial(nn.Dropout, 0.5)
 VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before a pooling
 VGG_CHANNELS = (64, 128, 256, 512, 512)
 
@@ -29,7 +30,8 @@ def alexnet(
 ) -> LayeredModel:
     """Build single-GPU AlexNet (Krizhevsky et al. 2012): (batch, channels, side, side) -> (batch, num_classes)."""
     side = image_size or 224
-    pool, local = partial(nn.MaxPool2d, 3, stride=2), partial(nn.LocalResponseNorm, 5, alpha=1e-4, beta=0.75, k=2.0)
+    pool = partial(nn.MaxPool2d, 3, stride=2)
+    local = partial(nn.LocalResponseNorm, 5, alpha=1e-4, beta=0.75, k=2.0)
     left = _pooled(_pooled(_pooled((side - 11) // 4 + 1, 3), 3), 3)
     layers: list[MakeLayers] = [
         {"conv1": partial(nn.Conv2d, channels, 96, 11, stride=4), "relu1": RELU, "lrn1": local, "pool1": pool},

@@ -43,7 +43,8 @@ def googlenet(
 
     For images that are too small for MXNet's network, max pooling rounds up.
     """
-    inputs, blocks = 192, [Block("stem", "", partial(_googlenet_stem, channels))]
+    inputs = 192
+    blocks = [Block("stem", "", partial(_googlenet_stem, channels))]
     for unit, widths in INCEPTIONS.items():
         build = partial(InceptionUnit, inputs, widths, pools=unit in POOLED_FIRST)
         blocks.append(Block(unit, f"conv_{unit}_", build))

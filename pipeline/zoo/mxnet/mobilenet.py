@@ -36,7 +36,8 @@ def mobilenet(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
     """Build MobileNet v1: images (batch, channels, side, side) -> scores (batch, num_classes)."""
-    inputs, blocks = FIRST, [Block("conv_1", "", partial(_stem, channels))]
+    inputs = FIRST
+    blocks = [Block("conv_1", "", partial(_stem, channels))]
     for number, (outputs, stride) in enumerate(PAIRS, start=2):
         blocks.append(Block(f"conv_{number}", "", partial(_separable, number, inputs, outputs, stride)))
         inputs = outputs

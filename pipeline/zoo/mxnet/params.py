@@ -21,7 +21,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-FILE, DENSE, INT64_SHAPE = 0x112, 0xF993FAC9, 0xF993FAC8
+FILE = 0x112
+DENSE = 0xF993FAC9
+INT64_SHAPE = 0xF993FAC8
 ON_CPU = (1, 0)
 TYPES = (torch.float32, torch.float64, torch.float16, torch.uint8, torch.int32, torch.int8, torch.int64)
 NORMS: Mapping[str, str] = MappingProxyType(
@@ -83,7 +85,8 @@ class _Reader:
     """Sequential reader of little-endian values from bytes."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def numbers(self, layout: str) -> tuple[Any, ...]:
         return struct.unpack(f"<{layout}", self.take(struct.calcsize(f"<{layout}")))

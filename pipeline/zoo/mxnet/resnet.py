@@ -107,7 +107,8 @@ def residual_stages(layout: UnitLayout, build: Callable[..., nn.Module]) -> Iter
     inputs = layout.widths[0]
     for stage, (count, outputs) in enumerate(zip(layout.units, layout.widths[1:], strict=True), start=1):
         for unit in range(1, count + 1):
-            name, first = f"stage{stage}_unit{unit}", unit == 1
+            name = f"stage{stage}_unit{unit}"
+            first = unit == 1
             stride = 2 if first and stage > 1 else 1
             yield Block(name, f"{name}_", partial(build, inputs, outputs, stride, projects=first))
             inputs = outputs
@@ -131,7 +132,8 @@ class ResidualUnit(nn.Module):
 
     @override
     def forward(self, x: Tensor) -> Tensor:
-        shortcut, y = x, x
+        shortcut = x
+        y = x
         for number in range(1, self._count + 1):
             y = torch.relu_(self.get_submodule(f"bn{number}")(y))
             if number == 1 and self.sc is not None:

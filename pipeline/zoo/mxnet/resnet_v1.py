@@ -62,7 +62,8 @@ def resnext(
     depth = numbers_of(name)[0]
     side = image_size or (224 if depth in IMAGENET else SMALL)
     layout = layout_of(depth, SMALL if side <= SMALL_STEM else side)
-    widths, narrows = layout.widths, 2 if layout.bottleneck else 1
+    widths = layout.widths
+    narrows = 2 if layout.bottleneck else 1
     unit = partial(
         PostActivationUnit, narrows=narrows, groups=GROUPS if layout.bottleneck else 1, shortcut=("sc", "sc_bn")
     )
@@ -123,7 +124,8 @@ def _convolutions(inputs: int, outputs: int, stride: int, *, narrows: int, group
             nn.Conv2d(inputs, outputs, 3, stride=stride, padding=1, bias=False),
             nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
         )
-    narrow, (first, second) = outputs // narrows, (1, stride) if groups > 1 else (stride, 1)
+    narrow = outputs // narrows
+    (first, second) = (1, stride) if groups > 1 else (stride, 1)
     return (
         nn.Conv2d(inputs, narrow, 1, stride=first, bias=False),
         nn.Conv2d(narrow, narrow, 3, stride=second, padding=1, groups=groups, bias=False),

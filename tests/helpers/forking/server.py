@@ -44,7 +44,8 @@ class Child(NamedTuple):
 
 def serve(address: Path, owner: int) -> tuple[Request, list[int]]:
     """Accept proxies and watch their scripts. Returns only in a forked child, with its request and open files."""
-    expected, owner_ended = proxy.fingerprint(), os.pidfd_open(owner)
+    expected = proxy.fingerprint()
+    owner_ended = os.pidfd_open(owner)
     children: list[Child] = []
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(f"{address}.new")
@@ -109,7 +110,9 @@ def become(request: Request, files: list[int]) -> None:
     os.environb.clear()
     os.environb.update(request["environment"])
     _show_environment_in_proc()
-    sys.executable, sys.argv, sys.orig_argv = request["executable"], request["argv"], request["orig_argv"]
+    sys.executable = request["executable"]
+    sys.argv = request["argv"]
+    sys.orig_argv = request["orig_argv"]
     sys.path[:] = [os.path.dirname(os.path.realpath(sys.argv[0])), *request["path"]]
     importlib.invalidate_caches()
     tempfile.tempdir = None

@@ -50,7 +50,8 @@ class Launch:
     """Runs heturun on one of the hosts, from a directory with a cluster file and layouts."""
 
     def __init__(self, net: TwoHosts, folder: Path) -> None:
-        self.net, self.folder = net, folder
+        self.net = net
+        self.folder = folder
         (folder / "layouts.py").write_text(LAYOUT)
         self.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}")
 

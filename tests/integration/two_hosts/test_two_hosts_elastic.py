@@ -44,7 +44,8 @@ class Job:
     """An emulated job with a pipeline on w0 and one on w1, in the background."""
 
     def __init__(self, process: subprocess.Popen[str], hurry: Path) -> None:
-        self.process, self.hurry = process, hurry
+        self.process = process
+        self.hurry = hurry
         self.text = ""  # what it has printed so far
 
     def until(self, pattern: str) -> None:

@@ -79,7 +79,8 @@ def wireguard(net):
         return subprocess.run(net.command(host, line.split()), check=True, capture_output=True, text=True, timeout=60)
 
     names = {host: f"wg{net.tag}{host}" for host in TUNNEL_ADDRESSES}  # the hosts share /var/run/wireguard
-    daemons, public = [], {}
+    daemons = []
+    public = {}
     try:
         for host, name in names.items():
             argv = [find("wireguard-go"), "--foreground", name]

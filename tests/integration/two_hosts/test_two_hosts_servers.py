@@ -55,7 +55,8 @@ def words(balance: str, *more: str) -> list[str]:
 @pytest.mark.parametrize("alone", [1, 2])
 def test_mixed_servers_carry_byteps_shares(tmp_path: Path, alone: int) -> None:
     """n hosts with a worker and a server each, k with a server only."""
-    n, k = 2, alone
+    n = 2
+    k = alone
     servers = [f"s{number}" for number in range(k)]
     others = "".join(f", {{host: {name}, servers: 1}}" for name in servers)
     cluster = (
@@ -71,7 +72,8 @@ def test_mixed_servers_carry_byteps_shares(tmp_path: Path, alone: int) -> None:
         bytes_of = {host: carried(net, host).total() for host in net.addresses}
         running.process.terminate()
         running.process.communicate(timeout=END_S)
-    whole, total = sum(bytes_of.values()), n * n + k * n - 2 * k
+    whole = sum(bytes_of.values())
+    total = n * n + k * n - 2 * k
     assert whole > 2 * 2 * 60 * WEIGHTS_MB * 1e6 * 0.9, "two replicas have pushed and pulled sixty times"
     shares = {host: (n - k if host.startswith("w") else 2 * (n - 1)) / total for host in bytes_of}
     assert {host: count / whole for host, count in bytes_of.items()} == pytest.approx(shares, rel=0.05, abs=0.002)

@@ -157,7 +157,8 @@ def run_job(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
 @pytest.mark.timeout(400)
 def test_sdpipe_bert_command_logs_in_the_sdpipe_format(hosts: TwoHosts, tmp_path: Path) -> None:
     """Trains on Wikipedia shards, with a narrower model of the same depth."""
-    text, shards = tmp_path / "wiki.txt", tmp_path / "shards"
+    text = tmp_path / "wiki.txt"
+    shards = tmp_path / "shards"
     text.write_text((shared_data("wiki") / "wiki.test.raw").read_text(encoding="utf-8")[:200_000], encoding="utf-8")
     job = Job(recipe=SampleConfig(sequence_length=128, max_predictions=20), shards=2, dup_factor=1)
     prepare([text], shards, job, train_vocab=2000)

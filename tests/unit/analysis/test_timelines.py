@@ -113,7 +113,8 @@ def timed(words: str, layout: str) -> History:
     job = build_job(
         settings, placement, emulated_costs(settings, placement), speed_between=partial(link_speed, settings, None)
     )
-    run, recorders = TimedRun(job), []
+    run = TimedRun(job)
+    recorders = []
 
     def watched(place: Place, handlers: Handlers) -> Handlers:
         recorders.append(Recorder(pipeline=place.pipeline, stage=place.stage, steps=1, actions=10_000))
@@ -129,10 +130,8 @@ def timed(words: str, layout: str) -> History:
 def test_replay_keeps_random_delays_and_slack_between_replicas(layout: str, chance: str) -> None:
     """A replica waits for others to start an all-reduce, not for their backward passes. Random delays are kept."""
     words = "--emulate 20,40,0.1 --pipeline pipedream --hetero"
-    history, improved = (
-        timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout),
-        timed(f"{words} {chance}", layout),
-    )
+    history = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout)
+    improved = timed(f"{words} {chance}", layout)
     assert speed(replay(history)) == pytest.approx(speed(recorded_spans(history)), rel=1e-3)
     scenario = Scenario(
         factors=factors_to_match_peers(history, [worker_id for worker_id in history if worker_id[0] == 1])
@@ -202,7 +201,8 @@ def test_an_average_waits_for_the_replica_that_pauses() -> None:
 
 
 def test_what_if_scenarios_are_named_and_ranked_by_their_gain() -> None:
-    name, shape = "1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2)
+    name = "1f1b"
+    shape = PipelineSpec(stages=2, microbatches=4, replicas=2)
     history = analyse_spans(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
     hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
     found = gains(history, hosts)
@@ -281,10 +281,8 @@ def test_recordings_round_trip_and_exclude_earlier_runs(tmp_path: Path) -> None:
 
 
 def test_longest_segment_is_the_same_for_all_ranks() -> None:
-    early, late = (
-        [Span(0, 0, f"F{n}", n, n + 1) for n in range(3)],
-        [Span(0, 0, "F9", 10 + n, 11 + n) for n in range(5)],
-    )
+    early = [Span(0, 0, f"F{n}", n, n + 1) for n in range(3)]
+    late = [Span(0, 0, "F9", 10 + n, 11 + n) for n in range(5)]
     ranks = [report(p, "w", [*early, *late], stretches=((0, 4), (10, 16))) for p in range(2)]
     assert longest_segment(ranks) == [*late, *late]
 
@@ -338,11 +336,9 @@ def perceived_lab(colour: str, eyes: Sequence[Sequence[float]]) -> tuple[float, 
     """Return a colour's CIE Lab value under a colour vision matrix for linear RGB (Machado et al., 2009)."""
     linear = [((c / 255 + 0.055) / 1.055) ** 2.4 if c > 10 else c / 255 / 12.92 for c in bytes.fromhex(colour[1:])]
     r, g, b = (min(1.0, max(0.0, sum(m * c for m, c in zip(row, linear, strict=True)))) for row in eyes)
-    x, y, z = (
-        (0.4124 * r + 0.3576 * g + 0.1805 * b) / 0.9505,
-        0.2126 * r + 0.7152 * g + 0.0722 * b,
-        (0.0193 * r + 0.1192 * g + 0.9505 * b) / 1.089,
-    )
+    x = (0.4124 * r + 0.3576 * g + 0.1805 * b) / 0.9505
+    y = 0.2126 * r + 0.7152 * g + 0.0722 * b
+    z = (0.0193 * r + 0.1192 * g + 0.9505 * b) / 1.089
     fx, fy, fz = (t ** (1 / 3) if t > 0.008856 else 7.787 * t + 16 / 116 for t in (x, y, z))
     return 116 * fy - 16, 500 * (fx - fy), 200 * (fy - fz)
 

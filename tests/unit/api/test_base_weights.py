@@ -31,8 +31,10 @@ class Net(nn.Module):
 
     def __init__(self, decay=1.0):
         super().__init__()
-        self.body, self.teacher = nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 3).requires_grad_(False)
-        self.head, self.decay = nn.Linear(4, 3), decay
+        self.body = nn.Linear(4, 4).requires_grad_(False)
+        self.teacher = nn.Linear(4, 3).requires_grad_(False)
+        self.head = nn.Linear(4, 3)
+        self.decay = decay
 
     def forward(self, x):
         self.teacher.weight.data.lerp_(self.head.weight.data, 1 - self.decay)
@@ -126,7 +128,8 @@ def test_a_resume_takes_a_copy_of_the_weights_and_refuses_others(device):
 
 
 def test_under_replan_a_host_reads_its_own_init_where_another_has_recorded_its_path(monkeypatch):
-    to_tensor, expected = Origin.to_tensor, plain(1)
+    to_tensor = Origin.to_tensor
+    expected = plain(1)
     monkeypatch.setattr(Origin, "to_tensor", lambda origin: to_tensor(replace(origin, source="/borrowed/base")))
     monkeypatch.setenv(VARIABLE, Attempt(number=1, job=1).to_json())
     fit(net(), export="all.safetensors", checkpoint="saved")

@@ -27,7 +27,8 @@ SGD = {"optimizer": "sgd", "momentum": 0, "learning_rate": 0.5, "epochs": 2, "ba
 @pytest.fixture(autouse=True)
 def tokens_with_logits(tmp_path, monkeypatch):
     """The number of tokens in each result of a linear layer that is as wide as the vocabulary."""
-    found, linear = [0], F.linear
+    found = [0]
+    linear = F.linear
 
     def spy(*args, **kwargs):
         result = linear(*args, **kwargs)
@@ -71,7 +72,8 @@ def test_one_stage_trains_and_validates_as_a_plain_loop_without_whole_logits(bui
     model = build()
     result = heturun.fit(model, BATCH, val=BATCH, chunked_loss=True, **SGD | options)
     assert max(tokens_with_logits) <= IDS.numel() // 8
-    expected, tolerance = trained_plainly(build), 1e-2 if "amp" in options else 1e-5
+    expected = trained_plainly(build)
+    tolerance = 1e-2 if "amp" in options else 1e-5
     assert_close(model.state_dict(), expected, tolerance)
     assert result.val_losses[-1] == pytest.approx(expected(**BATCH).loss.item(), abs=tolerance)
     assert type(model(**BATCH).logits) is torch.Tensor and "forward" not in vars(model.get_output_embeddings())
@@ -159,7 +161,8 @@ def scaled_in_place(logits):
 )
 def test_deferred_logits_give_the_loss_and_gradients_of_real_ones(loss, is_chunked):
     torch.manual_seed(0)
-    head, hidden = nn.Linear(6, VOCABULARY), torch.randn(8, 10, 6, requires_grad=True)
+    head = nn.Linear(6, VOCABULARY)
+    hidden = torch.randn(8, 10, 6, requires_grad=True)
     expected = loss(head(hidden))
     with deferring_logits(head) as uses:
         found = loss(head(hidden))
@@ -185,7 +188,8 @@ def test_without_torchs_function_the_chunks_give_the_same(dtype, tolerance, monk
     monkeypatch.delattr(F, "linear_cross_entropy", raising=False)
     torch.manual_seed(0)
     inputs = [torch.randn(shape, dtype=dtype, requires_grad=True) for shape in ((77, 6), (VOCABULARY, 6), VOCABULARY)]
-    labels, scale = LABELS.flatten()[:77], torch.rand(77)
+    labels = LABELS.flatten()[:77]
+    scale = torch.rand(77)
     found = token_losses(*inputs, labels, ignore_index=-100, label_smoothing=0.0)
     expected = F.cross_entropy(F.linear(*inputs).float(), labels, reduction="none")
     results = [(each, torch.autograd.grad(each, inputs, scale)) for each in (found, expected)]

@@ -23,7 +23,8 @@ from tests.conftest import thorough
 from tests.helpers.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
 from tests.helpers.own_loop import ROWS, make_model, pad, token_loss
 
-X, Y = torch.linspace(-1, 1, 28).view(7, 4).sin(), torch.tensor([-100, -100, 0, 1, 2, 1, 0])
+X = torch.linspace(-1, 1, 28).view(7, 4).sin()
+Y = torch.tensor([-100, -100, 0, 1, 2, 1, 0])
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +56,8 @@ def test_metrics_are_those_of_the_whole_set_and_reach_the_log():
 
 @pytest.mark.parametrize("test", [X, (X,), (X, Y)])
 def test_pairs_are_predicted_with_and_without_labels_and_with_nothing_to_count(test):
-    model, seen = nn.Linear(4, 3), []
+    model = nn.Linear(4, 3)
+    seen = []
     metrics = lambda found: seen.append(found) or {}  # noqa: E731
     result = heturun.fit(model, (X, Y), val=(X, Y), test=test, batch_size=2, compute_metrics=metrics)
     assert_close(result.predictions, model(X).detach().numpy())
@@ -64,7 +66,9 @@ def test_pairs_are_predicted_with_and_without_labels_and_with_nothing_to_count(t
 
 
 def test_hand_written_blocks_have_metrics_and_predictions_too():
-    model, seen, pairs = nn.Linear(4, 3), [], list(zip(X, Y.clamp(min=0), strict=True))
+    model = nn.Linear(4, 3)
+    seen = []
+    pairs = list(zip(X, Y.clamp(min=0), strict=True))
     blocks = LayeredModel("linear", (Block("only", "", lambda: model),), 0, 0, lambda size: (X[:size],))
     metrics = lambda found: seen.append(found) or {}  # noqa: E731
     result = heturun.fit(blocks, pairs, val={"a": pairs}, test=pairs, batch_size=2, compute_metrics=metrics)
@@ -81,7 +85,8 @@ def test_a_timed_checkpoint_is_written_although_every_step_ends_with_a_validatio
 def test_a_dict_is_one_data_set_if_it_has_the_columns_of_the_training_data():
     rows = [{"pair": {"x": x, "y": x.sum()}} for x in X]
     loss = lambda model, batch: F.mse_loss(model(batch["pair"]["x"])[:, 0], batch["pair"]["y"])  # noqa: E731
-    columns, named = {"pair": [row["pair"] for row in rows]}, {"a": rows, "b": rows}
+    columns = {"pair": [row["pair"] for row in rows]}
+    named = {"a": rows, "b": rows}
     keys = [
         list(heturun.fit(nn.Linear(4, 1), rows, val=val, loss=loss, batch_size=7).metrics) for val in (columns, named)
     ]
@@ -92,7 +97,8 @@ def test_a_model_of_transformers_and_its_early_stopping_follow_trainers_conventi
     from transformers import BertConfig, BertForTokenClassification, EarlyStoppingCallback
 
     sizes = {"hidden_size": 8, "num_attention_heads": 1, "num_hidden_layers": 1, "intermediate_size": 8}
-    model, seen = BertForTokenClassification(BertConfig(vocab_size=23, num_labels=23, **sizes)), []
+    model = BertForTokenClassification(BertConfig(vocab_size=23, num_labels=23, **sizes))
+    seen = []
 
     def collate(rows):
         batch = pad(rows)
@@ -105,7 +111,8 @@ def test_a_model_of_transformers_and_its_early_stopping_follow_trainers_conventi
 
     assert run(1.0, max_steps=2, batch_size=4).steps == 2
     assert run(0.5, max_steps=9, batch_size=4, resume=True).steps == 4
-    batch, (logits, labels) = collate(HELD_OUT), seen[-1]
+    batch = collate(HELD_OUT)
+    (logits, labels) = seen[-1]
     real = batch["attention_mask"]
     assert_close(logits[real], model.eval()(**batch).logits[real].detach().numpy())
     assert np.array_equal(labels, batch["labels"]) and (logits[-1, len(HELD_OUT[-1]) :] == -100).all()
@@ -114,7 +121,9 @@ def test_a_model_of_transformers_and_its_early_stopping_follow_trainers_conventi
 def test_the_best_checkpoint_patience_and_callbacks_survive_a_resume():
     options = {"eval_steps": 2, "checkpoint": "ck", "keep": 1, "metric_for_best_model": "score"}
     options |= {"early_stopping_patience": 2, "load_best_model_at_end": True, "resume": True}
-    at_best, model, recorder = make_model(), make_model(), Recorder()
+    at_best = make_model()
+    model = make_model()
+    recorder = Recorder()
     fit(at_best, max_steps=4)
     fit(compute_metrics=scripted(0.1, 0.7, 0.6, 0.5), max_steps=7, callbacks=[Recorder()], **options)
     assert saved_steps() == [4, 7]  # the validation at 7 is not periodic, and costs no patience
@@ -130,7 +139,8 @@ def test_the_best_checkpoint_patience_and_callbacks_survive_a_resume():
 
 
 def test_without_checkpoints_the_best_weights_are_kept_in_memory():
-    at_best, model = make_model(), make_model()
+    at_best = make_model()
+    model = make_model()
     fit(at_best, max_steps=4)
     options = {"eval_steps": 2, "metric_for_best_model": "score", "load_best_model_at_end": True}
     result = fit(model, compute_metrics=scripted(0.1, 0.7, 0.6), max_steps=6, **options)
@@ -142,7 +152,8 @@ def test_a_replica_that_joins_gets_the_best_weights_that_are_in_memory(monkeypat
     restore = BestWeights.restore
 
     def restore_from_copy(own):
-        tensors, values = own.tensors(), {own.name: own.values()}
+        tensors = own.tensors()
+        values = {own.name: own.values()}
         own.load({}, {})
         States([own]).copy_from(tensors, values)
         assert own.step == 2
@@ -158,7 +169,8 @@ def test_a_replica_that_joins_gets_the_best_weights_that_are_in_memory(monkeypat
 @pytest.mark.parametrize(("event", "step"), [("log", 3), ("evaluate", 4), ("save", 5)])
 def test_a_callback_stops_the_run_at_its_event_and_a_resume_continues(event, step):
     options = {"disp_batches": 3, "eval_steps": 4, "checkpoint": "ck", "checkpoint_every": 5, "resume": True}
-    whole, resumed = make_model(), make_model()
+    whole = make_model()
+    resumed = make_model()
     fit(whole)
     assert fit(callbacks=[Recorder(event, 1)], **options).steps == step == saved_steps()[-1]
     fit(resumed, **options)
@@ -166,7 +178,8 @@ def test_a_callback_stops_the_run_at_its_event_and_a_resume_continues(event, ste
 
 
 def test_the_log_has_the_gradient_norm_and_the_speed_in_tokens():
-    model, recorder = make_model(), Recorder()
+    model = make_model()
+    recorder = Recorder()
     token_loss(model, pad(ROWS)).backward()
     fit(callbacks=[recorder], batch_size=len(ROWS), microbatches=1, clip_grad_norm=0.01)
     logs = recorder.events[0][2]

@@ -95,7 +95,8 @@ def test_an_edited_model_card_and_a_foreign_config_are_kept():
 @pytest.mark.parametrize("by_init", [False, True])
 def test_an_adapter_leaves_its_own_base_model_in_place(by_init):
     export(gpt2(), "tuned")
-    before, base = files("tuned"), None if by_init else hf.AutoModelForCausalLM.from_pretrained("tuned")
+    before = files("tuned")
+    base = None if by_init else hf.AutoModelForCausalLM.from_pretrained("tuned")
     export(adapter(base), Path("tuned").absolute(), init="tuned" if by_init else None)
     assert files("tuned") > before
 

@@ -45,9 +45,11 @@ def loss_of(model, data):
 
 
 def test_the_defaults_are_torchs_adamw_and_the_first_line_states_the_batch(capfd):
-    model, data = Tied(), rows()[:8]
+    model = Tied()
+    data = rows()[:8]
     plain = copy.deepcopy(model)
-    optimizer, (inputs, labels) = torch.optim.AdamW(plain.parameters()), torch.utils.data.default_collate(data)
+    optimizer = torch.optim.AdamW(plain.parameters())
+    (inputs, labels) = torch.utils.data.default_collate(data)
     for _ in range(3):
         optimizer.zero_grad()
         nn.functional.cross_entropy(plain(inputs), labels).backward()
@@ -59,7 +61,8 @@ def test_the_defaults_are_torchs_adamw_and_the_first_line_states_the_batch(capfd
 
 def test_a_second_call_continues_and_leaves_the_first_result_alone():
     model = Tied()
-    plain, embedding = copy.deepcopy(model), model.embed.weight
+    plain = copy.deepcopy(model)
+    embedding = model.embed.weight
     first = heturun.fit(model, rows(), **SGD)
     heturun.fit(model, rows(), **SGD)
     first.export("first")
@@ -81,7 +84,8 @@ def test_a_transformers_model_is_exported_into_a_directory_that_keeps_its_other_
 
 
 def test_a_model_on_the_meta_device_starts_from_init():
-    data, whole = sentences(), gpt2()
+    data = sentences()
+    whole = gpt2()
     whole.save_pretrained("base")
     with torch.device("meta"):
         empty = gpt2()
@@ -94,7 +98,8 @@ def test_a_model_on_the_meta_device_starts_from_init():
 
 def test_a_peft_model_exports_its_adapter_alone():
     peft = pytest.importorskip("peft")
-    data, base = sentences(), gpt2()
+    data = sentences()
+    base = gpt2()
     model = peft.get_peft_model(copy.deepcopy(base), peft.LoraConfig(r=2, fan_in_fan_out=True, task_type="CAUSAL_LM"))
     result = heturun.fit(model, data, val=data, epochs=2, learning_rate=0.1)
     result.export("adapter")

@@ -143,7 +143,8 @@ def test_an_interrupted_fit_leaves_the_weights_trained_so_far():
         if next(updates) == 2:
             raise KeyboardInterrupt
 
-    script, updates = script_of("patched_forwards"), iter(range(1, 100))
+    script = script_of("patched_forwards")
+    updates = iter(range(1, 100))
     script.optimizer.register_step_post_hook(interrupt)
     with pytest.raises(KeyboardInterrupt):
         train(script, "fit", "w.safetensors")
@@ -157,7 +158,8 @@ def random_states():
 def test_training_and_evaluating_leave_the_random_generators_alone():
     model = nn.Sequential(nn.Linear(6, 6), nn.Dropout(), nn.Linear(6, 3))
     pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), **QUIET)
-    twin, before = copy.deepcopy(model), random_states()
+    twin = copy.deepcopy(model)
+    before = random_states()
     heturun.fit(twin, (X, Y), val=(X, Y), **QUIET)
     for batch in pipe.batches((X, Y)):
         pipe.step(batch)

@@ -71,8 +71,10 @@ def assert_equal(one, other):
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_rounding_is_unbiased_exact_where_it_can_be_and_independent_of_slices(dtype):
-    digit, count = torch.finfo(dtype).eps, PERIOD + 1000
-    whole, parts = torch.empty(count, dtype=dtype), torch.empty(count, dtype=dtype)
+    digit = torch.finfo(dtype).eps
+    count = PERIOD + 1000
+    whole = torch.empty(count, dtype=dtype)
+    parts = torch.empty(count, dtype=dtype)
     for sign in (1, -1):
         value = torch.full((count,), sign * (1 + digit / 10))
         round_into(whole, value, 7)
@@ -88,7 +90,8 @@ def test_rounding_is_unbiased_exact_where_it_can_be_and_independent_of_slices(dt
 
 
 def test_a_bfloat16_llama_learns_as_much_as_float32_at_a_small_rate():
-    plain, model = llama().bfloat16().float(), llama().bfloat16()
+    plain = llama().bfloat16().float()
+    model = llama().bfloat16()
     first = plain(**BATCH).loss.item()
     plain_training(plain, torch.optim.AdamW(plain.parameters(), 2e-5), 20)
     heturun.fit(model, BATCH, epochs=20, learning_rate=2e-5, **WHOLE_BATCH)
@@ -172,7 +175,8 @@ def test_bfloat16_weights_do_not_depend_on_the_partition():
 def test_adamw8bit_equals_the_class_of_bitsandbytes():
     import bitsandbytes
 
-    plain, model = Slope(torch.float32), Slope(torch.float32)
+    plain = Slope(torch.float32)
+    model = Slope(torch.float32)
     plain_training(plain, bitsandbytes.optim.AdamW8bit(plain.parameters(), 0.01), 3, DATA, slope)
     fit(model, optimizer="adamw8bit", learning_rate=0.01, epochs=3)
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
@@ -232,7 +236,8 @@ def test_a_librarys_optimiser_resumes_and_equals_a_plain_loop(name):
 
     plain = Slope(torch.float32)
     plain_training(plain, library_optimiser(name, plain.parameters()), 4, DATA, slope)
-    whole, resumed = run(checkpoint="saved", checkpoint_every=2), run(resume="saved/step-00000002")
+    whole = run(checkpoint="saved", checkpoint_every=2)
+    resumed = run(resume="saved/step-00000002")
     assert_equal(load_file(resumed.export("model.safetensors")), whole.weights)
     torch.testing.assert_close(dict(whole.weights), dict(plain.state_dict()))
 

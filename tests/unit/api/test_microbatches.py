@@ -50,7 +50,8 @@ def test_validation_covers_each_sample_once_in_parts_no_larger_than_those_of_tra
 
 
 def test_validation_in_micro_batches_gives_the_loss_of_the_whole_set():
-    model, (inputs, labels) = small(), pairs(37)
+    model = small()
+    (inputs, labels) = pairs(37)
     labels[::5] = -100
     seen = sizes_seen(model)
     result = heturun.fit(model, pairs(32), val=(inputs, labels), batch_size=32, microbatches=8)
@@ -79,7 +80,9 @@ def wide(*middle):
 
 def test_one_stage_takes_whole_batches_and_says_so(capfd):
     model = small(nn.BatchNorm1d(8))
-    plain, seen, data = copy.deepcopy(model), sizes_seen(model), pairs(8)
+    plain = copy.deepcopy(model)
+    seen = sizes_seen(model)
+    data = pairs(8)
     assert heturun.fit(model, data).settings.microbatches == 1 and seen[True] == [8]
     plain(data[0])
     torch.testing.assert_close(model[1].running_var, plain[1].running_var)
@@ -88,7 +91,9 @@ def test_one_stage_takes_whole_batches_and_says_so(capfd):
 
 def test_a_batch_that_does_not_fit_is_split_alike_in_every_run_and_gives_the_same_update(limit_memory):
     limit_memory(12)
-    start, data, counts = wide(), pairs(501), []
+    start = wide()
+    data = pairs(501)
+    counts = []
     for _ in range(2):
         model = copy.deepcopy(start)
         result = heturun.fit(model, data, batch_size=501, optimizer="sgd", learning_rate=0.1)
@@ -179,7 +184,8 @@ def test_a_resumed_run_keeps_its_count_which_was_4_if_none_is_stored(monkeypatch
 
 @pytest.mark.parametrize("is_started", [False, True])
 def test_a_loop_keeps_the_count_of_the_checkpoint_that_it_loads(is_started):
-    data, models = pairs(16), [small(nn.Dropout(0.5)) for _ in range(2)]
+    data = pairs(16)
+    models = [small(nn.Dropout(0.5)) for _ in range(2)]
     with heturun.Pipeline(models[0], torch.optim.SGD(models[0].parameters()), microbatches=2) as pipe:
         [pipe.step(batch) for batch in pipe.batches(data)]
         pipe.save("run")

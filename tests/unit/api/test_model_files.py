@@ -43,7 +43,8 @@ def loaded(family, path):
 @thorough(except_cases=["llama+lora"])
 @pytest.mark.parametrize("family", ["gpt2", "mixtral", "t5", "llama+lora"])
 def test_a_checkpoint_alone_gives_the_trained_model_and_its_tokenizer(family):
-    model, rows = built(family), [{"input_ids": ids, "labels": ids} for ids in text(8, False)["input_ids"].tolist()]
+    model = built(family)
+    rows = [{"input_ids": ids, "labels": ids} for ids in text(8, False)["input_ids"].tolist()]
     pad = hf.DataCollatorForSeq2Seq(tiny_tokenizer())
     result = heturun.fit(
         model, rows, collate=pad, batch_size=4, epochs=1, learning_rate=0.05, checkpoint="run", device="cpu"
@@ -102,7 +103,8 @@ def test_a_released_checkpoint_becomes_safetensors(release):
 
 @pytest.mark.parametrize("source", ["init", "load"])
 def test_a_loop_generates_before_its_first_step_with_the_weights_that_it_starts_from(source):
-    trained, model = built("gpt2"), built("gpt2")
+    trained = built("gpt2")
+    model = built("gpt2")
     with heturun.Pipeline(trained, torch.optim.SGD(trained.parameters(), lr=1.0), device="cpu") as pipe:
         pipe.step(text(4, False))
         pipe.save("run")

@@ -45,7 +45,8 @@ def in_empty_directory_without_plots(tmp_path, monkeypatch):
 class Root(Memory):
     def __init__(self):
         super().__init__()
-        self.layers, self.bare = build(), Memory()
+        self.layers = build()
+        self.bare = Memory()
         self.bare.linear = nn.Identity()
 
     def forward(self, x):
@@ -146,7 +147,8 @@ def test_save_pretrained_takes_extra_state_that_is_no_tensor():
 
 
 def test_a_joining_replica_takes_the_state_whatever_it_had():
-    giver, taker = build(), build()
+    giver = build()
+    taker = build()
     stages = [stage_of(giver), stage_of(taker)]
     stages[0].forward(0, (X[:8],))
     given, taking = (States([WeightsState(each)]) for each in stages)
@@ -204,7 +206,8 @@ def test_damaged_extra_state_is_refused():
 
 
 def test_only_the_statistics_of_norm_layers_are_averaged():
-    alike, centre = nn.Module(), nn.Module()
+    alike = nn.Module()
+    centre = nn.Module()
     for module, name in ((alike, "running_mean"), (alike, "running_var"), (alike, "scale"), (centre, "running_mean")):
         module.register_buffer(name, torch.zeros(2))
     norms = [nn.SyncBatchNorm(2), nn.InstanceNorm1d(2, track_running_stats=True), alike]

@@ -44,7 +44,8 @@ def test_every_option_refuses_what_is_no_text_number_or_path_in_one_line(value):
 )
 def test_fit_and_pipeline_refuse_an_argument_of_another_type(keywords, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    model, (name,) = Net(), keywords
+    model = Net()
+    (name,) = keywords
     with pytest.raises(UserError, match=name):
         heturun.fit(model, samples(8), **keywords)
     with pytest.raises(UserError, match=name):

@@ -40,7 +40,8 @@ class Loop:
         self.model = make_model() if model is None else model
         self.optimizer, self.scheduler = make_optimizer(self.model)
         self.pipe = make_pipeline(self.model, self.optimizer, **{"device": "cpu", **options})
-        self.batches, self.losses = [], []
+        self.batches = []
+        self.losses = []
 
     def train(self, batches=None):
         for batch in self.pipe.batches(ROWS) if batches is None else batches:
@@ -79,9 +80,11 @@ def test_a_transformers_model_needs_no_loss_or_count():
     for module in model.modules():
         if isinstance(module, nn.Dropout):
             module.p = 0.0
-    plain, tokens = copy.deepcopy(model), torch.randint(97, (24, 8))
+    plain = copy.deepcopy(model)
+    tokens = torch.randint(97, (24, 8))
     rows = [{"input_ids": row, "labels": row.masked_fill(row < 40, IGNORED)} for row in tokens]
-    (optimizer, scheduler), (plain_optimizer, plain_scheduler) = make_optimizer(model), make_optimizer(plain)
+    (optimizer, scheduler) = make_optimizer(model)
+    (plain_optimizer, plain_scheduler) = make_optimizer(plain)
     pipe = heturun.Pipeline(model, optimizer, device="cpu")
     for batch in pipe.batches(rows):
         loss = plain(**batch).loss
@@ -95,7 +98,8 @@ def test_a_transformers_model_needs_no_loss_or_count():
 
 def test_batchnorm_gets_two_samples_a_microbatch_and_metrics_are_means():
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
-    plain, x = copy.deepcopy(model), torch.randn(5, 3)
+    plain = copy.deepcopy(model)
+    x = torch.randn(5, 3)
 
     def loss(net, batch):
         return net(batch[0]).square().mean(), {"x": batch[0].mean()}
@@ -121,7 +125,8 @@ def test_loader_processes_read_the_same_batches():
     ],
 )
 def test_progress_runs_over_the_epochs_or_the_steps_or_else_the_pass(options, expected):
-    pipe, seen = Loop(**options).pipe, []
+    pipe = Loop(**options).pipe
+    seen = []
     batches = pipe.batches(ROWS[:24])
     assert (len(batches), pipe.progress) == (3, 0)
     for _ in range(2):

@@ -72,8 +72,10 @@ def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_
 
 @pytest.mark.parametrize("kind", ["nf4", "int8"])
 def test_recomputation_keeps_no_copy_of_the_quantised_weights(kind, monkeypatch):
-    expected, model = plain_training(with_lora(pretrained(kind)), 2), with_lora(on_meta(kind))
-    copied, clone = [], torch.Tensor.clone
+    expected = plain_training(with_lora(pretrained(kind)), 2)
+    model = with_lora(on_meta(kind))
+    copied = []
+    clone = torch.Tensor.clone
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=RATE), init="base", recompute=True) as pipe:
         pipe.step(BATCH)
         with monkeypatch.context() as patch:
@@ -84,7 +86,8 @@ def test_recomputation_keeps_no_copy_of_the_quantised_weights(kind, monkeypatch)
 
 
 def test_an_adapter_is_exported_from_a_checkpoint_without_its_base_or_beside_it():
-    expected, model = plain_training(with_lora(pretrained("nf4")), 1), with_lora(on_meta("nf4"))
+    expected = plain_training(with_lora(pretrained("nf4")), 1)
+    model = with_lora(on_meta("nf4"))
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=RATE), init="base") as pipe:
         pipe.step(BATCH)
         pipe.save("saved")
@@ -131,7 +134,8 @@ def test_the_transposed_weights_of_a_bfloat16_gpt2_are_quantised_as_transformers
     monkeypatch.setattr("pipeline.models.quantised.SLICE", 640)
     config = hf.GPT2Config(vocab_size=32, n_positions=8, n_embd=32, n_layer=1, n_head=2)
     hf.GPT2LMHeadModel(config).bfloat16().save_pretrained("gpt2")
-    model, expected = on_meta("nf4", "gpt2"), pretrained("nf4", "gpt2")
+    model = on_meta("nf4", "gpt2")
+    expected = pretrained("nf4", "gpt2")
     sizes = [scale_bytes(model), *(each.nbytes for each in model.parameters())]
     heturun.fit(model, ROWS, init="gpt2", **SGD | {"learning_rate": 1e-30})
     assert sizes == [scale_bytes(expected), *(each.nbytes for each in expected.parameters())]
@@ -143,10 +147,12 @@ def test_the_transposed_weights_of_a_bfloat16_gpt2_are_quantised_as_transformers
 def test_a_model_that_was_evaluated_before_still_learns(kind):
     from bitsandbytes.functional import _convert_weight_packed_for_cpu
 
-    model, reference = with_lora(pretrained(kind)), with_lora(pretrained(kind))
+    model = with_lora(pretrained(kind))
+    reference = with_lora(pretrained(kind))
     for weight in (each for each in model.parameters() if hasattr(each, "quant_state")):
         weight.data, _ = _convert_weight_packed_for_cpu(weight.data, weight.quant_state)
-    start, expected = copy.deepcopy(adapter(reference.state_dict())), adapter(plain_training(reference, 1))
+    start = copy.deepcopy(adapter(reference.state_dict()))
+    expected = adapter(plain_training(reference, 1))
     found = adapter(heturun.fit(model, ROWS, **SGD).weights)
     assert all((found[name] - each).norm() < 0.1 * (start[name] - each).norm() for name, each in expected.items())
 
@@ -154,7 +160,8 @@ def test_a_model_that_was_evaluated_before_still_learns(kind):
 @thorough(except_cases=["nf4"])
 @pytest.mark.parametrize("kind", [None, "nf4", "int8"])
 def test_large_matrices_are_traced_and_checked_without_being_formed(kind, monkeypatch):
-    formed, stand_in = [], stand_ins.stand_in
+    formed = []
+    stand_in = stand_ins.stand_in
     monkeypatch.setattr(stand_ins, "LARGE_MATRIX", 2048)
     monkeypatch.setattr(
         stand_ins, "stand_in", lambda *given, **more: formed.append(given[1]) or stand_in(*given, **more)
@@ -196,7 +203,8 @@ class Scaled(nn.Parameter):
 
 
 def test_a_copy_keeps_the_class_of_a_parameter_and_has_its_own_state():
-    layer, model = nn.Linear(2, 2), pretrained("nf4")
+    layer = nn.Linear(2, 2)
+    model = pretrained("nf4")
     layer.weight = Scaled(layer.weight.data)
     layer.weight.scale = torch.ones(2)
     assert type(copy_modules(layer).weight) is Scaled and copy_modules(layer).weight.scale.tolist() == [1, 1]

@@ -73,7 +73,8 @@ def test_modules_and_losses_train_as_in_plain_torch(run, model, loss):
     flags = f"--model mine.py:{model} --dataset mine.py:points {PLAIN_SGD}" + (
         f" --loss mine.py:{loss}" if loss else ""
     )
-    trained, mine = run(flags), runpy.run_path("mine.py")
+    trained = run(flags)
+    mine = runpy.run_path("mine.py")
     plain = mine["plain" if model == "plain" else "own_forward"]()
     optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
     for _ in range(2):

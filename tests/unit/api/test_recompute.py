@@ -24,7 +24,8 @@ def in_empty_directory_without_plots(tmp_path, monkeypatch):
 
 def test_the_last_stage_keeps_the_activations_of_one_layer_at_a_time():
     ids = torch.randint(60, (8, 64))
-    batch, peaks = {"input_ids": ids, "labels": ids}, []
+    batch = {"input_ids": ids, "labels": ids}
+    peaks = []
     for recompute in (False, True):
         model = llama(num_hidden_layers=8, use_cache=False)
         with heturun.Pipeline(model, torch.optim.SGD(model.parameters()), recompute=recompute) as pipe:
@@ -40,7 +41,8 @@ def test_the_last_stage_keeps_the_activations_of_one_layer_at_a_time():
 )
 def test_a_model_with_a_cache_of_keys_trains_as_in_a_plain_loop(stages, options):
     """With 16 micro-batches in flight, whole forwards are repeated as well."""
-    model, data = llama(use_cache=True), {key: torch.cat([ids, ids.flip(1)]) for key, ids in BATCH.items()}
+    model = llama(use_cache=True)
+    data = {key: torch.cat([ids, ids.flip(1)]) for key, ids in BATCH.items()}
     plain = copy.deepcopy(model)
     plain_training(plain, torch.optim.SGD(plain.parameters(), lr=0.1), 1, data)
     (weights,) = train_threads(model, data, stages=stages, batch_size=16, recompute=True, **SGD, **options)
@@ -52,7 +54,9 @@ class Unruly(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.linear, self.norm, self.calls = nn.Linear(6, 6), nn.BatchNorm1d(6), 0
+        self.linear = nn.Linear(6, 6)
+        self.norm = nn.BatchNorm1d(6)
+        self.calls = 0
         self.average = nn.Parameter(torch.ones(6), requires_grad=False)
 
     def forward(self, x, earlier):
@@ -67,11 +71,13 @@ class Unruly(nn.Module):
 class UnrulyModel(nn.Module):
     def __init__(self):
         super().__init__()
-        self.first, self.head = nn.Linear(6, 6), nn.Linear(6, 3)
+        self.first = nn.Linear(6, 6)
+        self.head = nn.Linear(6, 3)
         self.layers = nn.ModuleList(Unruly() for _ in range(3))
 
     def forward(self, x):
-        x, earlier = self.first(x), []
+        x = self.first(x)
+        earlier = []
         for layer in self.layers:
             x += layer(x, earlier)
         return self.head(x)
@@ -85,7 +91,9 @@ def with_gradient_penalty(model, batch):
 
 @pytest.mark.parametrize("loss", [None, with_gradient_penalty])
 def test_layers_with_side_effects_give_the_same_bits(loss):
-    data, start, results = (torch.randn(16, 6), torch.arange(16) % 3), UnrulyModel(), []
+    data = (torch.randn(16, 6), torch.arange(16) % 3)
+    start = UnrulyModel()
+    results = []
     for recompute in (False, True):
         model = copy.deepcopy(start)
         random.seed(0)

@@ -83,7 +83,9 @@ def test_a_run_in_steps_resumes_within_an_epoch_to_a_later_one():
 
 
 def test_an_own_loop_gets_batches_until_max_steps_and_the_short_ones_among_them():
-    model, data, progress = Net(), InOrder(17), []
+    model = Net()
+    data = InOrder(17)
+    progress = []
     with heturun.Pipeline(model, sgd(model), max_steps=5) as pipe:
         for _ in range(3):
             for batch in pipe.batches(data):
@@ -102,7 +104,8 @@ def test_a_last_batch_with_fewer_samples_than_micro_batches_is_trained(size, opt
 
 @pytest.mark.integration
 def test_loader_processes_pass_over_empty_micro_batches_and_end_with_the_run():
-    alone, with_workers = Net(), Net()
+    alone = Net()
+    with_workers = Net()
     assert heturun.fit(with_workers, samples(9), epochs=2, workers=1, microbatches=4, **SGD).steps == 4
     assert not multiprocessing.active_children()
     heturun.fit(alone, samples(9), epochs=2, microbatches=1, **SGD)
@@ -110,7 +113,8 @@ def test_loader_processes_pass_over_empty_micro_batches_and_end_with_the_run():
 
 
 def test_batchnorm_sees_a_short_batch_once_and_a_single_sample_is_left_out_with_a_warning(capfd):
-    model, plain = Net(norm=True), Net(norm=True)
+    model = Net(norm=True)
+    plain = Net(norm=True)
     heturun.fit(model, InOrder(11), microbatches=4, **{**SGD, "learning_rate": 0})
     for start, stop in [(0, 2), (2, 4), (4, 6), (6, 8), (8, 11)]:
         plain(default_collate(samples(11)[start:stop])[0])
@@ -122,7 +126,8 @@ def test_batchnorm_sees_a_short_batch_once_and_a_single_sample_is_left_out_with_
 def train_threads(size, *, stages, pipelines, **options):
     """Return the steps and the weights of the first pipeline."""
     settings = resolve_options({**SGD, "epochs": 2, "partition": "2,2" if stages == 2 else None, **options}).settings
-    weights, steps = {}, set()
+    weights = {}
+    steps = set()
 
     def collect(trainer):
         steps.add(trainer.step_schedule.updates_after(trainer.batches))

@@ -80,7 +80,8 @@ def test_a_data_loader_trains_as_in_a_plain_loop(drop_last):
 
 
 def test_a_resume_keeps_the_order_of_a_sampler_that_cannot_be_repeated():
-    first, second = Unseeded(), Unseeded()
+    first = Unseeded()
+    second = Unseeded()
     fitted(ROWS, sampler=first, batch_size=4, epochs=2, max_steps=2, checkpoint="run")
     result = fitted(ROWS, sampler=second, batch_size=4, epochs=2, checkpoint="run", resume=True)
     assert_close(result.weights, plain_loop(torch.tensor(first.drawn[0] + second.drawn[1]).view(-1, 4)))
@@ -126,7 +127,9 @@ def test_what_cannot_be_honoured_is_refused(data, options, message):
 
 def shared_between(drawer, other):
     """Return the second rank's order and its problem, once the first has sent it two epochs."""
-    orders, sent, references = [SamplerOrder(each, 20, seed=0) for each in (drawer, other)], [], []
+    orders = [SamplerOrder(each, 20, seed=0) for each in (drawer, other)]
+    sent = []
+    references = []
     orders[0].share(range(2), draws=True, from_drawer=lambda value: sent.append(value) or value)
     orders[1].share(range(2), draws=False, from_drawer=lambda value: sent.pop(0))
     problems = [
@@ -148,7 +151,8 @@ def test_other_ranks_get_the_order_of_the_one_that_draws(monkeypatch):
 
 def test_columns_that_the_model_does_not_take_are_dropped_before_collators_of_transformers_only():
     rows = [{"input_ids": [3] * n, "labels": [1] * n, "ner_tags": [7] * (n - 1), "idx": n} for n in (2, 4)]
-    model, pad = FAMILIES["llama+lora"].model(), hf.DataCollatorForTokenClassification(tiny_tokenizer())
+    model = FAMILIES["llama+lora"].model()
+    pad = hf.DataCollatorForTokenClassification(tiny_tokenizer())
     assert set(Collator(pad, model)(rows, [0, 1])) == {"input_ids", "attention_mask", "labels"}
     assert set(Collator(hf.default_data_collator, model)(rows[:1], [0])) == {"input_ids", "labels"}
     assert "idx" in Collator(hf.default_data_collator, None)(rows[:1], [0])  # under a loss of the user's

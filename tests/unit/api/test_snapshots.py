@@ -25,8 +25,10 @@ from tests.conftest import thorough
 from tests.helpers.snapshot_hosts import Hosts
 from tests.helpers.without_unpickling import without_unpickling
 
-EPOCHS, RATE = 6, 0.1
-X, Y = torch.linspace(-1, 1, 32).view(8, 4).sin(), torch.arange(8) % 3
+EPOCHS = 6
+RATE = 0.1
+X = torch.linspace(-1, 1, 32).view(8, 4).sin()
+Y = torch.arange(8) % 3
 
 
 @pytest.fixture
@@ -63,7 +65,9 @@ class At:
     """Calls `act` at the validation after `step` updates, and notes all steps."""
 
     def __init__(self, step=None, act=None):
-        self.step, self.act, self.seen = step, act, []
+        self.step = step
+        self.act = act
+        self.seen = []
 
     def on_evaluate(self, args, state, control, **_):
         self.seen.append(state.global_step)
@@ -80,7 +84,8 @@ def crash():
 
 
 def fit(callback, **options):
-    model, data = network(), list(zip(X, Y, strict=True))
+    model = network()
+    data = list(zip(X, Y, strict=True))
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9)
     options = {"epochs": EPOCHS, "batch_size": 8, "device": "cpu"} | options
     heturun.fit(model, data, val=data, optimizer=optimizer, callbacks=[callback], **options)

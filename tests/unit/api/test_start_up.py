@@ -59,7 +59,9 @@ def fit_in_threads(model, stages, monkeypatch, **options):
     """Return the blocks per stage of a job on `X` and `Y`."""
     options = {"batch_size": 8, "microbatches": 2, "log_level": "info"} | options
     arguments = {name: options.pop(name) for name in ("val", "check") if name in options}
-    settings, plans, run = resolve_options(options, []).settings, [], FitLoop.run
+    settings = resolve_options(options, []).settings
+    plans = []
+    run = FitLoop.run
     monkeypatch.setattr(FitLoop, "run", lambda self: (plans.append(self.plan), run(self)))
     train_in_threads(settings, task_for_threads(model, (X, Y), settings, **arguments), pipelines=1, stages=stages)
     return plans[0].counts
@@ -94,7 +96,9 @@ class Restless(Moving):
     ids=["stages", "dry run", "profile", "one stage"],
 )
 def test_start_up_changes_nothing(start, request):
-    model, teacher, seen = Net(Restless).eval(), Layer().requires_grad_(False), []
+    model = Net(Restless).eval()
+    teacher = Layer().requires_grad_(False)
+    seen = []
     optimizer = torch.optim.AdamW(model.parameters())
     cross_entropy(model, (X, Y)).backward()
     optimizer.step()
@@ -150,8 +154,10 @@ def test_a_repeated_layer_is_measured_once():
             log(self)
             return super().forward(x)
 
-    model, log = Net(Counted), Mock()
-    model.layers[2].a, model.layers[2].b = nn.Linear(6, 12), nn.Linear(12, 6)
+    model = Net(Counted)
+    log = Mock()
+    model.layers[2].a = nn.Linear(6, 12)
+    model.layers[2].b = nn.Linear(12, 6)
     layered = cut(model, (X, Y), options=IN_PLACE)
     log.reset_mock()
     costs = profile(layered)

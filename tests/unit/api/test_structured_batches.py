@@ -137,7 +137,8 @@ def plain_weights(model, batches, loss):
 def test_training_equals_a_plain_loop(task, own_loop, options):
     torch.manual_seed(0)
     model, rows, collate, loss = task()
-    expected, optimizer = plain_weights(model, [collate(rows)] * 2, loss), torch.optim.SGD(model.parameters(), 0.1)
+    expected = plain_weights(model, [collate(rows)] * 2, loss)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     if own_loop:
         with heturun.Pipeline(model, optimizer, loss=loss, collate=collate, **OPTIONS, **options) as pipe:
             for _ in range(2):
@@ -155,7 +156,8 @@ def test_training_equals_a_plain_loop(task, own_loop, options):
 def test_every_stage_gets_what_it_reads_of_a_batch_unlike_the_example(task):
     torch.manual_seed(0)
     model, rows, collate, loss = task()
-    reference, layered = copy.deepcopy(model), heturun.cut(model, collate(rows[:2]), loss=loss)
+    reference = copy.deepcopy(model)
+    layered = heturun.cut(model, collate(rows[:2]), loss=loss)
     blocks = build_blocks(layered, 0, len(layered.blocks), 0)
     assert len(blocks) >= 3
     for batch in map(collate, (rows[3:4], rows)):
@@ -182,7 +184,8 @@ def test_a_first_batch_of_ones_own_may_have_nothing_to_count(own_loss):
         return F.cross_entropy(model(batch[0]), batch[1])
 
     torch.manual_seed(0)
-    model, x = layers(), torch.randn(4, 6)
+    model = layers()
+    x = torch.randn(4, 6)
     batches = [(x, torch.tensor(labels)) for labels in ([-100] * 4, [-100, -100, 1, 2], [0, 1, 2, 3])]
     expected = plain_weights(model, batches, loss)
     given = {"loss": loss, "count": lambda batch: (batch[1] >= 0).sum()} if own_loss else {}

@@ -397,7 +397,8 @@ def test_what_compute_loss_records_is_left_out_with_one_warning():
             super().log({**logs, "mean": sum(self.seen) / len(self.seen)}, start_time)
 
     trainer = make(Logging)
-    trainer.seen, trainer.total = [], torch.zeros(())
+    trainer.seen = []
+    trainer.total = torch.zeros(())
     with logged_lines() as lines:
         trainer.train()
     assert sum("(self.log, self.seen, self.total) is undone" in line for line in lines) == 1

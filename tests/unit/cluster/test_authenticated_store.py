@@ -97,7 +97,8 @@ JOIN = """
 @pytest.mark.integration
 def test_job_listens_on_one_interface_and_rejects_unsigned_joins(tmp_path: Path) -> None:
     zero, one = ranks_as_torchrun(2, HETURUN_KEY=KEY.hex())
-    job, port = start(tmp_path, JOIN, **zero), int(one["MASTER_PORT"])
+    job = start(tmp_path, JOIN, **zero)
+    port = int(one["MASTER_PORT"])
     intruder = TCPStore("127.0.0.1", port, timeout=timedelta(seconds=60), wait_for_workers=False)
     intruder.wait(["heturun/0/joined/0"])
     places = {c.laddr for c in psutil.Process(job.pid).net_connections() if c.status == psutil.CONN_LISTEN}

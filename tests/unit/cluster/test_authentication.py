@@ -59,7 +59,8 @@ def test_ciphertexts_differ_per_message_connection_and_direction() -> None:
 
 def test_modified_replayed_skipped_or_reflected_messages_are_rejected() -> None:
     here, there = pair()
-    first, second = here.encrypt(b"first"), here.encrypt(b"second")
+    first = here.encrypt(b"first")
+    second = here.encrypt(b"second")
     with pytest.raises(ValueError, match="changed"):
         there.decrypt(second)  # the first was left out
     for bad in (first[:-1] + bytes([first[-1] ^ 1]), bytes([first[0] ^ 1]) + first[1:], first[:10], b""):
@@ -105,8 +106,10 @@ class Wiretap:
 
     def __init__(self, port: int) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port, self.heard = self._listener.getsockname()[1], bytearray()
-        self._onward, self.spoils = port, False
+        self.port = self._listener.getsockname()[1]
+        self.heard = bytearray()
+        self._onward = port
+        self.spoils = False
         threading.Thread(target=self._tap, daemon=True).start()
 
     def _tap(self) -> None:
@@ -162,7 +165,8 @@ def test_oldest_pending_connection_is_dropped_at_the_limit() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as callers:
         waiting = PendingConnections(listener, limit=2)
         arrivals = waiting.arrivals()
-        clients, inside = [], []
+        clients = []
+        inside = []
         for _ in range(3):
             clients.append(callers.enter_context(socket.create_connection(listener.getsockname(), timeout=20)))
             inside.append(callers.enter_context(next(arrivals)))
@@ -196,7 +200,8 @@ class OutOfFiles:
     """A listener whose `accept` fails with EMFILE until a pending connection is closed."""
 
     def __init__(self, free: threading.Event) -> None:
-        self.free, self.calls = free, 0
+        self.free = free
+        self.calls = 0
 
     def accept(self) -> tuple[socket.socket, object]:
         self.calls += 1

@@ -21,7 +21,8 @@ CU130 = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120"]
 SHAPE = grid(2, 2)
 ON_GPUS = Placement("on_gpus", ((gpu(0), gpu(2)), (gpu(1), gpu(3))))
 ON_CPUS = Placement("on_cpus", SHAPE.rows)
-OLD_DRIVER, V100 = {"driver": "535.104.05"}, {"capability": (7, 0)}
+OLD_DRIVER = {"driver": "535.104.05"}
+V100 = {"capability": (7, 0)}
 
 
 @pytest.fixture
@@ -55,7 +56,8 @@ def chosen(option, placement, per_host=4):
     ]
 
 
-CPUS, GPUS = "cpu cpu cpu cpu", "cuda:0 cuda:1 cuda:2 cuda:3"
+CPUS = "cpu cpu cpu cpu"
+GPUS = "cuda:0 cuda:1 cuda:2 cuda:3"
 
 
 @pytest.mark.parametrize(

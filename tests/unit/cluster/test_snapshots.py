@@ -65,7 +65,8 @@ def resumed(hosts, attempt=2):
 
 
 def test_parts_of_two_attempts_or_two_writers_never_make_a_snapshot():
-    old, first = SnapshotId(1, 5, 2), SnapshotId(1, 9, 2)
+    old = SnapshotId(1, 5, 2)
+    first = SnapshotId(1, 9, 2)
     for second in (SnapshotId(2, 9, 2), SnapshotId(1, 9, 2, "b")):
         assert plan.newest_complete({"a": {old: {0}, first: {0}}, "b": {old: {1}, second: {1}}}) == old
 
@@ -145,7 +146,8 @@ def test_a_damaged_file_is_not_copied_and_its_holder_drops_it(hosts):
 
 
 def test_a_host_with_a_full_disk_is_named_once_and_another_takes_the_copy(hosts, monkeypatch):
-    usage, full = shutil.disk_usage, hosts["b"].directory
+    usage = shutil.disk_usage
+    full = hosts["b"].directory
     monkeypatch.setattr(
         shutil, "disk_usage", lambda path: usage(path)._replace(free=10**9 * (full not in path.parents))
     )
@@ -208,7 +210,8 @@ def test_a_record_that_names_any_other_file_is_refused(hosts, name):
 
 
 def test_a_record_of_another_attempt_is_refused(hosts):
-    first, second = write(hosts, 1, "a"), write(hosts, 1, "a", attempt=2)
+    first = write(hosts, 1, "a")
+    second = write(hosts, 1, "a", attempt=2)
     shutil.copytree(hosts["a"].store.folder(first), hosts["a"].store.folder(second), dirs_exist_ok=True)
     assert json.loads((hosts["a"].store.folder(second) / "part-0.json").read_text())["snapshot"] == str(first)
     assert resumed(hosts, 3) == first

@@ -62,7 +62,8 @@ def test_interface_beside_another_tunnel_is_refused(plan):
 def test_tunnel_overrides_the_users_network_variables(monkeypatch):
     monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     own = {"NCCL_SOCKET_IFNAME": "eth0", "NCCL_IB_DISABLE": "0", "HETURUN_ADDRESS": "192.0.2.1"}
-    without, bound = dict(own), {**own, "HETURUN_TUNNEL": "wg0"}
+    without = dict(own)
+    bound = {**own, "HETURUN_TUNNEL": "wg0"}
     bind_to_tunnel(without)
     bind_to_tunnel(bound)
     assert without == own

@@ -77,7 +77,8 @@ def clean(extra: Mapping[str, str]) -> dict[str, str]:
 
 
 def start(directory: Path, code: str, command: Sequence[str] = (), **extra: str) -> subprocess.Popen[str]:
-    script, text = directory / "job.py", textwrap.dedent(code)
+    script = directory / "job.py"
+    text = textwrap.dedent(code)
     if not script.exists() or script.read_text() != text:  # another rank may be about to read it
         script.write_text(text)
     return subprocess.Popen(
@@ -491,7 +492,8 @@ def test_gloo_and_nccl_get_the_interface_that_owns_the_address() -> None:
 
 
 def test_common_address_is_in_a_network_shared_by_all_hosts() -> None:
-    w0, w1 = ["10.9.0.1/24", "192.168.7.1/24"], ["172.17.0.1/16", "192.168.7.2/24"]
+    w0 = ["10.9.0.1/24", "192.168.7.1/24"]
+    w1 = ["172.17.0.1/16", "192.168.7.2/24"]
     assert common_address([w0, w1]) == "192.168.7.1"
     assert common_address([["10.9.0.1/24"], ["10.8.0.1/24"]]) == "10.9.0.1"
     assert common_address([["fd00::1/64"], ["fd00::2/64"]]) == "fd00::1"

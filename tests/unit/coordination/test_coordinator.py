@@ -72,7 +72,8 @@ class Job:
     """The clients of one job; `lost` and `joined` hold the notifications that each rank received."""
 
     def __init__(self, address: str, rules: JobRules) -> None:
-        self.address, self.rules = address, rules
+        self.address = address
+        self.rules = rules
         self.clients: list[Client] = []
         self.lost: dict[int, SimpleQueue[tuple[int, int]]] = {}
         self.joined: dict[int, SimpleQueue[tuple[int, int]]] = {}
@@ -166,7 +167,8 @@ def test_a_whole_job_from_hello_to_bye() -> None:
 
 def test_mismatched_job_rules_raise_user_error() -> None:
     with coordinator() as server, job(server.address) as work:
-        first, second = work.client(0), work.client(1, rules=JobRules(stages=1, pipelines=2, max_group=4))
+        first = work.client(0)
+        second = work.client(1, rules=JobRules(stages=1, pipelines=2, max_group=4))
         waiting = ThreadPoolExecutor(1).submit(first.hello)
         wait_until(lambda: server._state_machine.met)
         with pytest.raises(UserError, match="give every process the same flags"):

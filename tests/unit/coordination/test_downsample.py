@@ -46,7 +46,8 @@ def long_job(*, stops: int, updates: int, spans: int) -> dict[str, Any]:
 )
 @pytest.mark.parametrize("workers", [1, 4096])
 def test_report_of_a_very_long_job_fits_into_one_message(long: dict[str, int], workers: int) -> None:
-    whole, limit = long_job(**long), share_bytes(workers)
+    whole = long_job(**long)
+    limit = share_bytes(workers)
     assert size(whole) > limit
     fitted = json.loads(json.dumps(fit(whole, limit, newest=("spans",))))
     assert limit / 3 < size(fitted) <= limit

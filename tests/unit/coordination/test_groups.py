@@ -51,7 +51,8 @@ def test_round_closes_at_its_deadline_without_stragglers() -> None:
 
 def test_sdpipe_wait_doubles_after_a_singleton_and_shrinks_after_a_group() -> None:
     scheduler = GroupScheduler(1, 2, Rules(wait="reference", connect_within=1000))
-    waits, now = [], 0.0
+    waits = []
+    now = 0.0
     for _ in range(6):
         deadline = wake(scheduler.handle(Ready(0, 0, 1), now))
         waits.append(deadline - now)
@@ -77,7 +78,8 @@ def test_tick_at_the_deadline_closes_the_round_despite_rounding() -> None:
 
 def test_two_fast_replicas_do_not_exclude_a_third_forever() -> None:
     """The connectivity rule takes precedence over a full group."""
-    scheduler, limit = GroupScheduler(1, 3, Rules(max_group=2, connect_within=10, wait="reference")), 10
+    scheduler = GroupScheduler(1, 3, Rules(max_group=2, connect_within=10, wait="reference"))
+    limit = 10
     for round_ in range(30):
         scheduler.handle(Ready(0, 0, round_), round_)
         scheduler.handle(Ready(0, 1, round_), round_)
@@ -102,7 +104,8 @@ def test_straggler_is_waited_for_only_at_the_connectivity_bound() -> None:
 
 
 def test_large_group_is_split_evenly_by_least_recent_contact() -> None:
-    scheduler, met = GroupScheduler(1, 8, Rules(max_group=2, wait="reference", connect_within=1000)), Counter()
+    scheduler = GroupScheduler(1, 8, Rules(max_group=2, wait="reference", connect_within=1000))
+    met = Counter()
     for round_ in range(7):
         formed = []
         for pipeline in range(8):
@@ -267,7 +270,9 @@ def test_groups_are_disjoint_answered_once_and_connected(
     rules: Rules, stages: int, pipelines: int, todo: list[tuple[str, int, int]], pauses: list[float]
 ) -> None:
     """After any sequence of events, all replicas can drain and every request gets a reply."""
-    scheduler, steps, now = CheckedScheduler(stages, pipelines, rules), Counter[tuple[int, int]](), 0.0
+    scheduler = CheckedScheduler(stages, pipelines, rules)
+    steps = Counter[tuple[int, int]]()
+    now = 0.0
     wakes: list[float] = []
 
     def handle(event: Ready | Final | Left | Entered | Tick) -> None:
@@ -277,7 +282,8 @@ def test_groups_are_disjoint_answered_once_and_connected(
 
     for (name, stage, pipeline), pause in zip(todo, pauses, strict=False):
         now += pause
-        stage, pipeline = stage % stages, pipeline % pipelines
+        stage = stage % stages
+        pipeline = pipeline % pipelines
         free = pipeline in scheduler.live and pipeline not in scheduler.open[stage]
         if name == "ready" and free:
             steps[stage, pipeline] += 1
@@ -305,7 +311,9 @@ def test_hidden_wait_avoids_singleton_groups_when_phases_drift() -> None:
     """With overlapped sync, replicas keep computing after a request, so their phases drift and waiting is free."""
     alone = {}
     for wait in ("hidden", "reference"):
-        scheduler, events, wakes = GroupScheduler(1, 4, Rules(wait=wait)), [(0.005, p) for p in range(4)], []
+        scheduler = GroupScheduler(1, 4, Rules(wait=wait))
+        events = [(0.005, p) for p in range(4)]
+        wakes = []
         for step in range(1600):
             now, pipeline = heapq.heappop(events)
             while wakes and wakes[0] <= now:

@@ -28,7 +28,8 @@ class OneWorker:
     """A job of one worker that has begun a segment of 100 batches."""
 
     def __init__(self, storage: JournalStorage, dump_every: int = 1000) -> None:
-        self.storage, self.now = storage, 0.0
+        self.storage = storage
+        self.now = 0.0
         self.machine = JournalledStateMachine(0.0, storage, dump_every=dump_every)
         self.session = Session(Hello(0, 0, 0, "", 60.0, JobRules(stages=1, pipelines=1)))
         self.session.connected(0.0)

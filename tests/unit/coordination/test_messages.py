@@ -35,7 +35,8 @@ values = st.recursive(
 
 def of_type(hint: Any) -> st.SearchStrategy[Any]:
     """Return a Hypothesis strategy for a field of this type."""
-    origin, inner = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    inner = get_args(hint)
     if hint is Any:
         return values
     if hint is JobRules:

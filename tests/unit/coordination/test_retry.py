@@ -9,7 +9,9 @@ from pipeline.errors import PeerLost, PeerTimeout
 
 
 def test_pauses_grow_and_stay_within_the_limit() -> None:
-    backoff, now, pauses = Backoff("copying", limit_s=20.0, began=0.0), 0.0, []
+    backoff = Backoff("copying", limit_s=20.0, began=0.0)
+    now = 0.0
+    pauses = []
     with pytest.raises(PeerTimeout):
         while True:
             pauses.append(backoff.pause_s("busy", now))

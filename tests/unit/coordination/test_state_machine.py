@@ -226,7 +226,9 @@ def test_a_second_ready_of_a_waiting_worker_is_refused() -> None:
 
 def test_groups_are_mapped_to_the_requests_of_their_own_stage() -> None:
     job = Job(stages=2).start()
-    a, b, c = job.ready(0, 0), job.ready(0, 1), job.ready(1, 1)
+    a = job.ready(0, 0)
+    b = job.ready(0, 1)
+    c = job.ready(1, 1)
     assert job.reply(a) is None and job.members(b) == job.members(c) == [0, 1]
     assert job.members(job.ready(1, 0)) == [0, 1] == job.members(a)
 
@@ -357,7 +359,8 @@ def test_lost_server_returns_when_all_stages_fill_it_in_one_segment() -> None:
 
 def test_pending_requests_of_a_lost_pipeline_are_fenced() -> None:
     job = Job(pipelines=2).start().begin(0)
-    group, values = job.ready(1), job.gather(1, value=5)
+    group = job.ready(1)
+    values = job.gather(1, value=5)
     job.lose(1)
     assert job.error(group) == job.error(values) == "fenced"
 
@@ -911,7 +914,8 @@ def test_crash_after_bye_is_not_a_loss() -> None:
 
 def random_event(job: Job, rng: random.Random, incarnations: dict[int, int], asked: list[int]) -> None:
     """Apply one random event: a worker's message, a loss, a restart or passing time."""
-    pipeline, stage = rng.randrange(job.rules.pipelines), rng.randrange(job.rules.stages)
+    pipeline = rng.randrange(job.rules.pipelines)
+    stage = rng.randrange(job.rules.stages)
     who = (pipeline, stage, incarnations[pipeline])
     segment = rng.randrange(3)
     often = ("ready", "ready", "batch", "begin", "refreshed", "ping", "wait")

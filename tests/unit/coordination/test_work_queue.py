@@ -210,7 +210,9 @@ def test_every_batch_is_done_exactly_once(even: bool, pipelines: int, count: int
     """A batch is reassigned only if its pipeline was lost, and the survivors finish the rest."""
     queue = WorkQueue(pipelines, even=even)
     queue.begin(0, 0, count)
-    live, done, now = set(range(pipelines)), Counter[int](), 0.0
+    live = set(range(pipelines))
+    done = Counter[int]()
+    now = 0.0
     held: dict[int, dict[int, int]] = {pipeline: {} for pipeline in range(pipelines)}
     ended: set[int] = set()
 
@@ -275,8 +277,11 @@ def test_every_batch_is_done_exactly_once(even: bool, pipelines: int, count: int
 @pytest.mark.parametrize("factor", [1.0, 2.0, 5.0, 30.0])
 def test_makespan_is_near_ideal_with_and_without_a_straggler(factor: float) -> None:
     """Without the tail rule, a replica 30 times slower would take one of the last batches and delay all others."""
-    slowness, now = [1.0, 1.0, 1.0, factor], 0.0
-    queue, heap, counts = WorkQueue(4, even=False), [(0.0, pipeline) for pipeline in range(4)], Counter[int]()
+    slowness = [1.0, 1.0, 1.0, factor]
+    now = 0.0
+    queue = WorkQueue(4, even=False)
+    heap = [(0.0, pipeline) for pipeline in range(4)]
+    counts = Counter[int]()
     queue.begin(0, 0, 400)
     while heap:
         time, pipeline = heapq.heappop(heap)

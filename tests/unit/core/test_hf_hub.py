@@ -21,7 +21,8 @@ from pipeline.zoo import make_model
 from tests.conftest import shared_data, thorough
 from tests.unit.train.test_pretrained import logits, start
 
-RESNET, BERT = "timm/resnet18.a1_in1k", "google-bert/bert-base-uncased"
+RESNET = "timm/resnet18.a1_in1k"
+BERT = "google-bert/bert-base-uncased"
 
 
 def fetch_or_skip(name: str, files: Sequence[str]) -> Path:

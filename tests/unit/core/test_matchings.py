@@ -38,7 +38,8 @@ def test_sides_split_the_replicas_into_two_balanced_halves(members: set[int]) ->
     st.lists(st.tuples(st.sampled_from(["meet", "add", "remove"]), st.sets(st.integers(0, 9), min_size=1)), max_size=40)
 )
 def test_components_match_a_naive_set_implementation(events: list[tuple[str, set[int]]]) -> None:
-    components, parts = Components(range(5)), [{member} for member in range(5)]
+    components = Components(range(5))
+    parts = [{member} for member in range(5)]
     for name, some in events:
         present = set().union(*parts)
         if name == "meet" and some & present:

@@ -78,7 +78,8 @@ def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -
     offered = "".join(make_parser("resnet").format_help().split())
     assert f"{','.join(COMPRESSORS)}orFILE.py:NAME" in offered and "toy" in COMPRESSORS
     assert "| `toy` | a toy |" in compressors_as_markdown()
-    syncs, x = [make_synchroniser(settings) for _ in range(2)], torch.tensor([8.0, -8.0])
+    syncs = [make_synchroniser(settings) for _ in range(2)]
+    x = torch.tensor([8.0, -8.0])
     replicas = Replicas([x, x])
     for step in range(1, 11):  # x is the gradient of x^2 / 2
         gradient, other = replicas.combine(syncs, [x, x], step)
@@ -160,5 +161,6 @@ def test_sync_accepts_chocosgd_names() -> None:
 def test_sync_with_a_conflicting_shorthand_flag_is_rejected(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         parse_resnet(line.split())
-    first, second = " ".join(line.split()[:2]), line.split()[2]
+    first = " ".join(line.split()[:2])
+    second = line.split()[2]
     assert f"error: {first} and {second} were both given; give one\n" in capsys.readouterr().err

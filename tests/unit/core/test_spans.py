@@ -75,7 +75,8 @@ def test_recorder_keeps_only_the_last_steps() -> None:
 
 def test_recording_a_span_calls_no_other_python_function() -> None:
     """Every action is recorded, so building a `Span` has to wait until the spans are read."""
-    recorder, called = Recorder(pipeline=0, stage=0, steps=2), []
+    recorder = Recorder(pipeline=0, stage=0, steps=2)
+    called = []
     sys.setprofile(lambda frame, event, _: called.append(frame.f_code.co_name) if event == "call" else None)
     try:
         recorder.record("F0", 0.0, 1.0)

@@ -173,7 +173,8 @@ def test_matrices_among_survivors_are_doubly_stochastic_and_connected(name: str)
 @given(st.sets(st.integers(0, 8), max_size=7))
 def test_removing_nodes_keeps_a_ring_a_ring_and_a_chain_a_chain(gone: set[int]) -> None:
     left = 9 - len(gone)
-    ring, chain = [(node, (node + 1) % 9) for node in range(9)], [(node, node + 1) for node in range(8)]
+    ring = [(node, (node + 1) % 9) for node in range(9)]
+    chain = [(node, node + 1) for node in range(8)]
     assert without(graph_of(9, chain), gone) == graph_of(left, chain[: left - 1])
     assert without(graph_of(9, ring), gone) == graph_of(left, [(node, (node + 1) % left) for node in range(left)])
 

@@ -22,7 +22,9 @@ from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from tests.conftest import thorough
 
-LENGTH, PREDICTIONS, VOCABULARY = 16, 4, 100
+LENGTH = 16
+PREDICTIONS = 4
+VOCABULARY = 100
 TYPES = {"input_ids": "i4", "input_mask": "i1", "segment_ids": "i1", "next_sentence_labels": "i1"}
 
 

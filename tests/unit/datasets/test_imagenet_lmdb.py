@@ -58,7 +58,8 @@ def load(root: Path, name: str = "imagenet-lmdb", **options: Any) -> Splits:
 
 @pytest.mark.parametrize("how", [{}, {"listed": False}, {"subdir": True}, {"entry": lambda *plain: plain}])
 def test_lmdb_samples_equal_image_folder_samples(tmp_path: Path, how: dict[str, Any]) -> None:
-    packed, folders = load(write_folders_and_lmdb(tmp_path, **how)), load(tmp_path, "imagenet")
+    packed = load(write_folders_and_lmdb(tmp_path, **how))
+    folders = load(tmp_path, "imagenet")
     for one, other in ((packed.train, folders.train), (packed.val, folders.val)):
         assert one and other and one.size == other.size == 6
         for key in ((1, index) for index in range(6)):
@@ -68,7 +69,8 @@ def test_lmdb_samples_equal_image_folder_samples(tmp_path: Path, how: dict[str, 
 
 @pytest.mark.integration
 def test_open_database_is_readable_from_a_pickled_copy_and_a_forked_worker(tmp_path: Path) -> None:
-    first, second = load(write_folders_and_lmdb(tmp_path)), load(tmp_path / "lmdb")
+    first = load(write_folders_and_lmdb(tmp_path))
+    second = load(tmp_path / "lmdb")
     assert torch.equal(first.train.inputs[4][0], pickle.loads(pickle.dumps(second.train.inputs))[4][0])
     forked = DataLoader(first.train.targets, batch_size=6, num_workers=1, multiprocessing_context="fork")
     assert [labels.tolist() for (labels,) in forked] == [[0, 0, 1, 1, 2, 2]]

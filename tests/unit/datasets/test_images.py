@@ -102,7 +102,8 @@ def test_inputs_are_float_images_and_targets_their_classes(make: Maker, tmp_path
     assert splits.val is not None
     for split in (splits.train, splits.val):
         assert len(split.inputs) == len(split.targets) == split.size > 0
-        (image,), (label,) = split.inputs[0, split.size - 1], split.targets[0, split.size - 1]
+        (image,) = split.inputs[0, split.size - 1]
+        (label,) = split.targets[0, split.size - 1]
         assert image.dtype == torch.float32 and image.shape[0] == 3 and image.shape[1] == image.shape[2]
         assert label.dtype == torch.int64 and label.shape == ()
         assert split.num_classes is not None and 0 <= label < split.num_classes
@@ -125,7 +126,8 @@ def test_a_sample_depends_on_its_key_and_not_on_what_was_read_before(make: Maker
 @pytest.mark.parametrize("make", AUGMENTED)
 def test_training_images_change_by_epoch_and_by_seed_and_validation_images_do_not(make: Maker, tmp_path: Path) -> None:
     options = make(tmp_path)
-    splits, other = datasets.load(**options, seed=4), datasets.load(**options, seed=5)
+    splits = datasets.load(**options, seed=4)
+    other = datasets.load(**options, seed=5)
     assert splits.val is not None
 
     def images(split: Split, epoch: int) -> torch.Tensor:
@@ -198,7 +200,8 @@ def test_digits_are_standardised_and_split_80_20_by_class() -> None:
 
 
 def test_the_held_out_digits_are_the_same_for_every_seed_and_never_trained_on() -> None:
-    first, second = datasets.load("digits", seed=0), datasets.load("digits", seed=1)
+    first = datasets.load("digits", seed=0)
+    second = datasets.load("digits", seed=1)
     assert first.val is not None and second.val is not None
     held_out = torch.stack([first.val.inputs[i][0] for i in range(first.val.size)])
     assert torch.equal(held_out, torch.stack([second.val.inputs[i][0] for i in range(second.val.size)]))

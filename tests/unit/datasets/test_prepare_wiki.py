@@ -242,7 +242,9 @@ def test_invalid_vocabulary_is_reported_with_its_path(
 
 # ---- pairs and masks ---------------------------------------------------------------------------------------------
 
-CLS, SEP, MASK = 2, 3, 4
+CLS = 2
+SEP = 3
+MASK = 4
 SPECIAL_IDS = SpecialTokens(CLS, SEP, MASK, range(5, 10_000))
 
 
@@ -307,7 +309,8 @@ def test_sample_fits_the_sequence_length_and_its_labels_undo_the_masking(
 
 @given(st.integers(1, 50), st.integers(1, 50), st.integers(2, 60), st.integers(0, 99))
 def test_truncation_shortens_the_longer_segment_and_empties_neither(a: int, b: int, room: int, seed: int) -> None:
-    first, second = list(range(a)), list(range(100, 100 + b))
+    first = list(range(a))
+    second = list(range(100, 100 + b))
     truncate(first, second, room, Random(seed))
     assert len(first) + len(second) == min(a + b, room) and first and second
     assert first == list(range(first[0], first[-1] + 1)) and second == list(range(second[0], second[-1] + 1))
@@ -391,7 +394,8 @@ def test_another_seed_gives_other_shards_from_the_same_vocabulary(text: Path, tm
     for seed in (1, 2):
         job = Job(recipe=JOB.recipe, shards=2, seed=seed)
         prepare([text], tmp_path / f"{seed}", job, train_vocab=80, console=QUIET)
-    first, second = digests(tmp_path / "1"), digests(tmp_path / "2")
+    first = digests(tmp_path / "1")
+    second = digests(tmp_path / "2")
     assert [name for name in first if first[name] == second[name]] == ["vocab.txt"]
 
 

@@ -172,7 +172,8 @@ def test_batches_wrap_around_epoch_boundaries_as_in_mxnet() -> None:
 
 @given(st.integers(1, 40), st.integers(1, 8), st.integers(1, 200))
 def test_parts_cover_every_record_exactly_once(records: int, parts: int, length: int) -> None:
-    offsets, size = np.arange(records) * 4 * length, records * 4 * length
+    offsets = np.arange(records) * 4 * length
+    size = records * 4 * length
 
     def taken(cut: Callable[..., slice], *whole: Any) -> list[int]:
         found: list[int] = []
@@ -216,7 +217,8 @@ def test_augmentation_steps_run_in_mxnet_order() -> None:
         resize=256, max_rotate_angle=10, pad=4, rand_crop=True, brightness=0.1, random_h=36, pca_noise=0.1,
         rand_mirror=True,
     )  # fmt: skip
-    before, after = "ShortSide Warp Border", "Jitter to_floats ShiftHls Lighting RandomFlip Standardise"
+    before = "ShortSide Warp Border"
+    after = "Jitter to_floats ShiftHls Lighting RandomFlip Standardise"
     assert " ".join(step_names(wanted)) == f"{before} Crop {after}"
     assert step_names(Augmentation()) == ["Crop", "to_tensor", "Standardise"]
     assert step_names(Augmentation(min_crop_size=100, max_crop_size=200))[0] == "SizedCrop"
@@ -380,7 +382,8 @@ def assert_load_fails(folder: Path, message: str) -> None:
 @pytest.mark.parametrize("indexed", [True, False])
 def test_truncated_file_is_reported_wherever_it_ends(indexed: bool, tmp_path: Path) -> None:
     path = write(tmp_path)
-    whole, starts = path.read_bytes(), open_records([path]).offsets.tolist()
+    whole = path.read_bytes()
+    starts = open_records([path]).offsets.tolist()
     if not indexed:
         (tmp_path / "train.idx").unlink()
     ends = [starts[1] + 5, starts[2] - 4, len(whole) - 1] + [starts[2]] * indexed  # only an index knows of the last

@@ -56,7 +56,8 @@ class SizedStream(Stream):
 
 def trained(folder, model, data, *, given=None, **options):
     """Return the weights after plain SGD in the engine; `given` goes to `prepare_data`."""
-    given, file = given or {}, folder / "weights.safetensors"
+    given = given or {}
+    file = folder / "weights.safetensors"
     plain = {"momentum": 0.0, "weight_decay": 0.0, "lr_schedule": "constant", "warmup_epochs": 0.0, "epochs": 1}
     settings = tiny_settings(folder, **plain | {"learning_rate": 0.1, "export": str(file)} | options)
     given = dict(given)

@@ -142,7 +142,8 @@ def test_loading_and_reading_leave_the_global_generators_alone():
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [1, 2])
 def test_workers_forked_while_the_rng_lock_is_held_read_the_same_samples(workers):
-    train, plan = load("Noisy()").train, TrainSampler(size=24, batch_size=8)
+    train = load("Noisy()").train
+    plan = TrainSampler(size=24, batch_size=8)
     labels = [batch[0].tolist() for _, batch in MicrobatchFeed(train.targets, plan, stop_microbatch=6)]
     feed = MicrobatchFeed(train.inputs, plan, stop_microbatch=6, workers=workers, timeout_s=60)
     with GENERATOR_LOCK:
@@ -153,7 +154,9 @@ def test_workers_forked_while_the_rng_lock_is_held_read_the_same_samples(workers
 def test_reader_threads_are_unaffected_by_stages_using_the_global_rngs():
     slow = "import time\nclass Slow(Noisy):\n    def __getitem__(self, index):\n        time.sleep(0.001)\n"
     slow += "        return super().__getitem__(index)"
-    expected, found, done = values(load("Slow()", slow).train.inputs), [], threading.Event()
+    expected = values(load("Slow()", slow).train.inputs)
+    found = []
+    done = threading.Event()
 
     def stage(function):
         calls = SeededCaller(generators_of(torch.device("cpu")))
@@ -270,7 +273,8 @@ def labelled(labels):
 
 
 def test_fingerprint_detects_different_labels_but_tolerates_rounding():
-    classes, fractions = torch.arange(1000) % 4, torch.rand(1000, 3)
+    classes = torch.arange(1000) % 4
+    fractions = torch.rand(1000, 3)
     for labels in (classes, classes.float(), fractions):
         mine = fingerprint(labelled(labels))
         assert same_labels(mine, fingerprint(labelled(labels.clone())))

@@ -84,7 +84,8 @@ def test_compile_with_emulate_is_rejected() -> None:
 
 
 def test_only_forward_and_backward_take_the_emulated_time() -> None:
-    watch, done = FakeClock(), []
+    watch = FakeClock()
+    done = []
 
     def handler(action: Action) -> None:
         done.append(action)
@@ -125,7 +126,8 @@ def run_ops(watch: FakeClock, walked: tuple[Op, ...], took_s: dict[Op, float]) -
     def handler(action: Action) -> None:
         watch.time_s += took_s.get(action.op, 0.0)
 
-    handlers, times = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(walked, handler)), []
+    handlers = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(walked, handler))
+    times = []
     for op in walked:
         handlers[op](Action(op, 0))
         times.append(round(watch.time_s * 1e3, 6))
@@ -247,7 +249,8 @@ def test_epoch_has_100_updates_by_default() -> None:
 
 def test_emulated_blocks_take_their_time_each(tmp_path: Path) -> None:
     def seconds(**options: Any) -> float:
-        clock, settings = FakeClock(), tiny_settings(tmp_path, emulate="2,3,0.01", max_steps=2, epochs=1, **options)
+        clock = FakeClock()
+        settings = tiny_settings(tmp_path, emulate="2,3,0.01", max_steps=2, epochs=1, **options)
         train(
             settings,
             make_emulated(settings, stages=1, pipelines=1, clock=clock),

@@ -64,12 +64,14 @@ def test_pauses_depend_on_seed_place_and_op_and_on_nothing_else() -> None:
     assert pauses("0.1", HERE) == pauses("0.1", HERE._replace(host="elsewhere"))
     others = [pauses("0.1", HERE, seed=1), pauses("0.1", Place(1, 0, "w0")), pauses("0.1", Place(0, 1, "w0"))]
     assert all(other != pauses("0.1", HERE) for other in others)
-    forwards, backwards = pauses("0.1", HERE)[::2], pauses("0.1", HERE)[1::2]
+    forwards = pauses("0.1", HERE)[::2]
+    backwards = pauses("0.1", HERE)[1::2]
     assert forwards != backwards
 
 
 def test_two_rules_draw_independently_and_add_up() -> None:
-    one, two = pauses("0.1", HERE), pauses("0.1+0.1", HERE)
+    one = pauses("0.1", HERE)
+    two = pauses("0.1+0.1", HERE)
     assert set(two) == {0.0, 0.1, 0.2}
     assert all(both >= alone for both, alone in zip(two, one, strict=True))
 
@@ -274,7 +276,8 @@ def handlers_of(watch: FakeClock, text: str, **options: Any) -> Handlers:
 
 
 def test_stages_of_one_worker_draw_pauses_independently() -> None:
-    made, seed = profile("random:probability=0.5,seconds=1"), 3
+    made = profile("random:probability=0.5,seconds=1")
+    seed = 3
     first, second = (
         [made.pause_before(HERE, Action(Op.FORWARD, m, stage), seed) for m in range(64)] for stage in (0, 2)
     )
@@ -314,13 +317,15 @@ def test_a_straggler_waits_for_its_device_before_a_pause() -> None:
 
 
 def test_unaffected_worker_gets_no_straggler() -> None:
-    made, cpu = profile("slow:pipeline=3,factor=2+link:bandwidth=1e6"), torch.device("cpu")
+    made = profile("slow:pipeline=3,factor=2+link:bandwidth=1e6")
+    cpu = torch.device("cpu")
     assert make_straggler(made, HERE, seed=0, device=cpu) is None
     assert make_straggler(made, Place(3, 0, "w0"), seed=0, device=cpu) is not None
 
 
 def test_spin_clock_is_never_early_and_barely_late() -> None:
-    clock, late = SpinClock(), []
+    clock = SpinClock()
+    late = []
     for _ in range(20):
         moment = clock.now() + 0.002
         clock.wait_until(moment)
@@ -429,7 +434,8 @@ def test_a_validation_is_not_slowed() -> None:
 
 
 def test_clock_skew_delays_a_message_by_at_most_its_transfer_time() -> None:
-    air, ahead = FakeLinkClock(), FakeLinkClock()
+    air = FakeLinkClock()
+    ahead = FakeLinkClock()
     ahead.passes(3600)
     ends = local_transports(2, timeout_s=10)
     first, second = (

@@ -74,7 +74,8 @@ def test_gc_pauses_every_50_to_100_microbatches_independently_per_worker() -> No
         found = {n: profile.pause_before(where, Action(Op.FORWARD, n), 0) for n in range(10_000)}
         return {n: seconds for n, seconds in found.items() if seconds}
 
-    here, there = pauses(place(0)), pauses(place(0, 1))
+    here = pauses(place(0))
+    there = pauses(place(0, 1))
     gaps = [later - earlier for earlier, later in zip(list(here)[:-1], list(here)[1:], strict=True)]
     assert min(gaps) >= 50 and max(gaps) <= 100 and set(here) != set(there)
     assert all(0.15 <= seconds <= 0.3 for seconds in here.values())
@@ -91,7 +92,8 @@ def test_sequence_lengths_have_p95_a_third_above_the_mean_and_are_shared_by_stag
 
 
 def test_scale_compresses_time() -> None:
-    day, minutes = shipped("neighbours"), shipped("neighbours:scale=60")
+    day = shipped("neighbours")
+    minutes = shipped("neighbours:scale=60")
     for pipeline in range(4):
         for at_s in range(0, 24 * 3600, 97):
             assert day.factor(place(pipeline), at_s + 0.5) == minutes.factor(place(pipeline), (at_s + 0.5) / 60)
@@ -141,14 +143,17 @@ def test_spot_instances_stay_for_hours_and_are_away_for_minutes_but_the_first_st
 
 
 def test_preemption_ends_a_training_process_and_delays_its_restart() -> None:
-    profile, waits, ended = shipped("spot:scale=1000000"), list[float](), Event()
+    profile = shipped("spot:scale=1000000")
+    waits = list[float]()
+    ended = Event()
     lease = PreemptibleMachine(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
     lease.come_back()
     lifetime = profile.lifetime(place(1), 2)
     assert lifetime is not None and waits == [lifetime.away_s]
     with lease.until_preempted():
         assert ended.wait(60)
-    late, trained = Event(), Event()
+    late = Event()
+    trained = Event()
     with PreemptibleMachine(shipped("spot"), place(1), {}, end=late.set, trained=trained.set).until_preempted():
         assert not trained.is_set()
     assert trained.is_set() and not late.is_set()

@@ -22,7 +22,8 @@ from pipeline.placement import Place
 from pipeline.train.run import warn_if_slowdown_unused
 from tests.helpers.log_capture import logged_lines
 
-A, B = Variant("a", ()), Variant("b", ("--sync", "preduce"))
+A = Variant("a", ())
+B = Variant("b", ("--sync", "preduce"))
 SLOW = "slow:pipeline=1,factor=5"
 
 

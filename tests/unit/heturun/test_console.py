@@ -38,7 +38,9 @@ class Reader:
     """A sink that blocks until `reads` is set."""
 
     def __init__(self) -> None:
-        self.reads, self.begun, self.lines = threading.Event(), threading.Event(), list[bytes]()
+        self.reads = threading.Event()
+        self.begun = threading.Event()
+        self.lines = list[bytes]()
 
     def write(self, lines: object) -> None:
         self.begun.set()
@@ -48,7 +50,8 @@ class Reader:
 
 
 def test_writer_never_blocks_and_continues_when_the_reader_does() -> None:
-    reader, errors = Reader(), list[OSError]()
+    reader = Reader()
+    errors = list[OSError]()
     writer = NonBlockingWriter(reader.write, failed=errors.append)
     line = "x" * 1000
     writer.put("first")
@@ -80,7 +83,8 @@ def test_failed_writer_reports_once_and_stops() -> None:
 
 
 def test_progress_lines_get_rarer_and_never_repeat() -> None:
-    plain, said = PlainLines(0.0, PLAIN_EVERY_S), list[str]()
+    plain = PlainLines(0.0, PLAIN_EVERY_S)
+    said = list[str]()
     for second in range(24 * 3600):
         plain, line = plain.after(ProgressUpdate(0, second // 60, 1440, "epoch 3"), float(second))
         said += [] if line is None else [line]
@@ -97,7 +101,8 @@ def output(rank: int, text: str) -> ControlMessage:
 
 def test_send_queue_never_blocks_and_drops_only_output() -> None:
     sent: list[ControlMessage] = []
-    send_queue, gone = SendQueue(sent.append), threading.Event()
+    send_queue = SendQueue(sent.append)
+    gone = threading.Event()
     send_queue.start()
     send_queue.put({"type": "started", "rank": 0})
     send_queue.put(output(0, "x" * IN_FLIGHT_BYTES))
@@ -146,7 +151,8 @@ def test_unwritable_stdout_does_not_end_the_job(how: str, tmp_path: Path) -> Non
 @thorough
 @pytest.mark.integration
 def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path: Path) -> None:
-    through, logs = tmp_path / "through", tmp_path / "logs"
+    through = tmp_path / "through"
+    logs = tmp_path / "logs"
     code = (
         "for i in range(120_000): print('x' * 100, i)\n"
         f"sys.stdout.flush(); open({str(through)!r}, 'w').close()\n"
@@ -163,7 +169,8 @@ def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path:
 @thorough
 @pytest.mark.integration
 def test_resumed_launcher_reads_pending_agent_messages_before_deciding(tmp_path: Path) -> None:
-    ready, go = tmp_path / "ready", tmp_path / "go"
+    ready = tmp_path / "ready"
+    go = tmp_path / "go"
     code = (
         f"open({str(ready)!r} + str(rank), 'w').close()\n"
         f"while not os.path.exists({str(go)!r}): time.sleep(0.02)\n"

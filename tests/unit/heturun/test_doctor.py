@@ -114,7 +114,8 @@ def test_unreachable_host_shows_the_ssh_error_and_a_remedy(words: str, remedy: s
 
 
 def test_links_that_are_slow_or_closed_have_a_remedy() -> None:
-    slow, closed = LinkResult("w0", "w1", LinkSpeed(0.03, 12.5e6)), LinkResult("w1", "w0", None, "Connection refused")
+    slow = LinkResult("w0", "w1", LinkSpeed(0.03, 12.5e6))
+    closed = LinkResult("w1", "w0", None, "Connection refused")
     found = problems(host("w0"), host("w1"), roads=(slow, closed))
     assert ["--bandwidth 100Mbit" in found[0].remedy, "firewall" in found[1].remedy] == [True, True]
 

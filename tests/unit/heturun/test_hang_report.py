@@ -62,7 +62,8 @@ def test_table_has_a_row_for_every_worker_including_unresponsive_ones() -> None:
 
 def test_concurrent_timeouts_share_one_poll_and_one_report() -> None:
     reports: list[HangReport] = []
-    poller, asked = StatusPoller(), list[int]()
+    poller = StatusPoller()
+    asked = list[int]()
     reporter = HangReporter(poller, reports.append)
 
     class FakeChannel:

@@ -264,7 +264,8 @@ def test_environment_keeps_user_paths_and_sets_threads_only_if_given() -> None:
 
 def test_a_tracker_on_another_host_gets_its_variables_but_not_the_local_service() -> None:
     trackers = {"WANDB_MODE": "offline", "WANDB_API_KEY": "key", "MLFLOW_TRACKING_URI": "file:runs"}
-    here, cluster = {**trackers, "WANDB_SERVICE": "3-1-unix-/tmp/socket"}, this_machine(workers=1, servers=0)
+    here = {**trackers, "WANDB_SERVICE": "3-1-unix-/tmp/socket"}
+    cluster = this_machine(workers=1, servers=0)
     env = common_environment(here, cluster=cluster, given={}, timeout_s=None, own_bin="/venv/bin")
     assert {name: env[name] for name in here.keys() & env.keys()} == trackers
 

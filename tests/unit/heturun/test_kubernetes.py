@@ -45,7 +45,8 @@ def test_manifest_assigns_ranks_to_pods_and_points_them_at_pod_zero(
     monkeypatch.chdir(tmp_path)
     hosts = "{host: w0, workers: 4, gpus: 4, chief: true}, {host: w1, workers: 4, gpus: 4}"
     found = printed(tmp_path, capsys, hosts, "python3", "train.py", "it's")
-    service, job = found["Service"], found["Job"]
+    service = found["Service"]
+    job = found["Job"]
     pod = job["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert (job["spec"]["completionMode"], job["spec"]["completions"], job["spec"]["parallelism"]) == ("Indexed", 2, 2)
@@ -130,7 +131,8 @@ def test_pipelines_span_pods_whose_gpus_are_numbered_from_zero(
     rows = "[[rgpu('w1', 3), rgpu('w1', 2)], [rgpu('w0', 1), rgpu('w0', 5)]]"
     (tmp_path / "l.py").write_text(f"from pipeline.placement import rgpu\nmy_device = {rows}\n")
     found = printed(tmp_path, capsys, TWO, *TRAIN[:-1], str(tmp_path / "l.py"))
-    options, container = pod_options(found), container_of(found)
+    options = pod_options(found)
+    container = container_of(found)
     assert (options.ranks, options.gpu_ranks) == ([[0, 2], [1, 3]], [0, 1, 2, 3])
     assert container["resources"] == {"requests": {"cpu": "8", "memory": "16Gi"}, "limits": {"nvidia.com/gpu": 2}}
     env = {each["name"]: each["value"] for each in container["env"]}
@@ -165,7 +167,8 @@ def test_every_pod_may_fail_at_each_restart_and_resumes_from_a_volume(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = printed(tmp_path, capsys, TWO, "--max-restarts=3", "--grace=100", *TRAIN, "--checkpoint", "ck")
-    job, claim = found["Job"]["spec"], found["PersistentVolumeClaim"]
+    job = found["Job"]["spec"]
+    claim = found["PersistentVolumeClaim"]
     assert (job["backoffLimit"], job["backoffLimitPerIndex"], job["podReplacementPolicy"]) == (6, 3, "Failed")
     ignored = job["podFailurePolicy"]["rules"][0]
     assert (ignored["action"], ignored["onPodConditions"][0]["type"]) == ("Ignore", "DisruptionTarget")

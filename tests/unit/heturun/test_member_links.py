@@ -21,7 +21,11 @@ class Link:
     """Both ends of a connection, with a clock that only its traffic advances. Every third request is held up."""
 
     def __init__(self, latency_s, bytes_per_s):
-        self.latency_s, self.bytes_per_s, self.now, self.requests, self.frames = latency_s, bytes_per_s, 0.0, 0, []
+        self.latency_s = latency_s
+        self.bytes_per_s = bytes_per_s
+        self.now = 0.0
+        self.requests = 0
+        self.frames = []
 
     def send(self, message):
         self.requests += 1
@@ -52,7 +56,8 @@ class Hosts:
     relay_host = None
 
     def __init__(self, uplink):
-        self.uplink, self.asked = uplink, 0
+        self.uplink = uplink
+        self.asked = 0
         self.all = [
             SimpleNamespace(
                 id=name, name=name, ip=ip, launcher_ip=ip, node=Node(host=name, workers=1), speeds=None, memory=None

@@ -31,7 +31,8 @@ READY = HelperState(
 def test_a_coordinator_is_killed_only_if_it_ignores_a_probe_that_reached_its_host(
     reported: str, answers: bool, host_silent_s: float, killed: bool
 ) -> None:
-    control, events = create_autospec(ControlServer, instance=True), list[JobEvent]()
+    control = create_autospec(ControlServer, instance=True)
+    events = list[JobEvent]()
     control.silent_s.return_value = host_silent_s
     monitor = CoordinatorMonitor(control, 2, events.append)
     monitor.handle(Published(2, COORDINATOR, "x:1"), READY, 0.0)
@@ -43,8 +44,10 @@ def test_a_coordinator_is_killed_only_if_it_ignores_a_probe_that_reached_its_hos
 
 
 def test_a_replacement_that_hangs_at_its_start_is_killed_and_the_next_one_is_announced() -> None:
-    control, events = create_autospec(ControlServer, instance=True), list[JobEvent]()
-    monitor, starting = CoordinatorMonitor(control, 2, events.append), replace(READY, incarnation=1, ready=False)
+    control = create_autospec(ControlServer, instance=True)
+    events = list[JobEvent]()
+    monitor = CoordinatorMonitor(control, 2, events.append)
+    starting = replace(READY, incarnation=1, ready=False)
     monitor.handle(Published(2, COORDINATOR, "x:1"), READY, 0.0)
     monitor.remember({"type": "lost", "pipeline": 1})
     monitor.check(starting, 1.0)

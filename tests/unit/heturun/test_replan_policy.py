@@ -43,7 +43,8 @@ def decisions(state: ReplanState, times: list[dict[str, float]]) -> list[tuple[i
 
 
 def test_a_worker_that_stays_slow_is_named_once_the_patience_is_over() -> None:
-    even, slow = {"x": 1.0, "y": 1.0, "z": 1.0}, {"x": 1.0, "y": 3.0, "z": 1.0}
+    even = {"x": 1.0, "y": 1.0, "z": 1.0}
+    slow = {"x": 1.0, "y": 3.0, "z": 1.0}
     assert decisions(training(), [even] * 20 + [slow] * 40) == [
         (50, Decision(Step.PLAN, "y is 3.0 times slower than predicted"))
     ]
@@ -164,10 +165,15 @@ class Simulation:
         self.random = Random(seed)
         self.flaw = self.random.choice([None] * 5 + ["raises", "is killed", "bad host", "never as predicted"])
         self.disks: dict[str, dict[SnapshotId, set[int]]] = {name: {} for name in "abcde"}
-        self.hosts, self.leaving = set("abc"), set[str]()
+        self.hosts = set("abc")
+        self.leaving = set[str]()
         self.state = ReplanState(rules=ReplanRules(max_restarts=seed % 3), paused_at=0.0)
         self.written: dict[SnapshotId, set[int]] = {}
-        self.now, self.step, self.attempt, self.saved, self.trained = 0.0, 0, -1, 0, frozenset[str]()
+        self.now = 0.0
+        self.step = 0
+        self.attempt = -1
+        self.saved = 0
+        self.trained = frozenset[str]()
         self.launches: list[float] = []
         self.seen = Counter[object]()
 
@@ -176,11 +182,13 @@ class Simulation:
         used = frozenset(self.hosts)
         while self.now < self.END_S:
             self.launch(used)
-            before, (cause, host) = self.saved, self.train(used)
+            before = self.saved
+            (cause, host) = self.train(used)
             if cause is None:
                 break
             self.tend(times=1)
-            self.hosts, self.leaving = self.hosts - self.leaving, set()
+            self.hosts = self.hosts - self.leaving
+            self.leaving = set()
             ending = Ending(cause, host, self.saved > before, bool(self.trained) and used != self.trained)
             self.state, decision = self.state.ended(ending, self.now)
             self.seen[decision.step] += 1
@@ -201,7 +209,8 @@ class Simulation:
         assert chosen == max(whole, default=None)
         assert chosen is None or self.written[chosen] == set(range(chosen.parts))
         self.seen["passed over"] += any(chosen is not None and name > chosen for name, _ in held)
-        self.attempt, self.step = self.attempt + 1, 0 if chosen is None else chosen.step
+        self.attempt = self.attempt + 1
+        self.step = 0 if chosen is None else chosen.step
         self.saved, self.state = self.step, self.state.launched(frozenset(self.hosts))
         self.launches.append(self.now)
 
@@ -237,7 +246,8 @@ class Simulation:
 
     def fault(self, used: frozenset[str]) -> tuple[Cause, str] | None:
         """Perhaps let a fault happen, and return it if it ends the attempt. The launcher is on host a."""
-        host, draw = self.random.choice("bcde"), self.random.randrange(40)
+        host = self.random.choice("bcde")
+        draw = self.random.randrange(40)
         if draw < 4:
             self.hosts.add(host)
         elif draw < 6 and host in self.hosts:
@@ -277,7 +287,8 @@ def test_seeded_faults_never_load_an_incomplete_snapshot_or_relaunch_for_ever(se
     seen = Counter[object]()
     for seed in range(sequences):
         simulation = Simulation(seed)
-        runs, flaw = simulation.run(), simulation.flaw
+        runs = simulation.run()
+        flaw = simulation.flaw
         late = [when for when in simulation.launches if when > simulation.FAULTY_S]
         if flaw in ("raises", "is killed"):
             assert not runs and len(simulation.launches) <= 2 * (HOST_LOSSES + WORKER_LOSSES), seed

@@ -46,7 +46,8 @@ def exit_events(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent,
 
 
 def test_failed_helper_ends_the_job_after_its_roles_grace_period() -> None:
-    hasty, patient = Role(command=("x",)), Role(command=("x",), grace_s=9.0)
+    hasty = Role(command=("x",))
+    patient = Role(command=("x",), grace_s=9.0)
     job_state = after(state_with(hasty, patient), *exit_events(2, 3), now=1.0)
     assert job_state.verdict(1.0) == RootCause(2, 3, None)
     job_state = after(state_with(hasty, patient), Published(3, "toy1", "here"), *exit_events(3, 3), now=1.0)

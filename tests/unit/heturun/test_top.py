@@ -300,7 +300,9 @@ def test_unresponsive_process_is_not_polled_again() -> None:
             if self is awake:
                 threading.Thread(target=poller.record_reply, args=(0, [{"asked": self.asked}])).start()
 
-    poller, awake, frozen = StatusPoller(), FakeChannel(), FakeChannel()
+    poller = StatusPoller()
+    awake = FakeChannel()
+    frozen = FakeChannel()
     poller.connected(0, awake)  # type: ignore[arg-type]
     assert poller.poll(within_s=60.0)[0].rows == [{"asked": 1}]
     poller.connected(1, frozen)  # type: ignore[arg-type]
@@ -469,7 +471,8 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
 
 def wait_until_training(folder: Path, job: subprocess.Popen[bytes]) -> JobView:
     """Poll until every worker reports throughput, a peer and a loss; return that snapshot."""
-    deadline, snapshot = time.monotonic() + 120, None
+    deadline = time.monotonic() + 120
+    snapshot = None
     while time.monotonic() < deadline:
         assert job.poll() is None, "it ended"
         found = find_jobs([str(folder)])

@@ -16,7 +16,8 @@ class Coordinator:
     """Fake coordinator that replies immediately with `batch_indices` in order, then with None or the error `last`."""
 
     def __init__(self, batch_indices: list[int], last: Exception | None = None) -> None:
-        self.batch_indices, self.last = batch_indices, last
+        self.batch_indices = batch_indices
+        self.last = last
         self.asked: list[int] = []
 
     def batch_index(self, segment: int, k: int) -> Future[int | None]:

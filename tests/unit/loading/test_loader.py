@@ -412,7 +412,8 @@ def test_workers_read_an_unpicklable_dataset_even_if_the_default_start_method_is
     class Local(Numbers):
         pass
 
-    sampler, before = TrainSampler(size=8, batch_size=4), multiprocessing.get_start_method(allow_none=True)
+    sampler = TrainSampler(size=8, batch_size=4)
+    before = multiprocessing.get_start_method(allow_none=True)
     multiprocessing.set_start_method("spawn", force=True)
     try:
         received = list(MicrobatchFeed(Local(8), sampler, start_microbatch=0, stop_microbatch=2, workers=1))

@@ -62,6 +62,7 @@ def test_the_warning_comes_once_and_only_when_loading_limits_training(
     for _ in range(2):  # two epochs
         for expected, number in zip(range(100), monitor.watch(feed()), strict=True):
             assert number == expected
-            now, busy = now + host_s, busy + busy_s
+            now = now + host_s
+            busy = busy + busy_s
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == warnings and all("loading dominates" in line and " 75 % " in line for line in lines)

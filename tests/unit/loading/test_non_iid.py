@@ -45,9 +45,11 @@ def test_smaller_dirichlet_alpha_gives_more_class_skew() -> None:
 @pytest.mark.parametrize("team", [1, 2])
 def test_every_pipeline_reads_only_its_share(team: int) -> None:
     """Holds for static sharding and for global batch indices dealt round-robin to pipelines or teams."""
-    count, batch = 3, 4 * team
+    count = 3
+    batch = 4 * team
     own = shares(LABELS, count, how="dirichlet:0.1", seed=1)
-    order, size = InterleavedOrder(own, batch_size=batch), whole_batches(len(LABELS), together=count * batch)
+    order = InterleavedOrder(own, batch_size=batch)
+    size = whole_batches(len(LABELS), together=count * batch)
     rounds = size // (count * batch)
     for place, share in enumerate(own):
         static = TrainSampler(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
@@ -59,7 +61,8 @@ def test_every_pipeline_reads_only_its_share(team: int) -> None:
         batch_indices = range(place, 2 * count * rounds, count)
         assert read == [index for batch_index in batch_indices for plan in mates for index in plan.indices(batch_index)]
         assert set(read) <= set(share.tolist())
-        first, second = read[: len(read) // 2], read[len(read) // 2 :]
+        first = read[: len(read) // 2]
+        second = read[len(read) // 2 :]
         assert len(set(first)) == len(first) and first != second, "once an epoch, in another order in each"
 
 

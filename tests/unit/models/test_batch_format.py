@@ -56,7 +56,8 @@ def ramp(*shape):
     ],
 )
 def test_a_batch_comes_back_with_its_types_and_values(make):
-    sender, receiver = BatchFormat(make(2)), BatchFormat(make(2))
+    sender = BatchFormat(make(2))
+    receiver = BatchFormat(make(2))
     for size in (1, 2, 3):
         assert repr(receiver.unflatten(tuple(map(torch.clone, sender.flatten(make(size)))))) == repr(make(size))
 
@@ -105,7 +106,8 @@ def packed(rows):
 @pytest.mark.parametrize("stream", [False, True])
 def test_with_data_a_sample_is_a_real_batch_that_has_something_to_count(stream):
     rows = [torch.zeros(1), *(torch.ones(n) for n in range(2, 9))]
-    source, state = iter(rows) if stream else rows, torch.get_rng_state()
+    source = iter(rows) if stream else rows
+    state = torch.get_rng_state()
     data = prepare_data(nn.Identity(), source, collate=packed, count=lambda batch: batch["x"].sum())
     for size in (1, 5, 20):
         batch = data.batches.unflatten(data.batches.sample(size))

@@ -81,7 +81,8 @@ def test_three_stages_have_the_loss_gradients_and_state_of_the_whole_model(name)
     ends = sorted({0, len(blocks) // 3, 2 * len(blocks) // 3, len(blocks)})
     stages = [fused(blocks[start:stop]) for start, stop in pairwise(ends)]
     for seed, (samples, other, training, autocast) in enumerate(SITUATIONS):
-        batch, tolerance = family.batch(samples, other), 3e-2 if autocast else 2e-5
+        batch = family.batch(samples, other)
+        tolerance = 3e-2 if autocast else 2e-5
         for module in (reference, *blocks):
             module.train(training).zero_grad()
         with torch.autocast("cpu", torch.bfloat16) if autocast else nullcontext():
@@ -104,8 +105,10 @@ def test_three_stages_have_the_loss_gradients_and_state_of_the_whole_model(name)
 
 def test_cutting_leaves_the_model_and_the_random_state_as_they_were():
     family = FAMILIES["efficientnet"]
-    model, batch = family.model().eval(), family.batch(2, False)
-    state, random_state = copy.deepcopy(model.state_dict()), torch.get_rng_state()
+    model = family.model().eval()
+    batch = family.batch(2, False)
+    state = copy.deepcopy(model.state_dict())
+    random_state = torch.get_rng_state()
     cut(model, batch)
     torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
     assert torch.equal(torch.get_rng_state(), random_state)
@@ -163,7 +166,8 @@ def test_extra_metrics_of_the_loss_function_are_returned_after_the_loss():
         scores = model(batch[0])
         return F.cross_entropy(scores, batch[1]), {"accuracy": (scores.argmax(1) == batch[1]).float().mean()}
 
-    model, batch = FAMILIES["per_sample"].model(), vectors(16, False)
+    model = FAMILIES["per_sample"].model()
+    batch = vectors(16, False)
     layered = cut(model, batch, loss=loss)
     tensors = batch
     for block in build_blocks(layered, 0, len(layered.blocks), 0):

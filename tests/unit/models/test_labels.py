@@ -24,7 +24,8 @@ def loss_over_microbatches(criterion, scores, labels):
 @pytest.mark.parametrize("dtype", [torch.int64, torch.int32, torch.int8, torch.float16, torch.float64])
 @pytest.mark.parametrize("column", [False, True])
 def test_class_indices_with_ignored_labels_match_cross_entropy(more, dtype, column):
-    scores, classes = torch.randn(6, 4, *more, requires_grad=True), torch.randint(4, (6, *more))
+    scores = torch.randn(6, 4, *more, requires_grad=True)
+    classes = torch.randint(4, (6, *more))
     classes.view(-1)[::3] = classes[0] = -100
     labels = (classes[:, None] if column else classes).to(dtype)
     loss, means = loss_over_microbatches(Classification(label_smoothing=0.1, top_k=(1, 2)), scores, labels)
@@ -47,7 +48,8 @@ def test_unsigned_labels_are_never_ignored(labels):
 @pytest.mark.parametrize("more", [(), (2, 3)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_floats_of_the_scores_shape_are_probabilities(more, dtype):
-    scores, labels = torch.randn(6, 4, *more), torch.randn(6, 4, *more).softmax(1)
+    scores = torch.randn(6, 4, *more)
+    labels = torch.randn(6, 4, *more).softmax(1)
     loss, means = loss_over_microbatches(Classification(label_smoothing=0.1), scores, labels.to(dtype))
     expected = F.cross_entropy(scores, labels, label_smoothing=0.1)
     torch.testing.assert_close(loss, expected)
@@ -84,6 +86,7 @@ def test_a_replica_without_masked_tokens_adds_none_to_the_count():
     ],
 )
 def test_invalid_labels_are_rejected(shape, labels, said):
-    criterion, targets = Classification(), (torch.tensor(labels),)
+    criterion = Classification()
+    targets = (torch.tensor(labels),)
     with pytest.raises(UserError, match=said):
         criterion((torch.zeros(shape),), targets, criterion.count(targets))

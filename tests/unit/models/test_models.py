@@ -30,7 +30,8 @@ from pipeline.zoo.mlp import mlp
 
 def gathered(model: LayeredModel, cut: tuple[int, ...], seed: int) -> dict[str, Tensor]:
     """The whole state dict, built stage by stage as separate processes would build it."""
-    state, start = {}, 0
+    state = {}
+    start = 0
     for count in cut:
         state |= full_state(model, build_blocks(model, start, start + count, seed), start=start)
         start += count
@@ -53,7 +54,8 @@ def same(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
 
 @pytest.mark.parametrize("name", ["resnet18", "resnet50"])
 def test_gathered_weights_load_strictly_into_torchvision_and_back(name):
-    model, reference = make_model(name), getattr(torchvision.models, name)()
+    model = make_model(name)
+    reference = getattr(torchvision.models, name)()
     reference.load_state_dict(gathered(model, (5, len(model.blocks) - 5), 0), strict=True)
     other = build_blocks(model, 0, len(model.blocks), 1)
     load_full_state(model, other, reference.state_dict())
@@ -72,7 +74,8 @@ def test_every_resnet_has_torchvisions_names_shapes_and_parameter_count(name):
 
 
 def test_chained_imagenet_blocks_equal_torchvision_exactly_in_eval():
-    model, reference = make_model("resnet50"), torchvision.models.resnet50()
+    model = make_model("resnet50")
+    reference = torchvision.models.resnet50()
     whole = build_whole(model, 3).eval()
     reference.load_state_dict(full_state(model, list(whole.links)))
     images = torch.randn(1, 3, 64, 64, generator=torch.Generator().manual_seed(1))
@@ -80,10 +83,8 @@ def test_chained_imagenet_blocks_equal_torchvision_exactly_in_eval():
 
 
 def test_chained_cifar_blocks_have_torchvisions_gradients_and_statistics_in_training():
-    model, reference = (
-        make_model("resnet18", num_classes=10, stem="cifar"),
-        cifar_torchvision("resnet18", 10),
-    )
+    model = make_model("resnet18", num_classes=10, stem="cifar")
+    reference = cifar_torchvision("resnet18", 10)
     whole = build_whole(model, 3)
     reference.load_state_dict(full_state(model, list(whole.links)))
     images = torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(1))
@@ -100,7 +101,8 @@ def test_no_resnet_block_writes_to_its_input(stem):
     tensors = model.sample(2)
     for module in build_blocks(model, 0, len(model.blocks), 0):
         inputs = tuple(tensor.detach() for tensor in tensors)
-        versions, before = [t._version for t in inputs], copy.deepcopy(inputs)
+        versions = [t._version for t in inputs]
+        before = copy.deepcopy(inputs)
         tensors = as_tuple(module(*inputs))
         assert [t._version for t in inputs] == versions
         assert all(map(torch.equal, inputs, before))
@@ -115,7 +117,8 @@ def test_zero_init_residual_makes_each_block_start_as_the_identity():
 
 def test_initialisation_follows_torchvisions_distribution():
     model = make_model("resnet18")
-    state, reference = gathered(model, (10,), 0), torchvision.models.resnet18().state_dict()
+    state = gathered(model, (10,), 0)
+    reference = torchvision.models.resnet18().state_dict()
     for name in ["conv1.weight", "layer2.0.conv1.weight", "layer4.1.conv2.weight", "fc.weight"]:
         assert float(state[name].std()) == pytest.approx(float(reference[name].std()), rel=0.05), name
     assert torch.equal(state["bn1.weight"], torch.ones(64))
@@ -132,7 +135,8 @@ def test_initial_weights_do_not_depend_on_the_partition(cut):
 
 def test_another_seed_gives_other_weights_and_two_equal_blocks_differ():
     model = make_model("mlp", inputs=4, width=4, depth=3, num_classes=4)
-    first, other = gathered(model, (3,), 0), gathered(model, (3,), 1)
+    first = gathered(model, (3,), 0)
+    other = gathered(model, (3,), 1)
     assert not torch.equal(first["layer0.linear.weight"], other["layer0.linear.weight"])
     assert not torch.equal(first["layer0.linear.weight"], first["layer1.linear.weight"])
 
@@ -216,10 +220,8 @@ def test_bert_losses_of_microbatches_add_up_though_their_masked_tokens_differ(si
     outputs, targets = bert_batch(sum(sizes), seed)
     criterion = BertPretraining()
     counts = criterion.count(targets)
-    total, sums = (
-        0.0,
-        dict.fromkeys(["samples", "lm", "masked", "ns", "correct", "ns_correct"], 0.0),
-    )
+    total = 0.0
+    sums = dict.fromkeys(["samples", "lm", "masked", "ns", "correct", "ns_correct"], 0.0)
     splits = [tensor.split(sizes) for tensor in (*outputs, *targets)]
     for scores, sentence, labels, follows in zip(*splits, strict=True):
         loss, parts = criterion((scores, sentence), (labels, follows), counts)
@@ -252,7 +254,8 @@ def test_a_batch_without_masked_tokens_has_a_finite_loss():
 
 
 def test_the_loss_is_float32_under_autocast():
-    scores, labels = torch.randn(4, 5).bfloat16(), torch.tensor([0, 1, 2, 3])
+    scores = torch.randn(4, 5).bfloat16()
+    labels = torch.tensor([0, 1, 2, 3])
     criterion = Classification()
     with torch.autocast("cpu", dtype=torch.bfloat16):
         loss, _ = criterion((scores,), (labels,), criterion.count((labels,)))

@@ -172,7 +172,8 @@ class FakeClock:
 class _Tick(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x: Tensor, clock: FakeClock, seconds: float) -> Tensor:
-        ctx.clock, ctx.seconds = clock, seconds
+        ctx.clock = clock
+        ctx.seconds = seconds
         clock.now += seconds
         return x.clone()
 
@@ -187,7 +188,9 @@ class Slow(nn.Module):
 
     def __init__(self, clock: FakeClock, seconds: list[float]) -> None:
         super().__init__()
-        self.clock, self.seconds, self.calls = clock, seconds, count()
+        self.clock = clock
+        self.seconds = seconds
+        self.calls = count()
         self.weight = nn.Parameter(torch.ones(3))
 
     def forward(self, x: Tensor, mask: Tensor) -> tuple[Tensor, Tensor]:
@@ -264,7 +267,8 @@ def test_profiling_works_for_every_model_kind_and_preserves_rng_state(name, opti
 
 
 def test_a_criterion_serves_as_the_profiles_loss():
-    criterion, labels = Classification(), (torch.tensor([0, 1]),)
+    criterion = Classification()
+    labels = (torch.tensor([0, 1]),)
     costs = profile_blocks(
         MLP,
         batch=2,

@@ -49,7 +49,8 @@ def test_profiling_a_cut_model_leaves_its_weights_alone(habit):
 
 @pytest.mark.parametrize("measure", [profile, partial(block_sizes, batch=2), lambda model: SizeProbe(model).sizes(2)])
 def test_measuring_blocks_that_cannot_be_copied_leaves_no_trace(measure):
-    parts, calls = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2)), []
+    parts = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
+    calls = []
 
     def hook(layer, inputs, output):
         calls.append(1)
@@ -75,7 +76,8 @@ def test_state_in_a_librarys_objects_and_on_parameters_is_restored():
     class Repacking(nn.Linear):
         def forward(self, x):
             if not self.weight.note.is_packed:
-                self.weight.data, self.weight.is_repacked = -self.weight.data, True
+                self.weight.data = -self.weight.data
+                self.weight.is_repacked = True
                 self.weight.note.is_packed = True
             return super().forward(x)
 

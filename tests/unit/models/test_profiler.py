@@ -311,7 +311,8 @@ def test_synchroniser_state_is_counted_only_with_several_replicas(tmp_path: Path
         world: Any = SimpleNamespace(
             device=torch.device("cpu"), places=[], size=pipelines, num_pipelines=pipelines, num_stages=1
         )
-        settings, sizes = tiny_settings(tmp_path, sync="motef"), Sizes(costs, ())
+        settings = tiny_settings(tmp_path, sync="motef")
+        sizes = Sizes(costs, ())
         (memory,) = MemoryModel(task, world).estimate(settings, PipelineSpec(stages=1), [len(costs)], sizes)
         return memory.communication / memory.weights
 
@@ -382,7 +383,8 @@ BLOCK = BlockCost("b", 1.0, 2.0, output_bytes=10, parameter_bytes=1000, activati
 def memories(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any) -> list[WorkerMemory]:
     """Estimate the memory of every worker of a pipeline with two blocks per stage."""
     shape = PipelineSpec(stages=stages, **known)
-    costs, counts = [block] * 2 * stages, [2] * stages
+    costs = [block] * 2 * stages
+    counts = [2] * stages
     workers = range(shape.workers)
     return [estimate_memory(costs, counts, SCHEDULES[schedule], shape, worker, input_bytes=10) for worker in workers]
 
@@ -408,7 +410,8 @@ def test_sync_point_buffers_and_activations_are_not_counted_together(activations
 
 @pytest.mark.parametrize("activations", [100_000, 30])
 def test_buckets_count_as_the_gradients_at_every_moment(activations: int) -> None:
-    blocks, spec = [replace(BLOCK, activation_bytes=activations)] * 4, PipelineSpec(stages=1)
+    blocks = [replace(BLOCK, activation_bytes=activations)] * 4
+    spec = PipelineSpec(stages=1)
     found = estimate_memory(blocks, [4], SCHEDULES["gpipe"], spec, 0, footprint=BUCKETS)
     assert found.gradients == found.weights and not found.communication
 
@@ -417,7 +420,8 @@ def test_tied_parameter_has_one_optimizer_state_and_buffers_on_both_workers() ->
     """Counting it twice overestimates BERT on one stage by a quarter."""
     config = '{"hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 200}'
     model = make_model("bert", config=config)
-    costs, embeddings = guessed_sizes(model, batch=1), 200 * 8 * 4
+    costs = guessed_sizes(model, batch=1)
+    embeddings = 200 * 8 * 4
     assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
     estimated = partial(estimate_memory, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
@@ -498,7 +502,8 @@ def test_memory_estimate_is_within_five_percent_of_the_measured_peak(job: dict[s
     ],
 )
 def test_shape_based_sizes_match_profiled_sizes(name: str, options: dict[str, Any]) -> None:
-    model, criterion = make_model(name, **options), BertPretraining() if name == "bert" else Classification()
+    model = make_model(name, **options)
+    criterion = BertPretraining() if name == "bert" else Classification()
     labels = torch.tensor([1, 0])
     targets = (torch.full((2, 128), 3), labels) if name == "bert" else (labels,)
 
@@ -507,6 +512,7 @@ def test_shape_based_sizes_match_profiled_sizes(name: str, options: dict[str, An
 
     profiled = partial(profile_blocks, model, batch=2, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0)
     assert block_sizes(model, batch=2) == [replace(cost, forward_s=0.0, backward_s=0.0) for cost in profiled()]
-    estimated, measured = block_sizes(model, batch=2, loss=loss), profiled(loss=loss)
+    estimated = block_sizes(model, batch=2, loss=loss)
+    measured = profiled(loss=loss)
     assert estimated is not None and estimated[-1].activation_bytes == measured[-1].activation_bytes
     assert estimated[-1].workspace_bytes == pytest.approx(measured[-1].workspace_bytes, rel=0.1)

@@ -84,7 +84,8 @@ def test_the_optimiser_step_counts_once_per_update(words, counts):
 
 def test_averaging_counts_only_where_a_cpu_does_it():
     size = 12 * 10**9  # 6 s
-    heavy, two = with_last(parameter_bytes=size), grid(2, 2)
+    heavy = with_last(parameter_bytes=size)
+    two = grid(2, 2)
     assert costs_of(heavy, two).balanced() == (4, 2)
     assert costs_of(heavy, grid(2, 1)).balanced() == (3, 3)
     assert costs_of(heavy, two, conditions=replace(CPU, device="a card")).balanced() == (3, 3)
@@ -142,11 +143,15 @@ def test_training_simulate_and_plan_choose_the_same_partition(tmp_path):
     blocks = tuple(
         BlockCost(name, 0.001, 0.002, 1000, size, update_s=size / 4e9) for name, size in blocks_and_sizes(model)
     )
-    profile, path = Profile(conditions_of(model, batch=32, device="cpu"), blocks), tmp_path / "p.json"
+    profile = Profile(conditions_of(model, batch=32, device="cpu"), blocks)
+    path = tmp_path / "p.json"
     save_profile(path, profile)
     argv = f"--batch-size 32 --pipeline pipedream --sync allreduce --profile {path}".split()
-    options, layout, task = settings_of("train_resnet.py", argv), grid(2, 2), replace(tiny_task(), model=model)
-    world, cache = world_of(layout), ProfileCache(options, task, torch.device("cpu"))
+    options = settings_of("train_resnet.py", argv)
+    layout = grid(2, 2)
+    task = replace(tiny_task(), model=model)
+    world = world_of(layout)
+    cache = ProfileCache(options, task, torch.device("cpu"))
     trained = balanced_partition(options, task, world, profile=cache, memory=MemoryModel(task, world))
     offers = [AvailableDevice(device) for row in layout.stages for device in row]
     problem = build_problem(

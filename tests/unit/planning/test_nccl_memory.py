@@ -25,7 +25,8 @@ def tied_problem(stages):
 def estimates_of_a_run(stages, **options):
     problem = tied_problem(stages)
     spec = PipelineSpec(stages=stages, ties=((0, stages - 1),), **options)
-    costs, counts = problem.kinds[0].costs[1], (1,) * stages
+    costs = problem.kinds[0].costs[1]
+    counts = (1,) * stages
     return tuple(
         estimate_memory(costs, counts, SCHEDULES["pipedream"], spec, worker, tied=problem.tied).total
         for worker in range(stages)

@@ -102,7 +102,8 @@ def all_assignments(devices: int) -> Iterator[Assignment]:
 
 def brute_force(asked: Problem) -> float:
     """Return the best batches per second by exhaustive search; a pipeline runs at its slowest stage's speed."""
-    fastest, blocks = 0.0, asked.num_blocks
+    fastest = 0.0
+    blocks = asked.num_blocks
     tables = {strategy: CostTables(asked, strategy) for strategy in asked.strategies}
     seen = set()
     for assignment in all_assignments(len(asked.devices)):
@@ -113,7 +114,8 @@ def brute_force(asked: Problem) -> float:
         stages = len(assignment)
         for strategy in asked.strategies:
             needs = tables[strategy].needs(stages, replicas=len(kinds)).tolist()
-            seconds, memory_limit = tables[strategy].seconds.tolist(), tables[strategy].memory_limit.tolist()
+            seconds = tables[strategy].seconds.tolist()
+            memory_limit = tables[strategy].memory_limit.tolist()
             for inner in combinations(range(1, blocks), stages - 1):
                 cut = list(zip((0, *inner), (*inner, blocks), strict=True))
                 slowest = [
@@ -191,7 +193,8 @@ def test_search_is_at_least_as_fast_as_hetpipe_policies(between_hosts_s: float) 
 @pytest.mark.parametrize("recompute", [False, True])
 def test_memory_bound_is_conservative_and_within_30_percent(strategy: Strategy, recompute: bool) -> None:
     asked = replace(problem([3, 1, 2, 4, 2, 2], [1.0], [strategy]), recompute=recompute)
-    counts, blocks = (2, 1, 3), asked.kinds[0].costs[strategy.microbatches]
+    counts = (2, 1, 3)
+    blocks = asked.kinds[0].costs[strategy.microbatches]
     needs = CostTables(asked, strategy).needs(3, replicas=2)
     shape = PipelineSpec(
         stages=3, microbatches=strategy.microbatches, replicas=1 + strategy.shared, mixing=1 - strategy.shared
@@ -212,7 +215,8 @@ def test_memory_bound_is_conservative_and_within_30_percent(strategy: Strategy, 
 def test_tied_parameter_crosses_the_link_twice_per_update() -> None:
     """Its gradient travels one way and its new value the other."""
     asked = problem([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
-    two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
+    two_stages = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0)
+    given = settings_of("train_bert.py", [])
     slow = LinkSpeed(0.0, 1e6)
     found = simulate_proposal(
         given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages

@@ -59,10 +59,12 @@ BLOCKS = "--emulate 1,2,0.001 --emulate-blocks 6 --batch-size 16 --momentum 0 --
 def test_packing_matches_brute_force(seconds, devices):
     speeds, memory = zip(*devices, strict=True)
     asked = problem(seconds, speeds, [FREE], memory=memory)
-    tables, best = CostTables(asked, FREE), 0.0
+    tables = CostTables(asked, FREE)
+    best = 0.0
 
     def fastest(members, replicas):
-        needs, found = tables.needs(len(members), replicas=replicas), 0.0
+        needs = tables.needs(len(members), replicas=replicas)
+        found = 0.0
         for order, cuts in product(permutations(members), combinations(range(1, len(seconds)), len(members) - 1)):
             stages = list(enumerate(zip(order, pairwise((0, *cuts, len(seconds))), strict=True)))
             if all(needs[stage, i, j] <= memory[device] for stage, (device, (i, j)) in stages):
@@ -241,7 +243,8 @@ def test_a_slow_link_gets_one_pipeline_on_each_side_and_rounds_that_it_can_hide(
     assert [{device.host for device in each} for each in layout.pipelines] == [{"w0"}, {"w1"}], report
     assert (layout.depths, chosen.partition, chosen.global_batch_size(2)) == ((1, 3), "12/4,4,4", 64)
     assert chosen.streams and chosen.microbatch_counts[0] >= chosen.microbatch_counts[1], report
-    update_s, share = 64 / float(report.splitlines()[1].split()[1]), 0.254 if chosen.outer == "diloco" else 0.02
+    update_s = 64 / float(report.splitlines()[1].split()[1])
+    share = 0.254 if chosen.outer == "diloco" else 0.02
     assert 10.8e9 * share / chosen.fragments / 12.5e6 < chosen.overlap_steps * update_s
 
 

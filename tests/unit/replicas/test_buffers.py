@@ -34,7 +34,8 @@ def cut_stage(module):
 
 def exchange(stages, lost=()):
     """Return whether each replica that is not `lost` succeeded, and the bytes of each message with values."""
-    queues, sent = defaultdict(Queue), []
+    queues = defaultdict(Queue)
+    sent = []
     group = Group(1, tuple(range(len(stages))))
     for sender in group.members:
         for receiver in group.members:

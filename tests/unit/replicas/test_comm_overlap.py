@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 import torch
@@ -129,7 +129,8 @@ def test_forward_waits_for_gradients_block_by_block() -> None:
 
 def test_wait_inside_a_forward_is_recorded_as_a_separate_span() -> None:
     """The wait does not count as busy time either."""
-    stage, spans = stage_of(), []
+    stage = stage_of()
+    spans = []
     inputs, targets = classification_batch(0)
     hooks = Hooks(
         inputs=lambda microbatch: inputs,
@@ -154,7 +155,8 @@ def test_wait_inside_a_forward_is_recorded_as_a_separate_span() -> None:
 
 def test_concurrent_state_copy_sees_the_complete_update() -> None:
     """Another thread copies the weights while the forward is halfway through the model."""
-    stage, plain = stage_of(), stage_of()
+    stage = stage_of()
+    plain = stage_of()
     reducer = LazyReducer(stage.weights)
     for each in (stage, plain):
         step(each, 0)
@@ -189,7 +191,10 @@ def test_concurrent_state_copy_sees_the_complete_update() -> None:
 class SingleReplicaGroups:
     """A fake coordinator client for a job with a single replica."""
 
-    live, fenced, generations, lost_servers = (0,), False, {}, frozenset[int]()
+    live = (0,)
+    fenced = False
+    generations: ClassVar[dict] = {}
+    lost_servers = frozenset[int]()
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         future: Future[Group] = Future()
@@ -207,7 +212,9 @@ class StallingStore(ShardStore):
 
     def __init__(self, stage: Stage, stream: str) -> None:
         super().__init__()
-        self._stream, self._left, self._go_on = stream, 2, threading.Event()
+        self._stream = stream
+        self._left = 2
+        self._go_on = threading.Event()
         stage.chunks[0].blocks[0].module.register_forward_hook(lambda *_: self._go_on.set())
 
     def ask(self) -> None:
@@ -226,10 +233,8 @@ class StallingStore(ShardStore):
 def connected_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]]:
     """Connect a single replica to a server with `store`; yield its context and a background runner."""
     with communicators(1) as (p2p,):
-        there, runner = (
-            TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S),
-            ThreadRunner("exchanging", longest_s=PATIENCE_S),
-        )
+        there = TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S)
+        runner = ThreadRunner("exchanging", longest_s=PATIENCE_S)
         serve(there, store)
         p2p.set_peers({server(0): there.address}, {}, 0)
         yield CommContext(SingleReplicaGroups(), p2p, MixStats(), 0, 0, shares=(1.0,)), runner
@@ -245,7 +250,8 @@ def sync_with(stage: Stage, kind: str) -> BaseSynchroniser:
 
 
 def test_forward_starts_with_the_first_slices_of_the_mean_gradient() -> None:
-    stage, plain = stage_of(), stage_of()
+    stage = stage_of()
+    plain = stage_of()
     store = StallingStore(stage, "mean")
     with connected_to(store) as (comm_context, runner):
         sync = sync_with(stage, "dist_sync")
@@ -274,7 +280,8 @@ def test_forward_starts_with_the_first_slices_of_the_servers_weights() -> None:
         stage = stage_of(GradientStash)
         store = StallingStore(stage, "step") if kind is ReceivingMixer else ShardStore()
         with connected_to(store) as (comm_context, runner):
-            vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
+            vector = StageVector(stage, gradients=True)
+            sync = sync_with(stage, "dist_async")
             background = runner if kind is ReceivingMixer else InlineRunner()
             mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=background)
             for number in range(3):
@@ -306,9 +313,12 @@ def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[
 
     With `late` None, no gradient is sent early.
     """
-    stage, store, parts = stage_of(GradientStash), CountingStore(), []
+    stage = stage_of(GradientStash)
+    store = CountingStore()
+    parts = []
     with connected_to(store) as (comm_context, runner):
-        vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
+        vector = StageVector(stage, gradients=True)
+        sync = sync_with(stage, "dist_async")
 
         def early(send: Any) -> EarlyGradients:
             return EarlyGradients(stage.weights, vector, late=late, send=send, background=runner)

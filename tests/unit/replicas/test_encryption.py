@@ -21,13 +21,15 @@ from tests.unit.replicas.test_p2p import KEY, averages, communicators, run_concu
 
 PATTERN = b"TOP?" * 8
 HANDSHAKE_BYTES = 64  # from the client
-HELLO_BYTES, HEADER_BYTES = 9 + 16, 33 + 16
+HELLO_BYTES = 9 + 16
+HEADER_BYTES = 33 + 16
 
 
 @contextlib.contextmanager
 def relay(address, *, flip=None):
     """Forward one connection to `address`; yield the relay's address and what the client has sent."""
-    heard, listener = bytearray(), socket.create_server(("127.0.0.1", 0))
+    heard = bytearray()
+    listener = socket.create_server(("127.0.0.1", 0))
 
     def forward(source, target, log):
         with contextlib.suppress(OSError):
@@ -108,7 +110,8 @@ def test_an_outsider_cannot_turn_encryption_off():
     "sizes", [(), (0, 1), (RECORD_BYTES,), (7, RECORD_BYTES - 7, 0, 1), (5, 2 * RECORD_BYTES, 3), (100,) * 3000]
 )
 def test_pieces_arrive_whole(sizes):
-    pieces, received = [os.urandom(size) for size in sizes], [bytearray(4), bytearray(sum(sizes))]
+    pieces = [os.urandom(size) for size in sizes]
+    received = [bytearray(4), bytearray(sum(sizes))]
     ours, theirs = socket.socketpair()
     with ours, theirs:
         client, server = (EncryptedWire(sock, KEY, b"nonces", is_client=sock is ours) for sock in (ours, theirs))

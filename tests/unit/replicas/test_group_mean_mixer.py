@@ -37,8 +37,11 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="segments need Lin
 
 def order_of_requests(backwards_s: Sequence[float], *, accumulate: int = 1, asks_early: bool = True) -> str:
     """Train with backward passes of these durations, and return the order of them (B) and of the requests (J)."""
-    job, events, clock = small_job(), list[str](), [0.0]
-    stage, context = plain_stage(job), comm_context(Room(1), 0)
+    job = small_job()
+    events = list[str]()
+    clock = [0.0]
+    stage = plain_stage(job)
+    context = comm_context(Room(1), 0)
     groups: Any = context.groups
     ready = groups.ready
 
@@ -84,7 +87,8 @@ def test_replica_that_has_paused_in_a_backward_asks_late_for_a_while() -> None:
 def trained(folder: Path, **values: Any) -> dict[tuple[int, int, int], Tensor]:
     """Return (stage, pipeline, epoch) -> that replica's weights before the average that ends the epoch."""
     options: dict[str, Any] = {"pipelines": 2, "task": {"train_size": 96}, "validate_every": 0, **values}
-    weights, average = {}, ElasticReplicas._average
+    weights = {}
+    average = ElasticReplicas._average
 
     def record(replicas: ElasticReplicas, local: list[Tensor]) -> Any:
         weights[replicas._group.stage, replicas._group.pipeline, replicas.segment] = torch.cat(local)

@@ -16,7 +16,9 @@ from tests.helpers.log_capture import logged_lines
 
 class Client:
     def __init__(self, *, accepts: bool) -> None:
-        self.accepts, self.fenced, self.reports = accepts, False, 0
+        self.accepts = accepts
+        self.fenced = False
+        self.reports = 0
 
     def diverged(self) -> Future[None]:
         self.reports, self.fenced = self.reports + 1, self.accepts

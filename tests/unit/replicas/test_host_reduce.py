@@ -36,9 +36,12 @@ class Job:
     """Ranks as threads: `hosts` has a letter for each, and `stages` a number."""
 
     def __init__(self, hosts, *, stages=None, disabled=()):
-        self.hosts, self.stages, self.disabled = hosts, stages or [0] * len(hosts), disabled
+        self.hosts = hosts
+        self.stages = stages or [0] * len(hosts)
+        self.disabled = disabled
         self.groups = []
-        self._barrier, self._values = threading.Barrier(len(hosts), timeout=60), [None] * len(hosts)
+        self._barrier = threading.Barrier(len(hosts), timeout=60)
+        self._values = [None] * len(hosts)
         self._store = dist.HashStore()
 
     def rendezvous(self, rank):
@@ -118,7 +121,8 @@ def test_each_stage_decides_for_itself_and_averages_only_its_own_replicas():
 
 @pytest.mark.parametrize("failing", ["create", "create_pipe", "attach", "open_pipe"])
 def test_if_one_replica_cannot_share_all_fall_back_with_one_line(failing, monkeypatch, capsys):
-    real, first = getattr(rendezvous, failing), threading.Lock()
+    real = getattr(rendezvous, failing)
+    first = threading.Lock()
 
     def fail_once(*arguments, **options):
         if first.acquire(blocking=False):
@@ -140,7 +144,8 @@ def open_segments():
 
 
 def test_closing_frees_the_segments():
-    before, members = open_segments(), Job("aa").connect()
+    before = open_segments()
+    members = Job("aa").connect()
     assert len(open_segments() - before) == 2
     for member in members:
         member.close()
@@ -172,7 +177,8 @@ def test_more_signals_than_a_pipe_holds_are_not_lost():
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 4096)
         return pipe
 
-    job, count = Job("aa"), 700
+    job = Job("aa")
+    count = 700
     with mock.patch.object(rendezvous, "create_pipe", small_pipe):
         members = job.connect([BucketSpec(1, torch.float32)] * count)
 
@@ -221,7 +227,9 @@ def backward(weights, loss):
 
 @pytest.mark.parametrize("microbatches", [1, 3])
 def test_the_reducer_gives_the_mean_of_plain_accumulated_gradients(microbatches):
-    job, models, plain = Job("aa"), [Mixed(), Mixed()], [Mixed(), Mixed()]
+    job = Job("aa")
+    models = [Mixed(), Mixed()]
+    plain = [Mixed(), Mixed()]
     weights, reducers = reducers_of(job, models)
 
     def update(rank):
@@ -245,7 +253,8 @@ def test_the_reducer_gives_the_mean_of_plain_accumulated_gradients(microbatches)
 
 
 def test_gradients_accumulate_in_shared_memory_and_not_in_a_second_copy():
-    job, models = Job("aa"), [Mixed(), Mixed()]
+    job = Job("aa")
+    models = [Mixed(), Mixed()]
     weights, _reducers = reducers_of(job, models)
     backward(weights[0], models[0](0, 0))
     address = weights[0].gradients[weights[0].slot_of["image"]].data_ptr()
@@ -255,7 +264,8 @@ def test_gradients_accumulate_in_shared_memory_and_not_in_a_second_copy():
 
 
 def test_a_gradient_for_a_bucket_that_has_left_is_refused():
-    job, models = Job("aa"), [nn.Linear(4, 4, bias=False) for _ in range(2)]
+    job = Job("aa")
+    models = [nn.Linear(4, 4, bias=False) for _ in range(2)]
     _weights, reducers = reducers_of(job, models)
     reducers[0].open()
     models[0](torch.ones(4)).sum().backward()

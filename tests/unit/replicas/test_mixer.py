@@ -55,8 +55,12 @@ class VirtualNetwork:
     """One replica's fake coordinator client and peer-to-peer communicator."""
 
     def __init__(self, room: Room, pipeline: int, error: Exception | None = None) -> None:
-        self.room, self.pipeline, self.error = room, pipeline, error
-        self.live, self.fenced, self.generations = room.live, False, dict.fromkeys(room.live, 0)
+        self.room = room
+        self.pipeline = pipeline
+        self.error = error
+        self.live = room.live
+        self.fenced = False
+        self.generations = dict.fromkeys(room.live, 0)
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         answer: Future[Group] = Future()
@@ -94,7 +98,8 @@ class Weights:
     """A stand-in for `StageVector` that needs no stage."""
 
     def __init__(self, x: Tensor) -> None:
-        self.x, self.size = x, x.numel()
+        self.x = x
+        self.size = x.numel()
 
     def read(self) -> Tensor:
         return self.x.clone()
@@ -145,7 +150,8 @@ def mean(all_weights: list[Weights]) -> Tensor:
 
 
 def test_blocking_replicas_are_equal_after_a_group_of_all() -> None:
-    room, models = Room(3), replicas(3)
+    room = Room(3)
+    models = replicas(3)
     before = mean(models)
     mixers = [
         mixer_of(weights, PartialReduce(timing="blocking"), comm_context(room, n)) for n, weights in enumerate(models)
@@ -167,7 +173,8 @@ def test_step_without_an_average_keeps_the_weights() -> None:
 @pytest.mark.parametrize("error", [GroupBroken(1), Fenced("away")])
 def test_broken_group_keeps_the_weights(error: Exception) -> None:
     (weights,) = replicas(1)
-    before, broken = weights.read(), comm_context(Room(2), 0, error)
+    before = weights.read()
+    broken = comm_context(Room(2), 0, error)
     mixer = mixer_of(weights, PartialReduce(timing="blocking"), broken)
     step(mixer, weights)
     assert torch.equal(weights.x, before)
@@ -175,7 +182,8 @@ def test_broken_group_keeps_the_weights(error: Exception) -> None:
 
 
 def test_overlapped_corrections_come_later_and_preserve_the_mean() -> None:
-    room, models = Room(2), replicas(2)
+    room = Room(2)
+    models = replicas(2)
     before = mean(models)
     mixers = [
         mixer_of(weights, PartialReduce(timing="background"), comm_context(room, n)) for n, weights in enumerate(models)
@@ -199,7 +207,8 @@ class RecordingMomentum:
     """A momentum policy that only records the weights before the update and after mixing."""
 
     def __init__(self, weights: Weights) -> None:
-        self._weights, self.ways = weights, list[list[Tensor]]()
+        self._weights = weights
+        self.ways = list[list[Tensor]]()
 
     def before(self) -> None:
         self.ways.append([self._weights.read()])
@@ -211,7 +220,10 @@ class RecordingMomentum:
 @pytest.mark.parametrize("sync", [PartialReduce(), LocalSgd(LocalSteps(local_steps=2))], ids=["preduce", "local_sgd"])
 def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(sync: BaseSynchroniser) -> None:
     """A replica's NCCL round would queue behind a transfer that is still running, and stall the whole group."""
-    weights, context, launched, at_requests = Weights(torch.ones(4)), comm_context(Room(1), 0), [], []
+    weights = Weights(torch.ones(4))
+    context = comm_context(Room(1), 0)
+    launched = []
+    at_requests = []
     ready = context.groups.ready
     context.groups.ready = lambda *args: at_requests.append(len(launched)) or ready(*args)
     mixer = Mixer(weights, sync, context, guard=nullcontext(), background=InlineRunner(), settle=launched.clear)
@@ -223,8 +235,10 @@ def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(syn
 
 def test_momentum_policy_sees_overlapped_corrections() -> None:
     """Quasi-global momentum needs this to work with overlapped gossip such as CHOCO-SGD."""
-    room, models = Room(2), replicas(2)
-    apart, ways = models[1].read() - models[0].read(), [RecordingMomentum(weights) for weights in models]
+    room = Room(2)
+    models = replicas(2)
+    apart = models[1].read() - models[0].read()
+    ways = [RecordingMomentum(weights) for weights in models]
     mixers = [
         Mixer(
             *(weights, PartialReduce(timing="alongside"), comm_context(room, n)),
@@ -244,8 +258,10 @@ def test_momentum_policy_sees_overlapped_corrections() -> None:
 
 
 def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> None:
-    room, models = Room(3), replicas(3)
-    before, apart = mean(models), max(float((w.x - mean(models)).norm()) for w in models)
+    room = Room(3)
+    models = replicas(3)
+    before = mean(models)
+    apart = max(float((w.x - mean(models)).norm()) for w in models)
     links = [comm_context(room, n) for n in range(3)]
     mixers = [mixer_of(weights, AdPsgd(seed=1), links[n]) for n, weights in enumerate(models)]
 
@@ -305,7 +321,8 @@ def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> 
         targets=lambda m: (job.batch(samples(m))[1], job.criterion.count(job.batch(samples(m))[1])),
         learning_rate=RATE,
     )
-    end, shape = local_transports(1)[0], PipelineSpec(stages=1, mixing=True)
+    end = local_transports(1)[0]
+    shape = PipelineSpec(stages=1, mixing=True)
     executor = Executor(stage, end, position=0, spec=shape, hooks=hooks, mixer=mixer)
     executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)))
     mixer.drain()
@@ -337,7 +354,10 @@ def test_mix_gets_the_learning_rate_of_its_update(timing: Timing) -> None:
 
 def test_slowmo_after_every_step_equals_its_recurrence() -> None:
     """x <- a - alpha lr u, u <- beta u + (a - mean of the replicas' steps from a) / lr, with lr of that very step."""
-    alpha, beta, job, room = 0.8, 0.6, small_job(), Room(2)
+    alpha = 0.8
+    beta = 0.6
+    job = small_job()
+    room = Room(2)
     stages = [plain_stage(job) for _ in range(2)]
     mixers = []
     for number, stage in enumerate(stages):

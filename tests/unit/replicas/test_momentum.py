@@ -11,7 +11,8 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage, StageOptions
 from tests.unit.train.test_stateful import MODEL, batch, finish, start
 
-RATE, B = 0.1, 0.9
+RATE = 0.1
+B = 0.9
 W = torch.tensor([[0.5, 0.3, 0.2], [0.3, 0.7, 0.0], [0.2, 0.0, 0.8]])
 
 
@@ -23,7 +24,8 @@ def stage_with_momentum() -> Stage:
 def test_quasi_global_momentum_matches_the_papers_recurrence() -> None:
     """m <- b m^ + g ;  x <- W (x - lr m) ;  m^ <- b m^ + (1 - b) (x_before - x) / lr, for three replicas."""
     stages = [stage_with_momentum() for _ in range(3)]
-    vectors, policies = [StageVector(s) for s in stages], [QuasiGlobalMomentum(s, momentum=B) for s in stages]
+    vectors = [StageVector(s) for s in stages]
+    policies = [QuasiGlobalMomentum(s, momentum=B) for s in stages]
     x = torch.stack([vector.read() for vector in vectors])
     m = torch.zeros_like(x)
     for step in range(50):

@@ -589,7 +589,8 @@ def test_error_in_the_peers_handler_is_reported_to_the_caller() -> None:
 
 def test_a_lost_peer_breaks_the_swap_that_waits_for_it() -> None:
     with communicators(2) as made:
-        asked, over = threading.Event(), threading.Event()
+        asked = threading.Event()
+        over = threading.Event()
 
         def never(peer: int, theirs: Payload) -> Payload:
             asked.set()
@@ -755,7 +756,8 @@ def test_survivors_continue_once_a_frozen_member_is_declared_lost() -> None:
     ids=["large ones", "small ones", "a long way"],
 )
 def test_credit_allows_enough_requests_to_fill_the_link(round_trip_s: float, nbytes: int, most: int) -> None:
-    credit, left = Credit(round_trip_s), 0
+    credit = Credit(round_trip_s)
+    left = 0
     while not credit.exhausted:
         left += credit.take(nbytes)
     assert left == most

@@ -52,7 +52,8 @@ class Kept:
     def __init__(self, servers: int = 1, *, pipelines: int = 1, again: bool = False, copies: int = 1) -> None:
         self.stores = [ShardStore() for _ in range(servers)]
         self.ring = ServerRing(servers, copies)
-        self.live, self.again = tuple(range(pipelines)), again
+        self.live = tuple(range(pipelines))
+        self.again = again
         self.lives = dict.fromkeys(self.live, 0)
 
     def talk(self, dialogue: CommGenerator[Any], pipeline: int = 0, group: Group | None = None) -> Any:
@@ -93,7 +94,8 @@ def test_whole_parameter_sharding_is_balanced() -> None:
     last = [512 * width * 9 for width in (256, 512, 512, 512)]
     sizes = [9408, *[36864] * 4, 73728, *[147456] * 3, 294912, *[589824] * 3, *last, 512000]
     starts = [0, *accumulate(sizes)]
-    client, count = ParameterServerClient(whole=True), starts.pop()
+    client = ParameterServerClient(whole=True)
+    count = starts.pop()
     client.begin([Part(str(start), Size((size,)), start) for start, size in zip(starts, sizes, strict=True)])
     for shares in ((1 / 3,) * 3, (0.25, 0.25, 0.5)):
         question = client.read(torch.empty(count))
@@ -119,7 +121,8 @@ def test_mixed_servers_take_byteps_shares_and_other_clusters_are_even() -> None:
 
 def test_local_sharding_keeps_a_stages_traffic_on_its_host() -> None:
     """HetPipe's ED-local: the first stage of all pipelines on a, the second on b, and a server on each."""
-    hosts, servers = [["a", "a"], ["b", "b"]], ["a", "b"]
+    hosts = [["a", "a"], ["b", "b"]]
+    servers = ["a", "b"]
     for stage, own in enumerate(hosts):
         given = sharding.shares("local", servers=servers, stage=own, workers=["a", "b", "a", "b"])
         assert given is not None
@@ -137,7 +140,8 @@ def sync_of(*options: str) -> BaseSynchroniser:
 
 @pytest.mark.parametrize("servers", [1, 4])
 def test_dist_sync_is_the_mean_in_the_order_of_pipelines(servers: int) -> None:
-    kept, pipelines = Kept(servers, pipelines=3, again=True), range(3)
+    kept = Kept(servers, pipelines=3, again=True)
+    pipelines = range(3)
     syncs = [sync_of("--kvstore", "dist_sync", "--slice-bytes", "256") for _ in pipelines]
     for step in range(1, 4):
         gradients = [weights(10 * step + pipeline) for pipeline in pipelines]
@@ -153,7 +157,9 @@ class Paused:
     """A communication generator that is suspended at its `Join` request."""
 
     def __init__(self, kept: Kept, dialogue: CommGenerator[Tensor], pipeline: int) -> None:
-        self._kept, self._dialogue, self._pipeline = kept, dialogue, pipeline
+        self._kept = kept
+        self._dialogue = dialogue
+        self._pipeline = pipeline
         kept.talk(self._until_it_joins(), pipeline)
 
     def _until_it_joins(self) -> CommGenerator[None]:
@@ -176,7 +182,8 @@ class Paused:
 
 def test_gradient_sent_early_is_not_sent_again() -> None:
     """This holds even if the whole gradient was sent before the backward ended."""
-    kept, sync = Kept(2), sync_of("--kvstore", "dist_sync", "--slice-bytes", "256")
+    kept = Kept(2)
+    sync = sync_of("--kvstore", "dist_sync", "--slice-bytes", "256")
     for step, early in enumerate([(352, 0), (352,), ()], 1):
         for start in early:
             kept.talk(sync.send_early(weights(step), start, step))
@@ -198,16 +205,19 @@ def test_gradient_of_a_pipeline_outside_the_group_is_not_averaged() -> None:
 
 def trained(kept: Kept, *options: str, steps: int = 5, sync: BaseSynchroniser | None = None) -> Tensor:
     """Return the weights after some updates with gradients that do not depend on them."""
-    sync, x = sync or sync_of("--kvstore", "dist_async", *options), weights()
+    sync = sync or sync_of("--kvstore", "dist_async", *options)
+    x = weights()
     for step in range(1, steps + 1):
         x = kept.talk(sync.mix(torch.cat([x, weights(step)]), step, None, learning_rate=0.1 / step))[:COUNT]
     return x
 
 
 def test_pipeline_lost_during_an_early_send_keeps_consistent_weights() -> None:
-    kept, sync = Kept(2), sync_of("--kvstore", "dist_async", "--slice-bytes", "256")
+    kept = Kept(2)
+    sync = sync_of("--kvstore", "dist_async", "--slice-bytes", "256")
     x = torch.cat([trained(kept, sync=sync, steps=1), weights(2)])
-    early, answer = sync.send_early(weights(2), 352, 2), None
+    early = sync.send_early(weights(2), 352, 2)
+    answer = None
     while not isinstance(early.send(answer), AskServers):  # abandoned before the request is sent
         answer = ReplicaContext(0, 0, (0,), shares=(0.5, 0.5))
     assert kept.talk(sync.mix(x, 2, None)) is x
@@ -258,12 +268,14 @@ def test_server_side_optimiser_equals_the_local_one(name: str) -> None:
 def test_server_optimiser_state_resumes_on_a_different_number_of_servers(name: str) -> None:
     options = ("--kvstore", "dist_async", *RULES[name])
     whole = trained(Kept(2), *RULES[name], steps=6)
-    kept, first = Kept(2), sync_of(*options)
+    kept = Kept(2)
+    first = sync_of(*options)
     x = trained(kept, sync=first, steps=3)
     kept.talk(first.final_average(x, Group(0, (0,))))
     known = first.state()
     assert known.keys() == first.state_keys
-    later, resumed = Kept(3), sync_of(*options)
+    later = Kept(3)
+    resumed = sync_of(*options)
     resumed.load_state(copy.deepcopy(known))
     for step in range(4, 7):
         x = later.talk(resumed.mix(torch.cat([x, weights(step)]), step, None, learning_rate=0.1 / step))[:COUNT]
@@ -318,7 +330,8 @@ def test_staleness_lr_scales_down_stale_waves() -> None:
 
 def test_own_pushes_do_not_count_as_staleness() -> None:
     """With --wave reference, nine of ten pushes pull no weights."""
-    kept, client = Kept(2, again=True), ParameterServerClient(rules={"async": "staleness-lr"})
+    kept = Kept(2, again=True)
+    client = ParameterServerClient(rules={"async": "staleness-lr"})
     kept.talk(client.start(weights()))
     for _ in range(3):
         kept.talk(client.add(torch.ones(COUNT), factor=1.0, reply=False))
@@ -329,7 +342,8 @@ def test_own_pushes_do_not_count_as_staleness() -> None:
 
 
 def test_duplicate_push_is_applied_once_and_a_lost_pipelines_push_is_ignored() -> None:
-    kept, client = Kept(2, pipelines=2, again=True), ParameterServerClient()
+    kept = Kept(2, pipelines=2, again=True)
+    client = ParameterServerClient()
     client.begin(PARTS)
     x = kept.talk(client.start(weights()))
     x = kept.talk(client.add(torch.ones(COUNT), factor=0.5))
@@ -344,7 +358,8 @@ def test_duplicate_push_is_applied_once_and_a_lost_pipelines_push_is_ignored() -
     def late() -> CommGenerator[None]:
         yield from client.add(torch.ones(COUNT), factor=1.0)
 
-    talk, answer = late(), None
+    talk = late()
+    answer = None
     while not isinstance(request := talk.send(answer), AskServers):
         answer = ReplicaContext(0, 0, (0, 1), shares=(0.5, 0.5), generations={0: 0})
     questions = [kept.stores[p - SERVERS].answer(request.stream, 0, q) for p, q in request.questions]
@@ -364,7 +379,9 @@ def test_two_bit_compression_matches_mxnet_and_keeps_the_residual() -> None:
     """As in MXNet, the threshold applies to the gradient summed over the batch: 4 times the mean gradient."""
     kept = Kept(3)
     options = ("--kvstore", "dist_sync", "--gc-type", "2bit", "--gc-threshold", "0.5")
-    sync, total, sent = sync_of(*options), torch.zeros(COUNT), torch.zeros(COUNT)
+    sync = sync_of(*options)
+    total = torch.zeros(COUNT)
+    sent = torch.zeros(COUNT)
     for step in range(1, 30):
         g = weights(step) / 16
         total += g

@@ -104,7 +104,8 @@ def test_validation_excludes_ignored_labels(tmp_path):
     x, labels = samples()
     trained(tmp_path, x, labels, validate_every=2)
     (event,) = logged(tmp_path, "validation")
-    scores, kept = plain_loop(x, labels)[0](x).detach(), labels >= 0
+    scores = plain_loop(x, labels)[0](x).detach()
+    kept = labels >= 0
     assert event["loss"] == pytest.approx(torch.nn.functional.cross_entropy(scores, labels).item(), abs=1e-5)
     assert event["acc"] == pytest.approx((scores.argmax(1) == labels)[kept].float().mean().item())
 
@@ -164,7 +165,8 @@ def test_interleaved_sampler_gives_each_pipeline_its_all_reduce_batches(team, be
         own = TrainSampler(
             size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, start_position=begun
         )
-        rows, teams = interleaved_sampler(own, team=team), 4 // team
+        rows = interleaved_sampler(own, team=team)
+        teams = 4 // team
         assert rows.first_batch == teams * own.first_batch
         for batch in range(own.first_batch, own.first_batch + 7):
             batch_index = batch * teams + pipeline // team

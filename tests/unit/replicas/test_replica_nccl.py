@@ -28,7 +28,9 @@ class Replica:
     """One of three processes. `before_swap` runs before each transfer and may return a fake work handle."""
 
     def __init__(self, folder, gpu, *, unusable="", timeout_s=60.0):
-        self.rank, self.gpu, self.timeout_s = int(os.environ["RANK"]), gpu, timeout_s
+        self.rank = int(os.environ["RANK"])
+        self.gpu = gpu
+        self.timeout_s = timeout_s
         self.device = torch.device("cuda", self.rank) if gpu else torch.device("cpu")
         if gpu:
             torch.cuda.set_device(self.device)  # as a worker does
@@ -37,7 +39,10 @@ class Replica:
         self.store.set(str(self.rank), self.p2p.address)
         self.peers = {rank: self.store.get(str(rank)).decode() for rank in ALL}
         self.p2p.set_peers(self.peers, GENERATIONS, 0)
-        self.reports, self.backends, self.aborts, self.swaps = [], [], 0, 0
+        self.reports = []
+        self.backends = []
+        self.aborts = 0
+        self.swaps = 0
         self.before_swap = lambda rank: None
         self.carrier = NcclCarrier(self.p2p, self.device, self._pair, report=self.reports.append, unusable=unusable)
 
@@ -89,13 +94,15 @@ def pcie_bytes():
 
 
 def _rounds_of_every_group(folder, gpu):
-    replica, round = Replica(folder, gpu), 0
+    replica = Replica(folder, gpu)
+    round = 0
     for members in ((0, 2), ALL, (1, 2), (0, 1)):
         for count, dtype in ((30_001, torch.float32), (2, torch.float32), (1001, torch.bfloat16)):
             round += 2
             if replica.rank in members:
                 x = weights(replica.rank, count, dtype).to(replica.device)
-                before, swaps = pcie_bytes(), replica.swaps
+                before = pcie_bytes()
+                swaps = replica.swaps
                 mean = replica.carrier.average(x, members, round, generations=GENERATIONS)
                 assert pcie_bytes() == before and replica.swaps > swaps
                 over_tcp = replica.p2p.average(x, members, round + 1, generations=GENERATIONS)
@@ -118,7 +125,8 @@ def payload(sender, receiver, device):
 
 
 def _exchange_payloads(replica, *, on_device=(0, 1, 2)):
-    me, device = replica.rank, replica.device
+    me = replica.rank
+    device = replica.device
     given = {peer: payload(me, peer, device) for peer in ALL if peer != me}
     received = replica.carrier.exchange(given, "gossip", 100, generations=GENERATIONS)
     for peer in given:

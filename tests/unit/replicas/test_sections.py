@@ -58,7 +58,8 @@ def test_each_section_is_copied_alone_with_its_optimiser_state_and_has_one_layou
 
 def test_a_section_changes_only_its_own_weights_statistics_and_momenta():
     stage, sections, state = trained()
-    before, middle = copies(states_of(stage)), state.of_section(1)
+    before = copies(states_of(stage))
+    middle = state.of_section(1)
     middle.write(middle.read() + 1)
     ResetMomentum(stage, sections[1]).mixed(0.1)
     changed = {name for name, tensor in copies(states_of(stage)).items() if not torch.equal(tensor, before[name])}
@@ -67,7 +68,8 @@ def test_a_section_changes_only_its_own_weights_statistics_and_momenta():
 
 
 def test_threads_all_reduce_by_section_with_ignored_labels_and_unused_parameters(tmp_path):
-    data, weights = samples(), {}
+    data = samples()
+    weights = {}
     settings = tiny_settings(tmp_path, **RECIPE, batch_size=8, partition="2/1,1")
     train_in_threads(settings, task_of(*data, weights), depths=(1, 2))
     torch.testing.assert_close(weights, dict(plain_loop(*data)[0].state_dict()), atol=1e-5, rtol=0)
@@ -75,7 +77,8 @@ def test_threads_all_reduce_by_section_with_ignored_labels_and_unused_parameters
 
 def test_the_consensus_distance_compares_the_replicas_of_each_section():
     weights = torch.randn(2, 2, 5, generator=torch.Generator().manual_seed(0))  # pipeline, section, element
-    rows, found = {}, []
+    rows = {}
+    found = []
 
     def gather(key, value, scope, fold):
         rows[len(rows)], done = json.loads(json.dumps(value)), Future()

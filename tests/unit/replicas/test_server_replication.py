@@ -32,10 +32,12 @@ def test_every_shard_survives_fewer_losses_than_copies(servers: int, copies: int
 
 
 def test_request_goes_to_every_copy_and_only_one_replies() -> None:
-    kept, client = Kept(3, copies=2), ParameterServerClient(slice_bytes=64)
+    kept = Kept(3, copies=2)
+    client = ParameterServerClient(slice_bytes=64)
     client.begin(())
     kept.talk(client.start(weights()))
-    talk, answer = client.add(torch.ones(COUNT), factor=1.0), None
+    talk = client.add(torch.ones(COUNT), factor=1.0)
+    answer = None
     while not isinstance(request := talk.send(answer), AskServers):
         answer = ReplicaContext(0, 0, (0,), shares=sharding.even(3))
     questions, first = fan_out(request.questions, kept.ring)
@@ -52,7 +54,8 @@ def test_losing_a_server_does_not_change_training(name: str, lost: int) -> None:
     """With one pipeline the result is bitwise equal, so the servers' optimiser state survives too."""
     options = ("--kvstore", "dist_async", "--slice-bytes", "400", *RULES[name])
     whole = trained(Kept(3), sync=sync_of(*options), steps=6)
-    kept, sync = Kept(3, copies=2, again=True), sync_of(*options)
+    kept = Kept(3, copies=2, again=True)
+    sync = sync_of(*options)
     x = trained(kept, sync=sync, steps=3)
     kept.ring = kept.ring.without(lost)
     for step in range(4, 7):
@@ -102,7 +105,8 @@ def test_refilled_server_gives_the_result_of_a_run_without_faults(name: str) -> 
 
 def test_slow_pipeline_gets_its_mean_from_a_copy_after_the_others_moved_on() -> None:
     """The others have by then overwritten their gradients there with those of the next step."""
-    kept, syncs = Kept(2, pipelines=2, copies=2), [sync_of("--kvstore", "dist_sync") for _ in range(2)]
+    kept = Kept(2, pipelines=2, copies=2)
+    syncs = [sync_of("--kvstore", "dist_sync") for _ in range(2)]
     first = [Paused(kept, sync.combine(weights(n), 1, None), n) for n, sync in enumerate(syncs)]
     mean = (weights(0) + weights(1)) / 2
     assert torch.equal(first[0].go_on(Group(1, (0, 1))), mean)

@@ -57,7 +57,8 @@ class Members:
     """Replicas on the given hosts. One that is alone on its host has no carrier, as in a job."""
 
     def __init__(self, p2ps: Sequence[TcpCommunicator], hosts: str) -> None:
-        self.p2ps, self.reports = p2ps, list[str]()
+        self.p2ps = p2ps
+        self.reports = list[str]()
         self.carriers: list[Any] = []
         for p2p, host in zip(p2ps, hosts, strict=True):
             local = {other for other, theirs in enumerate(hosts) if theirs == host} - {p2p.pipeline}
@@ -221,7 +222,8 @@ def test_size_mismatch_error_names_both_sizes() -> None:
 
 @pytest.mark.parametrize("fails", ["every segment", "data segments", "one data segment", "attaching one"])
 def test_members_without_shared_memory_fall_back_and_report_once(fails: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    create, attach = shared_memory.create, shared_memory.attach
+    create = shared_memory.create
+    attach = shared_memory.attach
     made: list[Handle] = []
     allowed = iter({"every segment": [], "data segments": range(3), "one data segment": range(5)}.get(fails, range(99)))
 
@@ -270,7 +272,8 @@ class Freezer:
     """Stops the thread that calls or enters it, until `thaw` is set."""
 
     def __init__(self) -> None:
-        self.frozen, self.thaw = threading.Event(), threading.Event()
+        self.frozen = threading.Event()
+        self.thaw = threading.Event()
 
     def __enter__(self) -> None:
         self.frozen.set()
@@ -296,9 +299,12 @@ def test_reader_that_thaws_after_its_peers_have_moved_on_keeps_its_weights(
     size: int, place: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has not heard that it was declared lost, so only the peers' outboxes can tell it."""
-    xs, freezer, thread = random_models(range(3), size), Freezer(), list[threading.Thread]()
+    xs = random_models(range(3), size)
+    freezer = Freezer()
+    thread = list[threading.Thread]()
     others = [p for p in xs if p != place]
-    weights, later = xs[place].clone(), {p: torch.full((size // 2,), float(p)) for p in others}
+    weights = xs[place].clone()
+    later = {p: torch.full((size // 2,), float(p)) for p in others}
     freezer.stop_in(monkeypatch, carrier_module, "mean_of", thread)
 
     def frozen() -> Tensor:
@@ -326,7 +332,8 @@ def test_reader_that_thaws_after_its_peers_have_moved_on_keeps_its_weights(
 
 
 def test_writer_that_is_declared_lost_during_the_read_is_not_adopted() -> None:
-    xs, freezer = random_models((0, 1), ONE_PHASE), Freezer()
+    xs = random_models((0, 1), ONE_PHASE)
+    freezer = Freezer()
     weights = xs[0].clone()
 
     def declare_lost() -> None:
@@ -341,7 +348,9 @@ def test_writer_that_is_declared_lost_during_the_read_is_not_adopted() -> None:
 
 
 def test_writer_that_thaws_disturbs_no_later_round_and_rejoins(monkeypatch: pytest.MonkeyPatch) -> None:
-    xs, freezer, thread = random_models(range(3), ONE_PHASE), Freezer(), list[threading.Thread]()
+    xs = random_models(range(3), ONE_PHASE)
+    freezer = Freezer()
+    thread = list[threading.Thread]()
     weights = {p: x.clone() for p, x in xs.items()}
     freezer.stop_in(monkeypatch, outbox_module, "copy_pieces", thread)
 
@@ -393,7 +402,8 @@ def stopped_process(p2p: TcpCommunicator, carrier: SharedMemoryCarrier, where: s
 @pytest.mark.integration
 def test_process_that_is_killed_while_it_writes_breaks_the_round_and_leaves_nothing() -> None:
     with communicators(1, timeout_s=2 * PATIENCE_S) as (p2p,):
-        carrier, weights = SharedMemoryCarrier(p2p, "x", {1}, report=pytest.fail), torch.full((ONE_PHASE,), 5.0)
+        carrier = SharedMemoryCarrier(p2p, "x", {1}, report=pytest.fail)
+        weights = torch.full((ONE_PHASE,), 5.0)
         before = mappings()
         with stopped_process(p2p, carrier, "writing") as process:
             os.waitid(os.P_PID, process.pid, os.WSTOPPED)

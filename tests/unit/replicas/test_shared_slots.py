@@ -29,7 +29,9 @@ from tests.helpers.tiny_task import losses
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")
 
-KEY, WAIT_S, COUNT = b"k" * 32, 30.0, 50_000
+KEY = b"k" * 32
+WAIT_S = 30.0
+COUNT = 50_000
 
 
 def vector(seed):
@@ -41,7 +43,9 @@ class WatchedStore(ShardStore):
 
     def __init__(self):
         super().__init__()
-        self.before, self.by_tcp, self.shared = lambda stream: None, 0, 0
+        self.before = lambda stream: None
+        self.by_tcp = 0
+        self.shared = 0
 
     def answer(self, stream, peer, payload, *, in_place=None):
         self.before(stream)
@@ -92,7 +96,8 @@ def stack():
 
 
 def start_servers(stack, count):
-    stores, servers = [WatchedStore() for _ in range(count)], []
+    stores = [WatchedStore() for _ in range(count)]
+    servers = []
     for number, store in enumerate(stores):
         servers.append(stack.enter_context(closing(TcpCommunicator(server(number), KEY, timeout_s=WAIT_S))))
         serve(servers[-1], store)
@@ -160,7 +165,8 @@ def test_a_job_equals_that_over_tcp_bit_for_bit(tmp_path, options):
 def test_a_server_that_thaws_finds_its_request_unchanged_and_changes_no_result(stack):
     (frozen, other), servers = start_servers(stack, 2)
     worker = Worker(stack, servers, local=(0, 1), copies=2)
-    reached, thawed = threading.Event(), threading.Event()
+    reached = threading.Event()
+    thawed = threading.Event()
     stack.callback(thawed.set)
     frozen.before = lambda stream: (reached.set(), thawed.wait(WAIT_S))
     with ThreadPoolExecutor(1) as pool:
@@ -216,7 +222,8 @@ def test_weights_that_a_reply_over_tcp_refers_to_are_not_changed_in_place(stack)
 @pytest.mark.parametrize("on_server", [False, True])
 def test_either_end_that_cannot_share_makes_the_worker_use_tcp_and_say_so_once(stack, function, on_server):
     (store,), servers = start_servers(stack, 1)
-    worker, real = Worker(stack, servers, local=(0,)), getattr(shared_memory, function)
+    worker = Worker(stack, servers, local=(0,))
+    real = getattr(shared_memory, function)
 
     def failing(*arguments):
         if (threading.current_thread().name == "p2p-reader") == on_server:
@@ -233,7 +240,8 @@ def test_either_end_that_cannot_share_makes_the_worker_use_tcp_and_say_so_once(s
 @pytest.mark.parametrize("lost", ["server", "worker"])
 def test_the_segments_of_a_lost_peer_are_released(stack, lost):
     _, servers = start_servers(stack, 1)
-    before, worker = mapped_segments(), Worker(stack, servers, local=(0,))
+    before = mapped_segments()
+    worker = Worker(stack, servers, local=(0,))
     worker.add(1)
     assert len(mapped_segments() - before) == 2
     if lost == "server":
@@ -253,6 +261,7 @@ def test_scalars_and_matrices_are_read_from_their_own_slot():
 
 def test_an_announcement_outside_the_slots_is_refused(stack):
     _, servers = start_servers(stack, 1)
-    worker, segment = Worker(stack, servers, local=(0,)), shared_memory.create(3 * 4096)
+    worker = Worker(stack, servers, local=(0,))
+    segment = shared_memory.create(3 * 4096)
     with pytest.raises(Exception, match="5000 bytes in slot 2: a segment has 3 slots of 4096 bytes"):
         worker.p2p.ask([(server(0), Notice(segment.handle, 2, 5000, "add").to_payload())], shared_slots.STREAM)

@@ -49,7 +49,11 @@ class Replica:
     """A stage with weights of its own, and its mixer. `before_slice` is called with the number of each slice."""
 
     def __init__(self, kind: str, members: Members, pipeline: int) -> None:
-        blocks, sample = (Block("all", "all.", layers),), lambda size: (torch.zeros(size, WIDTH),)
+        blocks = (Block("all", "all.", layers),)
+
+        def sample(size):
+            return (torch.zeros(size, WIDTH),)
+
         model = LayeredModel(name="wide", blocks=blocks, stem=0, head=0, sample=sample)
         stage = plain_stage(Job(model=model, counts=(1,), schedule="dp", batches=1))
         self.vector = StageVector(stage, buffers="statistics" in kind)
@@ -59,7 +63,8 @@ class Replica:
         self.start = self.vector.read()
         begin_anew(self.sync, self.vector.flat_weights(), self.vector.parts, ReplicaContext(0, pipeline, ()))
         self.vector.write(torch.randn(self.vector.size, generator=torch.Generator().manual_seed(pipeline)))
-        self.before, self.sizes = self.vector.read(), list[int]()
+        self.before = self.vector.read()
+        self.sizes = list[int]()
         self.before_slice: Callable[[int], object] = lambda number: None
         self._carrier = members.carriers[pipeline]
         groups: Any = VirtualNetwork(Room(len(members.p2ps)), pipeline)

@@ -12,7 +12,8 @@ from pipeline.errors import UserError
 from pipeline.report.divergence import MAX_NON_FINITE, DivergenceCheck
 from tests.helpers.tiny_task import run_here
 
-NAN, INF = math.nan, math.inf
+NAN = math.nan
+INF = math.inf
 
 
 def warnings(policy: str, *losses: float) -> list[str]:

@@ -29,7 +29,8 @@ def test_log_lines_match_sdpipe_exactly() -> None:
     assert training_line(100, 390) == "Training 100 epoch, each epoch runs 390 iteration"
     assert training_line(12, 64, sdpipe=False) == "Training for 12 epochs of 64 batches"
     assert training_line(1, 1, sdpipe=False) == "Training for 1 epoch of 1 batch"
-    resnet, bert = Classification().log_format, BertPretraining().log_format
+    resnet = Classification().log_format
+    bert = BertPretraining().log_format
     said = resnet.train.format(epoch=3, loss=1.23456, acc=0.5, lr=0.01, seconds=12.34567)
     assert said == "3 TRAIN loss 1.2346 acc 0.5000 lr 1.00e-02, time 12.3457"
     assert resnet.validation.format(epoch=3, loss=1.5, acc=0.98765) == "3 EVAL  loss 1.5000 acc 0.9877"
@@ -94,7 +95,8 @@ def test_an_epoch_without_batches_has_a_line_and_no_error() -> None:
 
 
 def test_a_window_reads_nothing_until_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    window, graph = Window(), torch.ones(1, requires_grad=True)
+    window = Window()
+    graph = torch.ones(1, requires_grad=True)
     reads = []
     monkeypatch.setattr(torch, "stack", lambda tensors, real=torch.stack: reads.append(len(tensors)) or real(tensors))
     for _ in range(100):

@@ -51,15 +51,19 @@ def two_jobs(tracker):
 def wandb_history(path):
     from wandb.proto.wandb_internal_pb2 import Record
 
-    data, at, whole = path.read_bytes(), HEADER, b""
+    data = path.read_bytes()
+    at = HEADER
+    whole = b""
     while at < len(data):
         if BLOCK - at % BLOCK < HEADER:
             at += BLOCK - at % BLOCK
             continue
         _, size, kind = struct.unpack_from("<IHB", data, at)
-        whole, at = whole + data[at + HEADER : at + HEADER + size], at + HEADER + size
+        whole = whole + data[at + HEADER : at + HEADER + size]
+        at = at + HEADER + size
         if kind in (1, 4):  # a whole record, or its last piece
-            items, whole = Record.FromString(whole).history.item, b""
+            items = Record.FromString(whole).history.item
+            whole = b""
             yield {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in items}
 
 
@@ -80,7 +84,8 @@ def test_a_resume_continues_the_run_in_wandb(warnings):
 @thorough
 def test_a_resume_continues_the_run_in_mlflow_and_another_job_begins_its_own(warnings):
     mlflow = pytest.importorskip("mlflow")
-    accuracy, client = two_jobs("mlflow"), mlflow.MlflowClient()
+    accuracy = two_jobs("mlflow")
+    client = mlflow.MlflowClient()
     experiments = [client.get_experiment_by_name("heturun").experiment_id]
     (run,) = client.search_runs(experiments)
     for name in ("loss", "eval_loss", "grad_norm", "tokens_per_second"):

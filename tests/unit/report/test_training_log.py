@@ -54,7 +54,8 @@ class Harness:
         **values: Any,
     ) -> None:
         self.said = LINES[-1]
-        self.watch, self.add = FakeClock(), add
+        self.watch = FakeClock()
+        self.add = add
         self.told_to_others: list[Any] = []
         self.from_others: list[Any] = []
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
@@ -81,7 +82,8 @@ class Harness:
         self.told_to_others.append(value)
 
     def received_values(self) -> list[Any]:
-        received_values, self.from_others = self.from_others, []
+        received_values = self.from_others
+        self.from_others = []
         return received_values
 
     def agree(self, record: Any, **options: Any) -> Any:

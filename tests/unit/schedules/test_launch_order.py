@@ -133,13 +133,15 @@ def test_no_exchange_separates_the_group_request_from_mixing():
 
 
 def test_the_memory_estimate_counts_tied_gradients_that_are_received_ahead():
-    costs, tied = [BlockCost(f"b{n}", 0.0, 0.0, 0, 1000) for n in range(4)], [TiedSize("b0", "b3", 1000)]
+    costs = [BlockCost(f"b{n}", 0.0, 0.0, 0, 1000) for n in range(4)]
+    tied = [TiedSize("b0", "b3", 1000)]
     shape = shape_of("pipedream", 4, "ends")
     ordered, unordered = (
         estimate_memory(costs, (1,) * 4, SCHEDULES["pipedream"], each, 0, tied=tied).communication
         for each in (shape, replace(shape, ordered=False))
     )
-    waiting, most = 0, 0
+    waiting = 0
+    most = 0
     for action in programs(SCHEDULES["pipedream"], shape, range(8))[0]:
         waiting += (action.op.traits.launches_receives and action.peer == 3) - (action.op is Op.RECV_TIED_GRADIENT)
         most = max(most, waiting)
@@ -150,7 +152,10 @@ class BlockingTransport:
     """A transport that passes messages to `inner` only in `exchange`, which waits for the peer."""
 
     def __init__(self, inner, worker, barriers):
-        self.inner, self.worker, self.barriers, self.queued = inner, worker, barriers, {}
+        self.inner = inner
+        self.worker = worker
+        self.barriers = barriers
+        self.queued = {}
 
     def __getattr__(self, name):
         return getattr(self.inner, name)

@@ -131,7 +131,8 @@ def test_interleaved_with_one_stage_per_worker_is_1f1b() -> None:
 
 def test_each_stage_pair_between_two_workers_has_its_own_channel() -> None:
     shape = PipelineSpec(stages=4, stages_per_worker=2, microbatches=4)  # 0 -> 1 -> 2 -> 3 on workers 0, 1, 0, 1
-    down, up = {(0, 1, "A"), (1, 0, "A1"), (0, 1, "A1")}, {(1, 0, "G"), (0, 1, "G1"), (1, 0, "G1")}
+    down = {(0, 1, "A"), (1, 0, "A1"), (0, 1, "A1")}
+    up = {(1, 0, "G"), (0, 1, "G1"), (1, 0, "G1")}
     assert edges(SCHEDULES["interleaved"], shape) == down | up
 
 

@@ -65,7 +65,8 @@ def test_any_batch_finishes_with_bounded_activations_also_when_sends_block(name:
 
 @pytest.mark.parametrize("workers", [2, 4, 8])
 def test_the_bubble_is_below_that_of_the_schedules_with_one_stage_per_worker(workers: int) -> None:
-    spec, plain = v_spec(workers, 2 * workers), PipelineSpec(stages=workers, microbatches=2 * workers)
+    spec = v_spec(workers, 2 * workers)
+    plain = PipelineSpec(stages=workers, microbatches=2 * workers)
     work = 6 * spec.microbatches
     assert batch_time("zb-v", spec) <= work + workers < batch_time("zb-h1", plain) + 1
     assert batch_time("1f1b-v", spec) < batch_time("1f1b", plain)

@@ -54,7 +54,8 @@ def test_every_schedule_finishes(
 
 @pytest.mark.parametrize("name", ["gpipe", "1f1b"])
 def test_the_bubble_of_a_flushed_schedule_is_the_textbook_one(name: str) -> None:
-    stages, microbatches = 4, 8
+    stages = 4
+    microbatches = 8
     assert makespan(name, PipelineSpec(stages=stages, microbatches=microbatches), microbatches) == 3.0 * (
         microbatches + stages - 1
     )

@@ -13,7 +13,9 @@ from pipeline.schedules.program import peak_versions, program, programs, recompu
 from pipeline.schedules.validator import simulate, validate
 
 COSTS = {Op.FORWARD: 1.0, Op.BACKWARD: 2.0, Op.BACKWARD_INPUTS: 1.0, Op.BACKWARD_WEIGHTS: 1.0}
-H1, H2, INTERLEAVED = SCHEDULES["zb-h1"], SCHEDULES["zb-h2"], SCHEDULES["zb-interleaved"]
+H1 = SCHEDULES["zb-h1"]
+H2 = SCHEDULES["zb-h2"]
+INTERLEAVED = SCHEDULES["zb-interleaved"]
 
 
 def spec_of(workers, each, microbatches, **more):

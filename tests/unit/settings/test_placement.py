@@ -57,7 +57,8 @@ def test_ranks_run_through_the_stages_of_one_pipeline_before_the_next() -> None:
 
 
 def test_equal_adjacent_rows_are_one_stage_and_others_are_not() -> None:
-    a, b = [cpu(0)], [cpu(1)]
+    a = [cpu(0)]
+    b = [cpu(1)]
     assert layout(a, a, b).rows_per_stage == (2, 1)
     assert layout(a, b, a).num_stages == 3
     assert load_placement("pipe_8_2", directory=ROOT).rows_per_stage == (2, 2)

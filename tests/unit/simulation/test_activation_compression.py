@@ -36,7 +36,8 @@ def options(words, compression):
 class Mixed(nn.Module):
     def __init__(self, dtypes):
         super().__init__()
-        self.dtypes, self.gain = dtypes, nn.Parameter(torch.ones(()))
+        self.dtypes = dtypes
+        self.gain = nn.Parameter(torch.ones(()))
 
     def forward(self, x):
         return (*((x * self.gain).to(dtype) for dtype in self.dtypes), x[:, :8] * 2)

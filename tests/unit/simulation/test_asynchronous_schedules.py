@@ -39,10 +39,8 @@ def test_2bw_fills_the_pipeline_once_where_1f1b_fills_it_for_every_batch():
 
 
 def test_the_memory_of_2bw_is_that_of_1f1b_and_a_second_weight_version():
-    costs, spec = (
-        [BlockCost(str(index), 1.0, 2.0, 10, 1000, 50, 0) for index in range(4)],
-        PipelineSpec(stages=4, microbatches=8),
-    )
+    costs = [BlockCost(str(index), 1.0, 2.0, 10, 1000, 50, 0) for index in range(4)]
+    spec = PipelineSpec(stages=4, microbatches=8)
     for worker in range(4):
         two, one = (estimate_memory(costs, (1,) * 4, SCHEDULES[name], spec, worker) for name in ("2bw", "1f1b"))
         assert (two.versions, two.total) == (1000, one.total + 1000)

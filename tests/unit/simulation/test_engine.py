@@ -10,7 +10,8 @@ from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 
 
 def test_tasks_take_turns_and_time_jumps() -> None:
-    engine, log = Engine(), list[tuple[float, str]]()
+    engine = Engine()
+    log = list[tuple[float, str]]()
 
     def worker(name: str, seconds: float) -> None:
         for _ in range(3):
@@ -24,8 +25,10 @@ def test_tasks_take_turns_and_time_jumps() -> None:
 
 
 def test_future_blocks_a_task_until_it_is_resolved() -> None:
-    engine, got = Engine(), list[Any]()
-    answer, failure = engine.future(), engine.future()
+    engine = Engine()
+    got = list[Any]()
+    answer = engine.future()
+    failure = engine.future()
 
     def asker() -> None:
         got.append((answer.result(), engine.now))
@@ -39,8 +42,10 @@ def test_future_blocks_a_task_until_it_is_resolved() -> None:
 
 
 def test_killed_task_stops_and_frozen_task_continues_after_thaw() -> None:
-    engine, log = Engine(), list[tuple[float, str]]()
-    killed, frozen = Machine("killed"), Machine("frozen")
+    engine = Engine()
+    log = list[tuple[float, str]]()
+    killed = Machine("killed")
+    frozen = Machine("frozen")
 
     def worker(name: str) -> None:
         while engine.now < 4:
@@ -57,7 +62,8 @@ def test_killed_task_stops_and_frozen_task_continues_after_thaw() -> None:
 
 
 def test_condition_wait_ends_on_notify_or_timeout() -> None:
-    engine, got = Engine(), list[tuple[float, bool]]()
+    engine = Engine()
+    got = list[tuple[float, bool]]()
     changed = VirtualCondition(engine)
 
     def waiter() -> None:
@@ -73,7 +79,8 @@ def test_condition_wait_ends_on_notify_or_timeout() -> None:
 
 
 def test_task_that_runs_ahead_schedules_at_its_local_time_and_never_goes_back() -> None:
-    engine, seen = Engine(), list[tuple[str, float]]()
+    engine = Engine()
+    seen = list[tuple[str, float]]()
     engine.allows_run_ahead, answer = True, engine.future()
 
     def busy() -> None:

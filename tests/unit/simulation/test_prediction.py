@@ -35,7 +35,8 @@ from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.zoo import make_model
 from tests.conftest import thorough
 
-FORWARD_S, BACKWARD_S = 0.01, 0.02
+FORWARD_S = 0.01
+BACKWARD_S = 0.02
 STEP_S = FORWARD_S + BACKWARD_S
 EMULATED = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
 
@@ -332,14 +333,16 @@ def test_memoized_synchroniser_gives_the_same_prediction(sync: str) -> None:
 class UnbatchedRun(TimedRun):
     """Simulates each request and reply as its own event through a session, as the fuzzer does."""
 
-    coordinator_class, client_class = VirtualCoordinator, VirtualClient
+    coordinator_class = VirtualCoordinator
+    client_class = VirtualClient
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.003])
 @pytest.mark.parametrize("sync", ["preduce", "local_sgd", "hetpipe"])
 def test_batched_requests_take_as_long_as_single_ones(sync: str, delay_s: float) -> None:
     words = f"{EMULATED} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
-    settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
+    settings = settings_of("train_resnet.py", words.split())
+    layout = grid(2, 10)
     job = build_job(
         settings, layout, emulated_costs(settings, layout), speed_between=partial(link_speed, settings, None)
     )
@@ -377,7 +380,8 @@ def test_run_ahead_saves_events_without_changing_times(words: str) -> None:
         assert not run.run().unfinished()
         return run.engine.count, [each for one in run.timed_workers for each in (one.last, one.waited_s, one.batches)]
 
-    (fewer, times), (events, expected) = run_job(ahead=True), run_job(ahead=False)
+    (fewer, times) = run_job(ahead=True)
+    (events, expected) = run_job(ahead=False)
     assert times == pytest.approx(expected, rel=1e-9) and fewer < events
 
 

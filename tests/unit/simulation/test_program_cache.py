@@ -26,7 +26,8 @@ class RecordingFeed:
     """A micro-batch feed that records how many actions had run when each item was requested."""
 
     def __init__(self, numbers: range) -> None:
-        self.numbers, self.done = numbers, 0
+        self.numbers = numbers
+        self.done = 0
         self.asked: dict[int, int] = {}
 
     def __iter__(self) -> Iterator[int]:
@@ -68,6 +69,7 @@ def test_cached_program_equals_a_freshly_generated_one(shape: PipelineSpec, name
         shared = CachedProgram(write, first)
         for batches in (3, 8, 0, 5, 8, 9):
             numbers = range(first, first + batches * shape.microbatches)
-            ours, alone = RecordingFeed(numbers), RecordingFeed(numbers)
+            ours = RecordingFeed(numbers)
+            alone = RecordingFeed(numbers)
             expected = run_program(read_ahead(write(alone), ahead), alone)
             assert run_program(shared.play(ours, ahead=ahead), ours) == expected

@@ -52,7 +52,8 @@ def test_an_emulated_device_gives_each_half_of_a_backward_half_its_time():
 
 
 def test_a_split_backward_pauses_when_a_whole_one_would():
-    pause, place = Pause(Selector(text=""), 0.5, 1.0), Place(0, 1, "w0")
+    pause = Pause(Selector(text=""), 0.5, 1.0)
+    place = Place(0, 1, "w0")
     whole, inputs, weights = (
         [pause.before(place, Action(op, number), 7) for number in range(20)]
         for op in (Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS)

@@ -16,7 +16,8 @@ from tests.helpers.tiny_task import tiny_task
 
 
 def test_make_stage_finds_the_shared_parameters_once() -> None:
-    model, spy = tiny_task().model, mock.Mock(wraps=shared.shared_parameters)
+    model = tiny_task().model
+    spy = mock.Mock(wraps=shared.shared_parameters)
     with mock.patch.object(build, "shared_parameters", spy), mock.patch.object(shared, "shared_parameters", spy):
         build.make_stage(
             model, [len(model.blocks)], 0, make_optimizer("sgd", learning_rate=0.1), seed=0, criterion=None

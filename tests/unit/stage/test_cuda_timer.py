@@ -60,7 +60,8 @@ class Bench:
     recorder: Recorder = field(default_factory=lambda: Recorder(pipeline=0, stage=0, steps=2))
 
     def __post_init__(self) -> None:
-        device, recorder = self.device, self.recorder
+        device = self.device
+        recorder = self.recorder
         self.clock = CudaTimer(
             stamp=device.stamp, synchronize=device.synchronize, now=lambda: device.host_s,
             record=recorder.record, end_step=recorder.end_step,

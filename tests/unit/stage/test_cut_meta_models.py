@@ -45,7 +45,8 @@ def test_training_equals_that_of_the_model_with_weights(name, tmp_path):
 
 def test_a_stage_reads_only_its_own_parameters(tmp_path, monkeypatch):
     FAMILIES["llama"].model().model.save_pretrained(tmp_path)  # its names lack the base model's prefix
-    source, read = api_cut.open_source(tmp_path), []
+    source = api_cut.open_source(tmp_path)
+    read = []
     spy = replace(source, read=lambda name: (read.append(name), source.read(name))[1])
     monkeypatch.setattr(api_cut, "open_source", lambda init: spy)
     empty = on_meta("llama")
@@ -63,7 +64,8 @@ def test_a_stage_reads_only_its_own_parameters(tmp_path, monkeypatch):
 class Table(nn.Module):
     def __init__(self):
         super().__init__()
-        self.first, self.second = nn.Linear(4, 4), nn.Linear(4, 2)
+        self.first = nn.Linear(4, 4)
+        self.second = nn.Linear(4, 2)
         self.register_buffer("table", torch.arange(4.0), persistent=False)
 
     def forward(self, x):

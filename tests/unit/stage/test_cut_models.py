@@ -91,7 +91,8 @@ def test_pipedream_uses_each_stages_stashed_weights(name):
     model, batches, job = make_job(name, "pipedream", stages=2)
     state = train(job)
     first_stage = {name for block in job.model.skeletons[: job.counts[0]] for name, _ in block.named_parameters()}
-    optimizer, history = OPTIMIZERS["sgd"](model.train().parameters()), [copy.deepcopy(model.state_dict())]
+    optimizer = OPTIMIZERS["sgd"](model.train().parameters())
+    history = [copy.deepcopy(model.state_dict())]
     for index, batch in enumerate(batches):
         stale = copy.deepcopy(model)  # the first stage is one update behind
         stale.load_state_dict({key: history[max(0, index - 1)][key] for key in first_stage}, strict=False)

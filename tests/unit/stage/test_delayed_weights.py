@@ -23,7 +23,8 @@ from tests.unit.stage.test_equivalence import bert_job, mlp_job, trained
 
 def recurrence(job: Job) -> tuple[StaleLoop, dict[str, torch.Tensor]]:
     """Train the job's unsplit model in the plain loop; return that loop and the weights."""
-    unsplit, options = Unsplit(job), job.options
+    unsplit = Unsplit(job)
+    options = job.options
 
     def losses(first, modules):
         for microbatch in range(first, min(first + job.group, job.count)):

@@ -29,7 +29,8 @@ class RecordingTransport:
     """A transport that records the (sender, receiver, channel) of every send."""
 
     def __init__(self, inner: LocalTransport, stage: int) -> None:
-        self._inner, self._stage = inner, stage
+        self._inner = inner
+        self._stage = stage
         self.sent: set[tuple[int, int, str]] = set()
 
     def send(self, to: int, channel: str, microbatch: int, tensors: tuple[Tensor, ...]) -> None:

@@ -98,7 +98,8 @@ def test_updates_skip_frozen_parameters_and_keep_float64(name: str, decay: bool)
 
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lars", "lamb"])
 def test_update_equals_plain_pytorch(name: str) -> None:
-    stage, chain = unsplit_stage(name=name), build_whole(with_frozen_and_float64(MODEL), 0)
+    stage = unsplit_stage(name=name)
+    chain = build_whole(with_frozen_and_float64(MODEL), 0)
     rule = make_optimizer(name, learning_rate=0.1, weight_decay=0.1)
     plain = rule([p for p in chain.parameters() if p.requires_grad])
     for microbatch in range(3):
@@ -115,13 +116,15 @@ def test_update_equals_plain_pytorch(name: str) -> None:
 
 
 def test_flat_vector_excludes_frozen_parameters_and_keeps_float64() -> None:
-    one, two = unsplit_stage(), unsplit_stage()
+    one = unsplit_stage()
+    two = unsplit_stage()
     step(one, 0)
     vector = StageVector(one)
     x = vector.read()
     assert x.dtype == torch.float64 and not any(is_frozen(name) for name in vector.parameters(x))
     StageVector(two).write(x)
-    a, b = values(one), values(two)
+    a = values(one)
+    b = values(two)
     assert all(torch.equal(a[name], b[name]) and a[name].dtype == b[name].dtype for name in a)
     StageVector(two).add(torch.ones_like(x))
     assert all(torch.allclose(values(two)[name], b[name] + (0 if is_frozen(name) else 1)) for name in b)
@@ -130,7 +133,8 @@ def test_flat_vector_excludes_frozen_parameters_and_keeps_float64() -> None:
 
 
 def test_state_copy_includes_frozen_parameters() -> None:
-    source, joiner = unsplit_stage(name="adamw"), unsplit_stage(name="adamw", seed=1)
+    source = unsplit_stage(name="adamw")
+    joiner = unsplit_stage(name="adamw", seed=1)
     step(source, 0)
     states = [States([WeightsState(s), OptimizerState(s), UpdatesState(s)]) for s in (source, joiner)]
     states[1].copy_from(states[0].tensors(), states[0].values())
@@ -170,7 +174,9 @@ def test_checkpoint_resume_and_export_include_frozen_parameters(tmp_path: Path) 
     begun = str(tmp_path / "one" / "step-00000003")
     target = str(tmp_path / "m.safetensors")
     run(tmp_path / "resumed", checkpoint=str(tmp_path / "two"), resume=begun, export=target, **options)
-    one, two, exported = final(tmp_path / "one"), final(tmp_path / "two"), load_file(target)
+    one = final(tmp_path / "one")
+    two = final(tmp_path / "two")
+    exported = load_file(target)
     assert one.keys() == two.keys() and all(torch.equal(one[name], two[name]) for name in one)
     model = with_frozen_and_float64(tiny_task().model)
     initial = full_state(model, list(build_whole(model, 0).links))

@@ -56,7 +56,8 @@ def amplified_job(gains, options, *, batches=12):
 )
 def test_clipping_uses_the_other_stages_squares_from_as_many_updates_before(stages, schedule, more):
     job = mlp_job(stages, schedule, options=StageOptions(max_norm=0.1), lagged_norm=True, **{"batches": 9, **more})
-    expected, name = recurrence(job)[1], "model.head.linear.weight"
+    expected = recurrence(job)[1]
+    name = "model.head.linear.weight"
     assert_equal(trained(job)[1], expected, tolerance=1e-6)
     assert (trained(replace(job, lagged_norm=False))[1][name] - expected[name]).abs().max() > 1e-4
 

@@ -86,8 +86,12 @@ class ScaledOptimizer:
     """Reference loss scaling: unscale, skip and halve on overflow, double after `growth` good updates."""
 
     def __init__(self, inner: torch.optim.Optimizer, options: StageOptions) -> None:
-        self.inner, self.scale, self.growth = inner, options.loss_scale, options.loss_scale_growth
-        self.good, self.skipped, self.norms = 0, 0, []
+        self.inner = inner
+        self.scale = options.loss_scale
+        self.growth = options.loss_scale_growth
+        self.good = 0
+        self.skipped = 0
+        self.norms = []
         self.max_norm = options.max_norm
 
     def zero_grad(self) -> None:
@@ -109,7 +113,8 @@ class ScaledOptimizer:
         self.inner.step()
         self.good += 1
         if self.good == self.growth:
-            self.scale, self.good = self.scale * 2, 0
+            self.scale = self.scale * 2
+            self.good = 0
 
 
 class Scaled(Autocast):

@@ -41,7 +41,8 @@ class StochasticDepthBlock(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.linear, self.depth = nn.Linear(12, 12), StochasticDepth(0.5, "row")
+        self.linear = nn.Linear(12, 12)
+        self.depth = StochasticDepth(0.5, "row")
 
     def forward(self, x: Tensor) -> Tensor:
         return x + self.depth(torch.tanh(self.linear(x)))
@@ -145,7 +146,8 @@ def test_rng_use_is_detected_by_running_the_block(kind: str) -> None:
 @pytest.mark.parametrize("dropout", [True, False])
 def test_bert_blocks_except_the_head_use_the_rng_only_with_dropout(dropout: bool) -> None:
     model = tiny() if dropout else tiny(NO_DROPOUT)
-    draws, tensors = SeededCaller(generators_of(CPU)), model.sample(2)
+    draws = SeededCaller(generators_of(CPU))
+    tensors = model.sample(2)
     for index, block in enumerate(build_blocks(model, 0, 4, 0)):
         tensors = run(draws, index, block.train(), *tensors)[-1]
         tensors = tensors if isinstance(tensors, tuple) else (tensors,)
@@ -155,7 +157,8 @@ def test_bert_blocks_except_the_head_use_the_rng_only_with_dropout(dropout: bool
 def test_mlp_blocks_use_the_rng_only_with_dropout() -> None:
     for dropout, drawing in ((0.1, {0, 1}), (0.0, set())):
         model = make_model("mlp", inputs=4, width=4, depth=3, num_classes=4, dropout=dropout)
-        draws, x = SeededCaller(generators_of(CPU)), torch.ones(2, 4)
+        draws = SeededCaller(generators_of(CPU))
+        x = torch.ones(2, 4)
         for index, block in enumerate(build_blocks(model, 0, 3, 0)):
             x = run(draws, index, block.train(), x)[-1]
         assert draws.drawing == drawing
@@ -168,7 +171,8 @@ class Philox:
         self.seed = self.offset = 0
 
     def manual_seed(self, seed: int) -> None:
-        self.seed, self.offset = seed, 0
+        self.seed = seed
+        self.offset = 0
 
     def get_state(self) -> Tensor:
         return torch.tensor([self.seed, self.offset])
@@ -179,7 +183,8 @@ class Philox:
 
 
 def test_on_a_gpu_both_generators_are_seeded_and_watched() -> None:
-    host, device = Philox(), Philox()
+    host = Philox()
+    device = Philox()
     draws = SeededCaller((host, device))
     assert run(draws, 0, host.draw) == [(0, 4), (1, 4)]
     assert run(draws, 1, device.draw) == [(0, 4), (1, 4)]

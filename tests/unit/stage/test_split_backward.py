@@ -37,8 +37,11 @@ class Net(nn.Module):
         super().__init__()
         torch.manual_seed(0)
         self.a, self.b, self.c = (nn.Linear(4, 4) for _ in range(3))
-        self.v, self.norm, self.conv = nn.Parameter(torch.randn(4)), nn.BatchNorm1d(4), nn.Conv1d(1, 2, 3)
-        self.table, self.rnn = nn.Embedding(5, 4), nn.GRU(4, 4)
+        self.v = nn.Parameter(torch.randn(4))
+        self.norm = nn.BatchNorm1d(4)
+        self.conv = nn.Conv1d(1, 2, 3)
+        self.table = nn.Embedding(5, 4)
+        self.rnn = nn.GRU(4, 4)
         self.calls = Counter()
 
     def doubling(self, name):
@@ -217,9 +220,12 @@ def test_each_half_makes_one_product_per_linear_layer(case, layers):
 
 
 def test_the_last_layer_is_finished_first_and_its_activations_are_freed():
-    net, x, seen = Net(), torch.randn(3, 4, requires_grad=True), []
+    net = Net()
+    x = torch.randn(3, 4, requires_grad=True)
+    seen = []
     hidden = net.a(x).clone()
-    saved, output = weakref.ref(hidden.untyped_storage()), net.b(hidden)
+    saved = weakref.ref(hidden.untyped_storage())
+    output = net.b(hidden)
     for name in "ab":
         getattr(net, name).weight.register_hook(lambda _, name=name: seen.append((name, saved() is not None)))
     rest = backward_inputs([output], [torch.ones(3, 4)], [x])
@@ -229,7 +235,8 @@ def test_the_last_layer_is_finished_first_and_its_activations_are_freed():
 
 
 def test_a_gradient_that_a_hook_changes_in_place_is_reported():
-    net, x = Net(), torch.randn(3, 4, requires_grad=True)
+    net = Net()
+    x = torch.randn(3, 4, requires_grad=True)
     hidden = net.a(x)
     hidden.register_hook(lambda gradient: gradient.mul_(2))
     rest = backward_inputs([(hidden + net.v).tanh()], [torch.ones(3, 4)], [x])

@@ -397,7 +397,8 @@ def test_another_seed_gives_other_weights():
 
 def test_replicas_that_are_threads_get_modules_of_their_own(tmp_path):
     task = tiny_task()
-    (example,), kept = task.train.inputs[0], {}
+    (example,) = task.train.inputs[0]
+    kept = {}
     classes = build_whole(task.model, 0)(*task.model.sample(2)).shape[1]
     Path("one.py").write_text(
         f"from torch import nn\nlayer = nn.Linear(4, 4)\n"

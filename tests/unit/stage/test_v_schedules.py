@@ -47,7 +47,8 @@ def test_a_tied_weight_is_held_once_and_counts_once_in_the_norm(name, is_large, 
 
 
 def test_the_hooks_of_a_tied_weight_see_its_whole_gradient_once_per_update(monkeypatch):
-    calls, build = [], Stage.__init__
+    calls = []
+    build = Stage.__init__
 
     def with_hooks(stage, *arguments, **keywords):
         build(stage, *arguments, **keywords)
@@ -58,7 +59,8 @@ def test_the_hooks_of_a_tied_weight_see_its_whole_gradient_once_per_update(monke
 
     monkeypatch.setattr(Stage, "__init__", with_hooks)
     job = bert_job(4, "zb-v", stages_per_worker=2, microbatches=2, batches=1, options=StageOptions(max_norm=1e9))
-    state, plain = trained(job)[1], Unsplit(job)
+    state = trained(job)[1]
+    plain = Unsplit(job)
     for microbatch in range(2):
         plain.loss(plain.modules, microbatch).backward()
     weight = plain.modules[0].get_parameter("word_embeddings.weight")

@@ -80,7 +80,9 @@ class Awkward(nn.Module):
         super().__init__()
         self.twice, self.frozen, self.unused, self.inner = (nn.Linear(12, 12) for _ in range(4))
         self.frozen.requires_grad_(False)
-        self.scale, self.reentrant, self.last = nn.Parameter(torch.rand(12)), reentrant, last
+        self.scale = nn.Parameter(torch.rand(12))
+        self.reentrant = reentrant
+        self.last = last
 
     def forward(self, x, order=None, constant=0.0, skip=0.0):
         hidden = self.twice(self.frozen(self.twice(x + skip).tanh_())).add_(constant)
@@ -128,7 +130,8 @@ class Watching(NoReducer):
     """Copies each gradient when autograd reports it, as buckets and early pushes do, and checks that it was final."""
 
     def __init__(self, weights):
-        self._weights, self._early = weights, None
+        self._weights = weights
+        self._early = None
         for slot in range(len(weights.slots)):
             weights.on_gradient(slot, lambda parameter, slot=slot: self._take(slot, parameter))
 
@@ -141,7 +144,8 @@ class Watching(NoReducer):
         self._early = {}
 
     def finish(self):
-        early, self._early = self._early, None
+        early = self._early
+        self._early = None
         torch.testing.assert_close(early, dict(enumerate(self._weights.gradients)), rtol=0, atol=0)
 
 

@@ -26,14 +26,14 @@ COMPRESSORS = {"dgc": "top-k:0.1", "ecd_psgd": "qsgd:8"}
 
 
 def test_bucket_excludes_padding_between_parameters() -> None:
-    numbers, x = torch.arange(9.0) - 3, torch.zeros(32)
+    numbers = torch.arange(9.0) - 3
+    x = torch.zeros(32)
     x[PARAMETER_INDICES] = numbers
-    padded, dense = (
-        ErrorFeedbackCodec(ScaledSign(), x, buckets(PARTS, least=99)),
-        ErrorFeedbackCodec(ScaledSign(), numbers),
-    )
+    padded = ErrorFeedbackCodec(ScaledSign(), x, buckets(PARTS, least=99))
+    dense = ErrorFeedbackCodec(ScaledSign(), numbers)
     for _ in range(3):
-        sent, wanted = padded.encode(x), dense.encode(numbers)
+        sent = padded.encode(x)
+        wanted = dense.encode(numbers)
         assert all(map(torch.equal, sent, wanted))
         for wide, narrow in ((padded.decode(sent, x), dense.decode(wanted, numbers)), (padded.error(), dense.error())):
             assert wide is not None and narrow is not None
@@ -57,7 +57,8 @@ def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: 
         train_here(tmp_path / run, checkpoint=str(tmp_path / run / "ck"), **options, **more)
         return [tensor for _, tensor in sorted(final(tmp_path / run / "ck").items())]
 
-    whole, middle = final_state("whole", compress_together=10_000), str(tmp_path / "whole" / "ck" / "step-00000005")
+    whole = final_state("whole", compress_together=10_000)
+    middle = str(tmp_path / "whole" / "ck" / "step-00000005")
     assert all(map(torch.equal, whole, final_state("resumed", compress_together=10_000, resume=middle)))
     assert not all(map(torch.equal, whole, final_state("apart", resume=middle)))
 

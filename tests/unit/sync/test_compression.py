@@ -110,10 +110,8 @@ def test_receiver_and_sender_decode_the_same_bits(name: str, dtype: torch.dtype)
     x = torch.zeros(80, dtype=dtype)
     for part in parts:
         x[part.start : part.start + part.shape.numel()] = vector(part.shape.numel(), part.start).to(dtype)
-    sender, receiver = (
-        PerParameterCodec(named(name), x, parts),
-        PerParameterCodec(named(name), torch.zeros_like(x), parts),
-    )
+    sender = PerParameterCodec(named(name), x, parts)
+    receiver = PerParameterCodec(named(name), torch.zeros_like(x), parts)
     payload = sender.encode(x)
     wire = torch.frombuffer(bytearray(b"".join(bytes(piece) for piece in pack(payload))), dtype=torch.uint8)
     assert torch.equal(receiver.decode(unpack(wire), x), sender.decode(payload, x))
@@ -175,21 +173,25 @@ def test_custom_compressor_is_loaded_from_a_file_and_validated(tmp_path: Path, m
 
 def reference_ef_sgd(start: np.ndarray[Any, Any], gradients: Any, steps: int, rate: float) -> np.ndarray[Any, Any]:
     """EF-SGD, algorithm 2, with scaled sign and a residual e per worker: p = lr g + e; e = p - C(p)."""
-    x, errors = start.copy(), np.zeros((3, len(start)))
+    x = start.copy()
+    errors = np.zeros((3, len(start)))
     for step in range(1, steps + 1):
         p = rate * np.stack([gradients(worker, x, step) for worker in range(3)]) + errors
         sent = np.abs(p).mean(axis=1, keepdims=True) * np.where(p >= 0, 1.0, -1.0)
-        x, errors = x - sent.mean(axis=0), p - sent
+        x = x - sent.mean(axis=0)
+        errors = p - sent
     return x
 
 
 def test_error_feedback_matches_the_reference() -> None:
     def gradient(worker: int, x: Any, step: int) -> Any:
         rng = np.random.default_rng((worker, step))
-        a, b = rng.standard_normal((8, 6)), rng.standard_normal(8)
+        a = rng.standard_normal((8, 6))
+        b = rng.standard_normal(8)
         return a.T @ (a @ x - b) / 8
 
-    start, rate = np.linspace(-1, 1, 6), 0.05
+    start = np.linspace(-1, 1, 6)
+    rate = 0.05
     x = torch.from_numpy(start)
     syncs = [make_synchroniser(Settings(sync="ef_sgd")) for _ in range(3)]
     replicas = Replicas([x] * 3)
@@ -206,8 +208,10 @@ def test_error_feedback_matches_the_reference() -> None:
 @pytest.mark.parametrize("name", BIASED)
 def test_error_feedback_conserves_the_gradient_sum(name: str) -> None:
     """The applied gradients plus the mean residual equal the sum of the mean gradients."""
-    syncs, replicas = [EfSgd(named(name)) for _ in range(3)], Replicas([torch.zeros(40)] * 3)
-    given, used = torch.zeros(40), torch.zeros(40)
+    syncs = [EfSgd(named(name)) for _ in range(3)]
+    replicas = Replicas([torch.zeros(40)] * 3)
+    given = torch.zeros(40)
+    used = torch.zeros(40)
     for step in range(1, 20):
         gradients = [vector(40, worker, step) for worker in range(3)]
         given += torch.stack(gradients).mean(0)
@@ -218,8 +222,10 @@ def test_error_feedback_conserves_the_gradient_sum(name: str) -> None:
 
 def test_unbiased_compressor_keeps_no_residual() -> None:
     """QSGD's rounding noise averages out without error feedback."""
-    syncs, replicas = [EfSgd(named("qsgd:4"), seed=5) for _ in range(2)], Replicas([torch.zeros(40)] * 2)
-    gradient, total = vector(40, 1), torch.zeros(40)
+    syncs = [EfSgd(named("qsgd:4"), seed=5) for _ in range(2)]
+    replicas = Replicas([torch.zeros(40)] * 2)
+    gradient = vector(40, 1)
+    total = torch.zeros(40)
     for step in range(1, 401):
         combined = replicas.combine(syncs, [gradient, gradient], step)
         assert torch.equal(combined[0], combined[1])
@@ -240,7 +246,8 @@ def test_bucketed_parameters_share_a_scale() -> None:
 
 
 def test_lost_peer_leaves_local_gradients_and_residuals_unchanged() -> None:
-    syncs, replicas = [EfSgd(named("sign")) for _ in range(3)], Replicas([torch.zeros(9)] * 3)
+    syncs = [EfSgd(named("sign")) for _ in range(3)]
+    replicas = Replicas([torch.zeros(9)] * 3)
     gradients = [vector(9, worker) for worker in range(3)]
     replicas.combine(syncs, gradients, 1)
     before = [sync.state()[ERROR].clone() for sync in syncs]
@@ -261,7 +268,8 @@ def test_single_replica_applies_gradient_and_residual_uncompressed() -> None:
 
 def channels_last() -> Stage:
     """Build ResNet-20 with channels-last kernels, which are not contiguous in memory."""
-    sgd, options = make_optimizer("sgd", learning_rate=0.1), StageOptions(channels_last=True)
+    sgd = make_optimizer("sgd", learning_rate=0.1)
+    options = StageOptions(channels_last=True)
     model = make_model("resnet20", num_classes=5)
     return make_stage(model, (len(model.blocks),), 0, sgd, seed=0, criterion=None, options=options)
 
@@ -274,7 +282,8 @@ def test_reduced_gradients_have_the_layout_of_the_weights(make: Callable[[], Sta
     another layout would silently update the wrong elements.
     """
     stage = make()
-    vector, seen = StageVector(stage), []
+    vector = StageVector(stage)
+    seen = []
 
     class Doubled(AllReduce):
         def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -296,7 +305,8 @@ def test_reduced_gradients_have_the_layout_of_the_weights(make: Callable[[], Sta
 @pytest.mark.parametrize("error", [GroupBroken(1), Fenced("silent")])
 def test_reducer_falls_back_to_local_counts_and_gradients_when_the_group_fails(error: Exception) -> None:
     """The step must finish, because the other stages of the pipeline wait for this one."""
-    stage, counts = stage_of(), (torch.tensor(3.0), torch.tensor(5.0))
+    stage = stage_of()
+    counts = (torch.tensor(3.0), torch.tensor(5.0))
     own = [vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)]
     stage.weights.gradients[:] = own
     reducer = SynchroniserReducer(
@@ -308,7 +318,8 @@ def test_reducer_falls_back_to_local_counts_and_gradients_when_the_group_fails(e
 
 
 def test_begin_anew_keeps_the_residual_and_sets_the_parameter_layout() -> None:
-    stage, sync = stage_of(), EfSgd(named("sign"))
+    stage = stage_of()
+    sync = EfSgd(named("sign"))
     vector = StageVector(stage)
     sync.load_state({ERROR: vector.read()})
     begin_anew(sync, vector.flat_weights(), vector.parts, ReplicaContext(0, 0, (0, 1)))

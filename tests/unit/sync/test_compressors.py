@@ -47,7 +47,8 @@ def nbytes(payload: Payload) -> int:
 
 def repeated_round_trips(compressor: Compressor, x: Tensor, times: int) -> Tensor:
     """Return repeated draws of C(x) as (times, n) float64, carrying the compressor's state between them."""
-    memory, found = compressor.init(x, 7), []
+    memory = compressor.init(x, 7)
+    found = []
     for _ in range(times):
         payload, memory = compressor.encode(x, memory)
         found.append(compressor.decode(payload, x).double())
@@ -94,7 +95,8 @@ def resnet20() -> tuple[Part, ...]:
             wide = before if block == 0 else width
             shapes += [(width, wide, 3, 3), (width,), (width,), (width, width, 3, 3), (width,), (width,)]
             shapes += [(width, wide, 1, 1), (width,), (width,)] if wide != width else []
-    parts, start = [], 0
+    parts = []
+    start = 0
     for number, shape in enumerate([*shapes, (10, 64), (10,)]):
         parts.append(Part(str(number), Size(shape), start))
         start += Size(shape).numel()
@@ -139,7 +141,8 @@ def test_input_is_neither_modified_nor_aliased_by_the_payload(name: str, size: i
 def test_deterministic_compressors_match_their_definitions() -> None:
     """The input spans more than one chunk."""
     x = vector(LONG)
-    size, positive = x.abs().double().mean().float(), x >= 0
+    size = x.abs().double().mean().float()
+    positive = x >= 0
     large = x.abs() >= 0.7 * size
     blocks = torch.nn.functional.pad(x, (0, -LONG % 256)).view(-1, 256)
     unit = blocks.abs().amax(1, keepdim=True) / 127
@@ -193,7 +196,8 @@ def test_indices_beyond_2_to_the_24_are_exact() -> None:
 
 def test_top_k_is_exact_when_sampling_misses_the_largest_values() -> None:
     """The largest values are contiguous, on a background of zeros, noise or a constant."""
-    n, k = 1 << 19, round((1 << 19) / 100)
+    n = 1 << 19
+    k = round((1 << 19) / 100)
     for x in (torch.zeros(n), vector(n) / 100, torch.ones(n)):
         x[1000 : 1000 + k] = 5.0
         assert torch.equal(round_trip(named("top-k"), x)[1].nonzero().view(-1), torch.arange(1000, 1000 + k))
@@ -204,7 +208,8 @@ def test_top_k_is_exact_when_sampling_misses_the_largest_values() -> None:
 
 def variance(name: str, x: Tensor) -> tuple[float, float]:
     """Return the papers' lower and upper bounds on E|C(x) - x|^2 / |x|^2."""
-    n, squared_norm = x.numel(), float(x.double().square().sum())
+    n = x.numel()
+    squared_norm = float(x.double().square().sum())
     exact = {
         "random-k-unbiased:0.1": 9.0,
         "random-k:0.1": 0.9,
@@ -233,9 +238,11 @@ def variance(name: str, x: Tensor) -> tuple[float, float]:
     ),
 )
 def test_stochastic_compressors_have_the_published_bias_and_variance(name: str) -> None:
-    x, times = vector(400) * torch.linspace(0.1, 2, 400), 600
+    x = vector(400) * torch.linspace(0.1, 2, 400)
+    times = 600
     found = repeated_round_trips(named(name), x, times)
-    square, errors = x.double().square().sum(), (found - x).square().sum(1)
+    square = x.double().square().sum()
+    errors = (found - x).square().sum(1)
     least, most = variance(name, x)
     assert 0.95 * least <= errors.mean() / square <= 1.05 * most
     if not named(name).biased:
@@ -283,14 +290,16 @@ def test_low_rank_converges_to_the_best_approximation_of_a_fixed_matrix() -> Non
 def test_randomness_is_reproducible_and_differs_between_seeds_and_calls() -> None:
     x = vector(1000)
     for name in ("random-k", "qsgd", "terngrad", "natural", "int8-unbiased"):
-        one, other = round_trip(named(name), x, seed=1)[1], round_trip(named(name), x, seed=2)[1]
+        one = round_trip(named(name), x, seed=1)[1]
+        other = round_trip(named(name), x, seed=2)[1]
         assert not torch.equal(one, other) and torch.equal(one, round_trip(named(name), x, seed=1)[1])
         first, second = repeated_round_trips(named(name), x, 2)
         assert not torch.equal(first, second)
 
 
 def test_random_stream_matches_the_stateless_splitmix_rng() -> None:
-    seed, gamma = 1234567, 0x9E3779B97F4A7C15
+    seed = 1234567
+    gamma = 0x9E3779B97F4A7C15
     numbers, after = take(torch.tensor(seed), 4)
     assert [int(number) % 2**64 >> 1 for number in numbers] == [draw(seed + at * gamma) for at in range(4)]
     more, _ = take(after, 3)
@@ -332,7 +341,8 @@ def test_error_feedback_conserves_the_input_sum(name: str) -> None:
     """EF14: the decoded payloads plus the residual equal the sum of the inputs."""
     feedback = ErrorFeedback(named(name))
     memory = feedback.init(vector(300).view(15, 20))
-    given, sent = torch.zeros(300), torch.zeros(300)
+    given = torch.zeros(300)
+    sent = torch.zeros(300)
     for step in range(30):
         payload, memory = feedback.encode(vector(300, step), memory)
         given += vector(300, step)
@@ -352,8 +362,10 @@ def test_encode_leaves_the_previous_residual_intact() -> None:
 
 @pytest.mark.parametrize("name", ["sign", "top-k:0.1", "int8", "low-rank:2", "random-k:0.1"])
 def test_ef21_sender_and_receiver_estimates_agree_and_converge(name: str) -> None:
-    sender, x = Ef21Feedback(named(name)), vector(300)
-    memory, received = sender.init(x.view(15, 20), 5), torch.zeros(300)
+    sender = Ef21Feedback(named(name))
+    x = vector(300)
+    memory = sender.init(x.view(15, 20), 5)
+    received = torch.zeros(300)
     for _ in range(200):
         payload, memory = sender.encode(x, memory)
         received += sender.decode(payload, received)

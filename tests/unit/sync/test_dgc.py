@@ -26,7 +26,9 @@ from tests.unit.sync.test_compression import vector
 pytestmark = pytest.mark.forkable
 
 PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
-SIZE, M, DENSITY = 48, 0.9, 0.1
+SIZE = 48
+M = 0.9
+DENSITY = 0.1
 
 
 def replicas_of(count: int, **options: Any) -> tuple[list[Dgc], Replicas]:
@@ -38,9 +40,11 @@ def replicas_of(count: int, **options: Any) -> tuple[list[Dgc], Replicas]:
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
     """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
-    a, b = vector(8 * SIZE, worker, step).view(8, SIZE).double(), vector(8, worker, step, 1).double()
+    a = vector(8 * SIZE, worker, step).view(8, SIZE).double()
+    b = vector(8, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 8
-    g[20:32], g[42:] = 0, 0
+    g[20:32] = 0
+    g[42:] = 0
     return g
 
 
@@ -52,9 +56,12 @@ def reference_dgc(
     `warm` drops 75 % in the first ten steps; the next level, 93.75 %, would exceed the final sparsity. `norm` is the
     global clipping threshold.
     """
-    x, u, v = np.zeros(SIZE), np.zeros((3, SIZE)), np.zeros((3, SIZE))
+    x = np.zeros(SIZE)
+    u = np.zeros((3, SIZE))
+    v = np.zeros((3, SIZE))
     for step in range(1, steps + 1):
-        sent, kept = np.zeros((3, SIZE)), 0.25 if warm and step <= 10 else DENSITY
+        sent = np.zeros((3, SIZE))
+        kept = 0.25 if warm and step <= 10 else DENSITY
         for worker in range(3):
             g = gradient_of(torch.from_numpy(x), worker, step).numpy()
             g = g * min(1.0, norm / np.sqrt(3) / np.linalg.norm(g))
@@ -64,7 +71,8 @@ def reference_dgc(
                 count = shape.numel()
                 for place in start + np.argsort(-np.abs(v[worker, start : start + count]))[: round(kept * count)]:
                     sent[worker, place] = v[worker, place]
-                    u[worker, place], v[worker, place] = 0 if masks else u[worker, place], 0
+                    u[worker, place] = 0 if masks else u[worker, place]
+                    v[worker, place] = 0
         x = x - rate * sent.mean(0)
     return x
 
@@ -81,7 +89,8 @@ def reference_dgc(
     ids=["plain", "warm-up", "clipped", "nesterov", "unmasked"],
 )
 def test_matches_the_reference_despite_optimizer_momentum(options: dict[str, Any], of_paper: dict[str, Any]) -> None:
-    (syncs, replicas), rate = replicas_of(3, **options), 0.01
+    (syncs, replicas) = replicas_of(3, **options)
+    rate = 0.01
     x = torch.zeros(SIZE, dtype=torch.float64)
     optimizer = torch.optim.SGD([x], lr=rate, momentum=M, nesterov="nesterov" in options)
     for step in range(1, 51):
@@ -103,7 +112,8 @@ def test_warm_up_sparsity_follows_the_paper() -> None:
 
 def test_single_replica_equals_sgd_with_momentum() -> None:
     syncs, replicas = replicas_of(1)
-    x, plain = torch.zeros(SIZE, dtype=torch.float64), torch.zeros(SIZE, dtype=torch.float64)
+    x = torch.zeros(SIZE, dtype=torch.float64)
+    plain = torch.zeros(SIZE, dtype=torch.float64)
     ours, theirs = (torch.optim.SGD([each], lr=0.01, momentum=M) for each in (x, plain))
     for step in range(1, 20):
         (x.grad,), plain.grad = replicas.combine(syncs, [gradient_of(x, 0, step)], step), gradient_of(plain, 0, step)
@@ -126,7 +136,8 @@ def test_failed_exchange_keeps_the_update_in_the_accumulator() -> None:
 
 
 def test_state_round_trip_gives_the_same_next_update() -> None:
-    (syncs, replicas), (later, _) = replicas_of(3), replicas_of(3)
+    (syncs, replicas) = replicas_of(3)
+    (later, _) = replicas_of(3)
     for step in range(1, 4):
         replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
     for sync, other in zip(syncs, later, strict=True):

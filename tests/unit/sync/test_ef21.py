@@ -13,7 +13,8 @@ from tests.helpers.reference_algorithms import COMPRESSORS, RATE, Compressing, R
 from tests.helpers.sync_harness import Replicas
 from tests.unit.sync.test_motef import train
 
-STEPS, ETA = 50, 0.1
+STEPS = 50
+ETA = 0.1
 
 
 def reference_ef21(compress: Compressing) -> Rows:

@@ -58,7 +58,8 @@ def d_psgd(compress: Compressing) -> Rows:
 
 def choco(compress: Compressing, stepsize: float = 0.4) -> Rows:
     """Koloskova et al. 2019, algorithm 2 (memory-efficient), with the exchange finished before the next gradient."""
-    x, public = start(), np.zeros_like(start())
+    x = start()
+    public = np.zeros_like(start())
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
         public = public + (x if step == 1 else compress(x - public))
@@ -217,9 +218,11 @@ def test_broken_exchange_does_not_skip_the_later_exchanges_of_the_step(options: 
     """The other neighbours have not noticed the loss and wait in those exchanges."""
 
     def requests(*, broken: bool) -> list[Any]:
-        sync, x = make_synchroniser(Settings(**options)), torch.ones(6)
+        sync = make_synchroniser(Settings(**options))
+        x = torch.ones(6)
         sync.begin(x[:4])
-        mixing, found = sync.mix(x, 1, Group(1, (0, 1, 2, 3), "test")), []
+        mixing = sync.mix(x, 1, Group(1, (0, 1, 2, 3), "test"))
+        found = []
         next(mixing)
         with contextlib.suppress(StopIteration):
             request = mixing.send(ReplicaContext(0, 1, (0, 1, 2, 3)))

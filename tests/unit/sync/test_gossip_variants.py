@@ -41,7 +41,8 @@ from tests.helpers.reference_algorithms import (
 from tests.unit.sync import test_gossip
 from tests.unit.sync.test_gossip import apart, gossiped
 
-STEPS, STEPSIZE = 50, 0.3
+STEPS = 50
+STEPSIZE = 0.3
 W = ring()
 
 
@@ -59,7 +60,8 @@ def ecd_psgd(compress: Compressing) -> Rows:
     x = start() - RATE * gradients(start(), 1)
     known = x
     for t in range(1, STEPS):
-        before, x = x, W @ known - RATE * gradients(x, t + 1)
+        before = x
+        x = W @ known - RATE * gradients(x, t + 1)
         z = (1 - t / 2) * before + t / 2 * x
         known = (1 - 2 / t) * known + 2 / t * compress(z)
     return x
@@ -67,7 +69,8 @@ def ecd_psgd(compress: Compressing) -> Rows:
 
 def deep_squeeze(compress: Compressing) -> Rows:
     """Tang et al. 2019, algorithm 1."""
-    x, error = start(), np.zeros_like(start())
+    x = start()
+    error = np.zeros_like(start())
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
         told = compress(x + error)
@@ -101,7 +104,8 @@ def test_fifty_steps_of_d2_match_the_reference() -> None:
     """Tang et al. 2018, algorithm 1, in its published form."""
     ours = make_replicas(sync="d2", topology="ring").run_steps(range(1, STEPS + 1)).x
     v = (np.eye(REPLICAS) + W) / 2
-    before, g_before = start(), gradients(start(), 1)
+    before = start()
+    g_before = gradients(start(), 1)
     x = v @ (before - RATE * g_before)
     for step in range(2, STEPS + 1):
         g = gradients(x, step)
@@ -140,7 +144,8 @@ def test_deep_squeeze_compression_error_barely_moves_the_weights(compressor: str
 
 def test_d2_reaches_the_common_optimum_where_d_psgd_does_not() -> None:
     """Replica i has the loss |x - b_i|^2 / 2, so the global optimum is the mean of b."""
-    b, distances = torch.from_numpy(apart()), {}
+    b = torch.from_numpy(apart())
+    distances = {}
     for name in ("d_psgd", "d2"):
         trained = make_replicas(sync=name, topology="ring")
         for step in range(1, 301):
@@ -172,7 +177,8 @@ def test_ecd_psgd_periodically_makes_neighbour_estimates_exact() -> None:
 @thorough
 def test_periodic_refresh_sends_the_estimates_and_does_not_reset_them() -> None:
     """Resetting the estimates to the weights would undo the consensus that CHOCO has reached."""
-    (matrix,), rng = read_topology("ring").of(3), torch.Generator().manual_seed(0)
+    (matrix,) = read_topology("ring").of(3)
+    rng = torch.Generator().manual_seed(0)
     copies = [NeighbourEstimates(make_compressor("sign", Settings())) for _ in range(3)]
     for step in range(FULL_EVERY + 1):
         near = [Neighbours(Group(step, (0, 1, 2)), matrix, place, step, step) for place in range(3)]
@@ -195,7 +201,8 @@ def test_neighbour_state_survives_a_checkpoint(tmp_path: Path, name: str) -> Non
     if name in ("sgp", "osgp"):  # a graph with unequal out-degrees
         (tmp_path / "edges").write_text("\n".join(["0 > 2", *(f"{n} > {(n + 1) % REPLICAS}" for n in range(REPLICAS))]))
         options["topology"] = str(tmp_path / "edges")
-    whole, stopped = make_replicas(**options).run_steps(range(1, 21)), make_replicas(**options).run_steps(range(1, 11))
+    whole = make_replicas(**options).run_steps(range(1, 21))
+    stopped = make_replicas(**options).run_steps(range(1, 11))
     resumed, forgetful, fresh = [make_replicas(**options) for _ in range(3)]
     for place, writer_pipeline in enumerate(stopped.syncs):
         assert {key.partition("-")[0] for key in writer_pipeline.state()} == writer_pipeline.state_keys
@@ -236,7 +243,8 @@ def test_gossip_calls_overrides_that_have_the_released_names() -> None:
     class Estimates(Recording, NeighbourEstimates):
         pass
 
-    (matrix,), x = read_topology("ring").of(3), torch.zeros(2)
+    (matrix,) = read_topology("ring").of(3)
+    x = torch.zeros(2)
     near = Stubbed(Group(0, (0, 1, 2)), matrix, 0, 0, 0)
     with pytest.raises(StopIteration) as returned:
         next(near.mixed(x))

@@ -36,7 +36,8 @@ class CountingWeights(FakeWeights):
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
-        self.x, self._own = torch.zeros(MAX_PIPELINES, dtype=torch.float64), (pipeline, stage)
+        self.x = torch.zeros(MAX_PIPELINES, dtype=torch.float64)
+        self._own = (pipeline, stage)
 
     def forward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
         self.seen[self._own].append(self.x.clone())
@@ -83,7 +84,8 @@ def staleness(
     run = JobRun(job).run()
     assert not run.unfinished()
     done = {place: worker.numbers.updates for place, worker in run.workers.items()}
-    waves, lacking = Waves(stages=stages, length=length, staleness=allowed), [0.0]
+    waves = Waves(stages=stages, length=length, staleness=allowed)
+    lacking = [0.0]
     for (pipeline, stage), forwards in CountingWeights.seen.items():
         for before, x in enumerate(forwards):
             assert before - x[pipeline] <= waves.local
@@ -105,7 +107,8 @@ def test_staleness_stays_within_the_papers_bound(part: int) -> None:
         def pick(*choices: Any, seed: int = seed, chance: Any = chance) -> Any:
             return choices[draw(seed, next(chance)) % len(choices)]
 
-        stages, allowed = pick(1, 2, 3), pick(0, 0, 1, 2, 4)
+        stages = pick(1, 2, 3)
+        allowed = pick(0, 0, 1, 2, 4)
         length = pick(stages, 1, 2, 5)
         hetero = pick("0", "slow:pipeline=0,factor=5", "random:probability=0.3,seconds=0.02", "slow:stage=0,factor=2")
         shape = {"stages": stages, "pipelines": pick(2, 3, 5), "length": length, "allowed": allowed}
@@ -196,7 +199,8 @@ class ReadCountingClient(ParameterServerClient):
 @pytest.mark.parametrize("stages", [1, 2])
 def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
     """The reply to a push already has the weights that the next forward needs."""
-    ReadCountingClient.times, waves = 0, 50
+    ReadCountingClient.times = 0
+    waves = 50
     job = VirtualJob(
         sync=lambda: HetPipe(ReadCountingClient()),
         stages=stages,
@@ -226,7 +230,8 @@ def momentum(x: Tensor, g: Tensor, memory: OptimizerState, step: int) -> tuple[T
 
 
 def adamw(x: Tensor, g: Tensor, memory: OptimizerState, step: int) -> tuple[Tensor, OptimizerState]:
-    m, v = 0.9 * memory[0] + 0.1 * g, 0.999 * memory[1] + 0.001 * g * g
+    m = 0.9 * memory[0] + 0.1 * g
+    v = 0.999 * memory[1] + 0.001 * g * g
     adapted = m / (1 - 0.9**step) / ((v / (1 - 0.999**step)).sqrt() + 1e-8)
     return x - 0.01 * (adapted + 0.1 * x), (m, v)
 
@@ -238,7 +243,8 @@ class Quadratic(FakeWeights):
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
-        self.x, self._pipeline = torch.ones(2, dtype=torch.float64), pipeline
+        self.x = torch.ones(2, dtype=torch.float64)
+        self._pipeline = pipeline
         self._kept: dict[int, Tensor] = {}
         self._memory = ZERO_STATE
 
@@ -275,7 +281,8 @@ def final_weights(job: dict[str, Any], numbers: type[Quadratic] = Quadratic, **s
 @pytest.mark.parametrize("mean", [True, False])
 def test_waves_match_the_papers_recurrence(mean: bool, numbers: type[Quadratic]) -> None:
     """One stage, D = 0: w(c + 1) = w(c) + sum over pipelines of the N updates that each makes from w(c)."""
-    w, memories = torch.ones(2, dtype=torch.float64), [ZERO_STATE] * 3
+    w = torch.ones(2, dtype=torch.float64)
+    memories = [ZERO_STATE] * 3
     for wave in range(5):
         updates = []
         for pipeline in range(3):
@@ -292,7 +299,8 @@ def test_waves_match_the_papers_recurrence(mean: bool, numbers: type[Quadratic])
 @pytest.mark.parametrize("stages", [1, 2, 3])
 def test_single_pipeline_equals_pipedream(stages: int, allowed: float) -> None:
     """The first of S stages takes each gradient at weights that are S - 1 updates stale."""
-    history, memory = [torch.ones(2, dtype=torch.float64)], ZERO_STATE
+    history = [torch.ones(2, dtype=torch.float64)]
+    memory = ZERO_STATE
     for update in range(50):
         old = history[max(0, update - (stages - 1))]
         x, memory = momentum(history[-1], gradient(old, 0), memory, update + 1)

@@ -26,7 +26,10 @@ from tests.integration.test_jobs import assert_close, final, heturun
 
 pytestmark = pytest.mark.forkable
 
-TEAMS, WEIGHTS, STEPS, RATE = 4, 40, 12, 0.1
+TEAMS = 4
+WEIGHTS = 40
+STEPS = 12
+RATE = 0.1
 SYNC_OPTIONS: dict[str, dict[str, Any]] = {
     "d_psgd": {},
     "parallel_choco": {"compressor": "sign"},

@@ -23,7 +23,8 @@ from tests.unit.sync.test_compression import vector
 pytestmark = pytest.mark.forkable
 
 PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
-SIZE, H = 48, 2
+SIZE = 48
+H = 2
 NAMES = ("local_sign_sgd", "local_ef_sign_sgd")
 
 
@@ -36,32 +37,39 @@ def three_replicas(name: str, x: Tensor) -> tuple[list[BaseSynchroniser], Replic
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
     """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
-    a, b = vector(8 * SIZE, worker, step).view(8, SIZE).double(), vector(8, worker, step, 1).double()
+    a = vector(8 * SIZE, worker, step).view(8, SIZE).double()
+    b = vector(8, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 8
-    g[20:32], g[42:] = 0, 0
+    g[20:32] = 0
+    g[42:] = 0
     return g
 
 
 def reference_local_sign(steps: int, rate: float, *, feedback: bool) -> Any:
     """Return three workers' weights under local SGD with sign-compressed deltas and optional error feedback."""
-    anchor, x, errors = np.zeros(SIZE), np.zeros((3, SIZE)), np.zeros((3, SIZE))
+    anchor = np.zeros(SIZE)
+    x = np.zeros((3, SIZE))
+    errors = np.zeros((3, SIZE))
     for step in range(1, steps + 1):
         x = x - rate * np.stack([gradient_of(torch.from_numpy(x[i]), i, step).numpy() for i in range(3)])
         if step % H:
             continue
-        p, sent = anchor - x + feedback * errors, np.zeros((3, SIZE))
+        p = anchor - x + feedback * errors
+        sent = np.zeros((3, SIZE))
         for _, shape, start in PARTS:
             place = slice(start, start + shape.numel())
             sizes = np.abs(p[:, place]).mean(axis=1, keepdims=True)
             sent[:, place] = sizes * np.where(p[:, place] >= 0, 1.0, -1.0)
-        anchor, errors = anchor - sent.mean(0), p - sent
+        anchor = anchor - sent.mean(0)
+        errors = p - sent
         x = np.stack([anchor] * 3)
     return x
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fifty_steps_match_the_reference(name: str) -> None:
-    (syncs, replicas), rate = three_replicas(name, torch.zeros(SIZE, dtype=torch.float64)), 0.02
+    (syncs, replicas) = three_replicas(name, torch.zeros(SIZE, dtype=torch.float64))
+    rate = 0.02
     for step in range(1, 51):
         for worker, x in replicas.models.items():
             replicas.models[worker] = x - rate * gradient_of(x, worker, step)
@@ -95,7 +103,8 @@ def test_lost_peer_leaves_local_weights_and_state_unchanged() -> None:
     replicas.models = {worker: vector(SIZE, worker) for worker in range(3)}
     replicas.mix(syncs, H)
     before = [{name: tensor.clone() for name, tensor in sync.state().items()} for sync in syncs]
-    replicas.models, replicas.lost = {worker: vector(SIZE, worker, 1) for worker in range(3)}, (2,)
+    replicas.models = {worker: vector(SIZE, worker, 1) for worker in range(3)}
+    replicas.lost = (2,)
     replicas.mix(syncs, 2 * H)
     assert all(torch.equal(x, vector(SIZE, worker, 1)) for worker, x in replicas.models.items())
     for sync, old in zip(syncs, before, strict=True):

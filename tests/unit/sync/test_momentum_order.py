@@ -18,9 +18,13 @@ from tests.helpers.threaded_jobs import train_here
 from tests.helpers.tiny_task import Points, tiny_task
 from tests.integration.test_jobs import final
 
-REPLICAS, BATCH, STEPS = 2, 8, 6
+REPLICAS = 2
+BATCH = 8
+STEPS = 6
 SAMPLES = REPLICAS * BATCH * STEPS
-RATE, MOMENTUM, DECAY = 0.05, 0.9, 0.01
+RATE = 0.05
+MOMENTUM = 0.9
+DECAY = 0.01
 RUN: dict[str, Any] = {
     "pipelines": REPLICAS, "task": {"train_size": SAMPLES}, "epochs": 1, "validate_every": 0, "warmup_epochs": 0,
     "lr_schedule": "constant", "learning_rate": RATE, "momentum": MOMENTUM, "weight_decay": DECAY,
@@ -29,7 +33,8 @@ RUN: dict[str, Any] = {
 
 def reference(*, before: bool, nesterov: bool = False, no_decay_norm_bias: bool = False) -> dict[str, Tensor]:
     """Return the weights after an epoch of scaled-sign SGD with error feedback."""
-    model, data = tiny_task().model, Points.make(SAMPLES, 1)
+    model = tiny_task().model
+    data = Points.make(SAMPLES, 1)
     network = build_whole(model, 0)
     errors: dict[Any, Tensor] = {}
     momenta: dict[Any, Tensor] = {}
@@ -78,7 +83,8 @@ def test_each_order_equals_its_plain_loop(
 
 
 def test_each_replica_resumes_with_its_own_momentum(tmp_path: Path) -> None:
-    whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
+    whole = tmp_path / "whole" / "ck"
+    resumed = tmp_path / "resumed" / "ck"
     options = {**RUN, "sync": "ef_sign_sgd", "checkpoint_every": 3}
     train_here(whole.parent, checkpoint=str(whole), **options)
     train_here(resumed.parent, checkpoint=str(resumed), resume=str(whole / "step-00000003"), **options)

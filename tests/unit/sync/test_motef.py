@@ -22,7 +22,8 @@ from tests.helpers.reference_algorithms import (
 )
 from tests.unit.sync.test_gossip import apart
 
-STEPS, GAMMA = 50, 0.3
+STEPS = 50
+GAMMA = 0.3
 W = ring()
 
 
@@ -32,10 +33,12 @@ def reference_motef(compress: Compressing, follow: float) -> Rows:
     m = v = k = follow * gradients(x, 1)
     h = x = x - RATE * v
     for step in range(2, STEPS + 1):
-        before, m = m, (1 - follow) * m + follow * gradients(x, step)
+        before = m
+        m = (1 - follow) * m + follow * gradients(x, step)
         v = v + GAMMA * (W @ k - k) + m - before
         x = x - RATE * v + GAMMA * (W @ h - h)
-        h, k = h + compress(x - h), k + compress(v - k)
+        h = h + compress(x - h)
+        k = k + compress(v - k)
     return x
 
 
@@ -69,7 +72,8 @@ def test_motef_lambda_matches_the_reference_and_is_range_checked() -> None:
 @thorough(except_cases=["motef"])
 @pytest.mark.parametrize("name", ["motef", "beer"])
 def test_gossip_without_updates_preserves_the_mean(name: str) -> None:
-    trained, x = make_replicas(sync=name, compressor="sign"), apart()
+    trained = make_replicas(sync=name, compressor="sign")
+    x = apart()
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     train(trained, range(1, 101), 0.0)
     np.testing.assert_allclose(trained.x.mean(0), x.mean(0), atol=1e-6)
@@ -79,7 +83,8 @@ def test_gossip_without_updates_preserves_the_mean(name: str) -> None:
 @thorough
 def test_beer_reaches_the_global_optimum_where_choco_does_not() -> None:
     """The noise is the same in every step, so it acts as a difference between the replicas' data."""
-    zero, slope = np.zeros((1, REPLICAS, start().shape[1])), []
+    zero = np.zeros((1, REPLICAS, start().shape[1]))
+    slope = []
     for column in np.eye(start().shape[1]):
         slope.append((gradients(np.tile(column, (REPLICAS, 1)), 1) - gradients(zero[0], 1)).mean(0))
     optimum = np.linalg.solve(np.stack(slope, 1), -gradients(zero[0], 1).mean(0))

@@ -26,7 +26,8 @@ from tests.unit.sync.test_compression import vector
 pytestmark = pytest.mark.forkable
 
 PARTS = (Part("conv", Size((6, 2, 4)), 0), Part("bias", Size((6,)), 48), Part("linear", Size((7, 9)), 64))
-SIZE, RANK = 128, 2
+SIZE = 128
+RANK = 2
 
 
 def three_synchronisers(rank: int = RANK) -> list[PowerSgd]:
@@ -38,7 +39,8 @@ def three_synchronisers(rank: int = RANK) -> list[PowerSgd]:
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
     """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
-    a, b = vector(20 * SIZE, worker, step).view(20, SIZE).double(), vector(20, worker, step, 1).double()
+    a = vector(20 * SIZE, worker, step).view(20, SIZE).double()
+    b = vector(20, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 20
     places = torch.zeros(SIZE, dtype=torch.bool)
     for part in PARTS:
@@ -48,7 +50,8 @@ def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
 
 def reference_powersgd(q: dict[str, Any], steps: int, rate: float) -> Any:
     """Run the paper's algorithms 1 and 2 without momentum: e = M - P Q^T, with Q shared by all workers."""
-    x, errors = np.zeros(SIZE), np.zeros((3, SIZE))
+    x = np.zeros(SIZE)
+    errors = np.zeros((3, SIZE))
     for step in range(1, steps + 1):
         given = np.stack([gradient_of(torch.from_numpy(x), worker, step).numpy() for worker in range(3)])
         update = np.zeros(SIZE)
@@ -71,7 +74,9 @@ def test_fifty_steps_match_the_reference() -> None:
     q = {"conv": rng.standard_normal((8, RANK)), "linear": rng.standard_normal((9, RANK))}
     start = torch.zeros(SIZE, dtype=torch.float64)
     start[:16], start[64:82] = torch.from_numpy(q["conv"].T.ravel()), torch.from_numpy(q["linear"].T.ravel())
-    syncs, x, rate = three_synchronisers(), torch.zeros(SIZE, dtype=torch.float64), 0.02
+    syncs = three_synchronisers()
+    x = torch.zeros(SIZE, dtype=torch.float64)
+    rate = 0.02
     for sync in syncs:
         sync.load_state({START: start})
     replicas = Replicas([x] * 3)
@@ -88,8 +93,10 @@ def test_fifty_steps_match_the_reference() -> None:
 
 def test_error_feedback_conserves_the_gradient_sum() -> None:
     """The applied gradients plus the mean residual equal the sum of the mean gradients."""
-    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
-    given, used = torch.zeros(SIZE), torch.zeros(SIZE)
+    syncs = three_synchronisers()
+    replicas = Replicas([torch.zeros(SIZE)] * 3)
+    given = torch.zeros(SIZE)
+    used = torch.zeros(SIZE)
     for step in range(1, 20):
         gradients = [gradient_of(torch.zeros(SIZE).double(), worker, step).float() for worker in range(3)]
         given += torch.stack(gradients).mean(0)
@@ -100,7 +107,8 @@ def test_error_feedback_conserves_the_gradient_sum() -> None:
 
 
 def test_orthonormalisation_zeroes_linearly_dependent_columns() -> None:
-    a, b = vector(37, 1).double(), vector(37, 2).double()
+    a = vector(37, 1).double()
+    b = vector(37, 2).double()
     found = orthonormal(torch.stack([torch.stack([a, 2 * a, b, 0 * a], 1), vector(148, 3).double().view(37, 4)]))
     expected = torch.stack([torch.diag(torch.tensor([1.0, 0.0, 1.0, 0.0])), torch.eye(4)]).double()
     torch.testing.assert_close(found.mT @ found, expected, rtol=0, atol=1e-12)
@@ -109,15 +117,18 @@ def test_orthonormalisation_zeroes_linearly_dependent_columns() -> None:
 
 def test_parameter_recovers_after_a_zero_gradient() -> None:
     """A zero gradient makes Q zero; the next gradient, of rank one, must still be reproduced in full."""
-    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
-    nothing, something = torch.zeros(SIZE), torch.zeros(SIZE)
+    syncs = three_synchronisers()
+    replicas = Replicas([torch.zeros(SIZE)] * 3)
+    nothing = torch.zeros(SIZE)
+    something = torch.zeros(SIZE)
     something[64:127] = torch.outer(vector(7, 1), vector(9, 2)).flatten()
     assert not replicas.combine(syncs, [nothing] * 3, 1)[0].any()
     torch.testing.assert_close(replicas.combine(syncs, [something] * 3, 2)[0], something)
 
 
 def test_lost_peer_leaves_local_gradients_and_state_unchanged() -> None:
-    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
+    syncs = three_synchronisers()
+    replicas = Replicas([torch.zeros(SIZE)] * 3)
     gradients = [vector(SIZE, worker) for worker in range(3)]
     replicas.combine(syncs, gradients, 1)
     before = [{name: tensor.clone() for name, tensor in sync.state().items()} for sync in syncs]
@@ -137,7 +148,9 @@ def test_single_replica_applies_gradient_and_residual_uncompressed() -> None:
 
 
 def test_state_round_trip_gives_the_same_next_update() -> None:
-    syncs, later, replicas = three_synchronisers(), three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
+    syncs = three_synchronisers()
+    later = three_synchronisers()
+    replicas = Replicas([torch.zeros(SIZE)] * 3)
     for step in range(1, 4):
         replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
     for sync, other in zip(syncs, later, strict=True):

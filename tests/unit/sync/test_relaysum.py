@@ -17,7 +17,8 @@ STEPS = 50
 
 def reference_relaysum(trees: list[list[list[int]]]) -> Rows:
     """Vogels et al. 2021, algorithm 1, edge by edge, with the weights split evenly between the trees."""
-    n, x = REPLICAS, start()
+    n = REPLICAS
+    x = start()
     parts = np.array_split(np.arange(x.shape[1]), len(trees))
     m = [
         {(k, i): np.zeros(len(part)) for i in range(n) for k in tree[i]}
@@ -52,7 +53,8 @@ def test_fifty_steps_match_the_reference(topology: str | None, trees: list[list[
 
 def test_constant_weights_are_averaged_exactly_after_diameter_steps() -> None:
     """Every step begins from the same weights, as in the paper's figure 2."""
-    trained, x = make_replicas(sync="relaysum", topology="chain"), apart()
+    trained = make_replicas(sync="relaysum", topology="chain")
+    x = apart()
     for step in range(1, REPLICAS):
         trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
         trained.replicas.mix(trained.syncs, step, 0.0)

@@ -59,7 +59,8 @@ def test_fifty_steps_match_the_reference(graph: str, tmp_path: Path) -> None:
     w = np.ones((REPLICAS, 1))
     for step in range(1, STEPS + 1):
         a = GRAPHS[graph][(step - 1) % len(GRAPHS[graph])]
-        x, w = a @ (x - RATE * gradients(z, step)), a @ w
+        x = a @ (x - RATE * gradients(z, step))
+        w = a @ w
         z = x / w
     ours = make_replicas(sync="sgp", topology=topology(graph, tmp_path)).run_steps(range(1, STEPS + 1))
     np.testing.assert_allclose(ours.x, z, atol=1e-10)
@@ -71,7 +72,8 @@ def test_fifty_steps_match_the_reference(graph: str, tmp_path: Path) -> None:
 def run_delayed_steps(trained: Trained, steps: range, tau: int) -> Trained:
     """Train with each push applied tau updates late, adding the local updates made in between."""
     for first in steps[::tau]:
-        held, x = dict(trained.replicas.models), trained.x
+        held = dict(trained.replicas.models)
+        x = trained.x
         for step in range(first, first + tau):
             x = x - RATE * gradients(x, step)
         trained.replicas.mix(trained.syncs, first, RATE)
@@ -86,7 +88,8 @@ def test_osgp_matches_the_reference_with_a_delay_of_tau_steps(graph: str, tau: i
     x = z = start()
     w = np.ones((REPLICAS, 1))
     for push in range(16):
-        a, moves = GRAPHS[graph][push % len(GRAPHS[graph])], np.zeros_like(x)
+        a = GRAPHS[graph][push % len(GRAPHS[graph])]
+        moves = np.zeros_like(x)
         for step in range(1 + push * tau, 1 + (push + 1) * tau):
             moves = moves - RATE * gradients(z + moves, step)
         x, w, z = a @ x + moves, a @ w, (a @ x) / (a @ w) + moves
@@ -99,7 +102,8 @@ def test_osgp_matches_the_reference_with_a_delay_of_tau_steps(graph: str, tau: i
 
 
 def test_push_sum_conserves_mass_and_converges_to_the_mean(tmp_path: Path) -> None:
-    x, trained = apart(), make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
+    x = apart()
+    trained = make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     for step in range(1, 101):
         trained.replicas.mix(trained.syncs, step, 0.0)
@@ -110,7 +114,8 @@ def test_push_sum_conserves_mass_and_converges_to_the_mean(tmp_path: Path) -> No
 
 
 def test_settle_gives_the_weights_of_the_mean_gradients(tmp_path: Path) -> None:
-    trained, expected = make_replicas(sync="sgp", topology=topology("one-way", tmp_path)), start()[0]
+    trained = make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
+    expected = start()[0]
     for step in range(1, 20):
         expected = expected - RATE * gradients(trained.x, step).mean(0)
         trained.run_steps(range(step, step + 1))

@@ -17,7 +17,9 @@ from pipeline.sync.protocol import Part
 from tests.helpers.reference_algorithms import REPLICAS, WEIGHTS, gradients, start
 from tests.helpers.sync_harness import Replicas
 
-STEPS, RATE, BETA = 50, 0.01, 0.9
+STEPS = 50
+RATE = 0.01
+BETA = 0.9
 
 
 def voted(syncs: list[Signum], gradients: list[Tensor], step: int = 1) -> list[Tensor]:
@@ -32,18 +34,22 @@ def test_fifty_steps_match_the_reference(replicas: int, name: str) -> None:
     sign_sgd is ChocoSGD's variant without --majority_vote.
     """
     syncs = [make_synchroniser(Settings(sync=name)) for _ in range(replicas)]
-    ours, expected, m = torch.from_numpy(start(replicas)), start(replicas), np.zeros((replicas, WEIGHTS))
+    ours = torch.from_numpy(start(replicas))
+    expected = start(replicas)
+    m = np.zeros((replicas, WEIGHTS))
     ties = 0
     for step in range(1, STEPS + 1):
         if step == STEPS // 2:
-            state, syncs[1] = syncs[1].state(), make_synchroniser(Settings(sync=name))
+            state = syncs[1].state()
+            syncs[1] = make_synchroniser(Settings(sync=name))
             syncs[1].load_state(state)
         combined = Replicas(list(ours)).combine(syncs, list(torch.from_numpy(gradients(ours.numpy(), step))), step)
         ours = ours - RATE * torch.stack(combined)
         m = BETA * m + (1 - BETA) * gradients(expected, step)
         votes = np.sign(m)
         vote = votes.mean(0) if name == "sign_sgd" else np.sign(votes.sum(0))
-        expected, ties = expected - RATE * vote, ties + int((vote == 0).sum())
+        expected = expected - RATE * vote
+        ties = ties + int((vote == 0).sum())
     np.testing.assert_allclose(ours, expected, atol=1e-12)
     assert np.abs(expected - start(replicas)).max() > 0.1, "it has learnt something"
     assert (ties > 0) == (replicas % 2 == 0)
@@ -59,7 +65,8 @@ def test_minority_with_huge_gradients_is_outvoted() -> None:
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 def test_zero_gradients_do_not_move_the_weights(replicas: int) -> None:
     """For example, embeddings of tokens that never occur."""
-    syncs, x = [Signum() for _ in range(replicas)], torch.zeros(9)
+    syncs = [Signum() for _ in range(replicas)]
+    x = torch.zeros(9)
     for step in range(1, 21):
         x = x + voted(syncs, [torch.zeros(9)] * replicas, step)[0]
     assert not x.any()
@@ -74,7 +81,8 @@ def test_payload_has_one_bit_per_element() -> None:
 
 
 def test_lost_peer_makes_replicas_use_their_local_sign() -> None:
-    syncs, given = [Signum() for _ in range(3)], [torch.tensor([1.0, -2.0]), torch.ones(2), -torch.ones(2)]
+    syncs = [Signum() for _ in range(3)]
+    given = [torch.tensor([1.0, -2.0]), torch.ones(2), -torch.ones(2)]
     replicas = Replicas(given, lost=(2,))
     assert all(map(torch.equal, replicas.combine(syncs, given, 1), [each.sign() for each in given]))
 

@@ -45,8 +45,10 @@ def test_choco_at_its_best_step_size_matches_numpy(compressor: str) -> None:
     found = distances_by_stepsize(lambda g: choco(g, compressor), 8, stepsizes=(1.0, 0.5, 0.1), rounds=30)
     best = best_stepsize(found)
     assert best is not None
-    x, w = random_weights().numpy(), ring()
-    public, expected = np.zeros_like(x), []
+    x = random_weights().numpy()
+    w = ring()
+    public = np.zeros_like(x)
+    expected = []
     for _ in range(30):
         public = public + COMPRESSORS[compressor](x - public)
         x = x + best * (w @ public - public)
@@ -60,7 +62,8 @@ def test_choco_at_its_best_step_size_matches_numpy(compressor: str) -> None:
 def test_mix_all_matches_the_test_harness(settings: dict[str, str]) -> None:
     """The harness drives each generator separately; in base-k some replicas have no neighbour in some rounds."""
     ours, theirs = ([make_synchroniser(Settings(**settings)) for _ in range(5)] for _ in range(2))  # type: ignore[arg-type]
-    models, replicas = list(random_weights(5)), Replicas(list(random_weights(5)))
+    models = list(random_weights(5))
+    replicas = Replicas(list(random_weights(5)))
     for step in range(1, 8):
         models = mix_all(ours, models, step)
         replicas.mix(theirs, step, 0.0)
@@ -71,8 +74,10 @@ def test_mix_all_matches_the_test_harness(settings: dict[str, str]) -> None:
 def test_proven_step_size_meets_the_theorems_bound(topology: str, compressor: str) -> None:
     """E |X - mean|^2 <= (1 - d^2 w / 82)^rounds (|X - mean|^2 + |X - Y|^2), Y = 0 at first."""
     (matrix,) = read_topology(topology).of(8)
-    kept, (gap, _) = contraction_factor(make_compressor(compressor, Settings())), spectrum(matrix)
-    gamma, x = proven_stepsize(matrix, kept), random_weights()
+    kept = contraction_factor(make_compressor(compressor, Settings()))
+    (gap, _) = spectrum(matrix)
+    gamma = proven_stepsize(matrix, kept)
+    x = random_weights()
     found = distances([choco(gamma, compressor, topology) for _ in x], x, 60)
     known = float(x.square().sum() / (x - x.mean(0)).square().sum())
     assert all(d**2 <= (1 - gap**2 * kept / 82) ** n * (1 + known) for n, d in enumerate(found, 1))
@@ -100,7 +105,8 @@ def test_auto_picks_the_best_step_size_on_all_replicas() -> None:
     runs = []
     for stepsize in ("auto", best):
         settings = Settings(sync="parallel_choco", compressor="top-k:0.01", consensus_stepsize=stepsize)
-        replicas, syncs = Replicas(list(random_weights(4))), [make_synchroniser(settings) for _ in range(4)]
+        replicas = Replicas(list(random_weights(4)))
+        syncs = [make_synchroniser(settings) for _ in range(4)]
         for step in range(1, 6):
             replicas.mix(syncs, step, 0.0)
         runs.append(replicas.models)

@@ -46,7 +46,8 @@ class Weights(FakeWeights):
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
-        self.x, self._pipeline = initial(), pipeline
+        self.x = initial()
+        self._pipeline = pipeline
 
     def update(self, rate: float) -> None:
         self.x, self.updates = self.x + step_of(self.x, self._pipeline, self.updates), self.updates + 1
@@ -130,7 +131,9 @@ def test_one_fragment_without_overlap_is_blocking_diloco() -> None:
 def test_anchors_agree_two_rounds_after_a_kill_and_after_the_return(outer: str, monkeypatch: Any) -> None:
     """Kills at many moments: some break a round at one survivor only, and a replica that returns is always stale."""
     rounds: dict[tuple[int, int, int], list[tuple[tuple[int, ...], tuple[int, float]]]] = defaultdict(list)
-    usual, runs, differed = StreamingDiLoCo.round, 0, 0
+    usual = StreamingDiLoCo.round
+    runs = 0
+    differed = 0
 
     def observed(sync: StreamingDiLoCo, fragment: Any, sent: Tensor, group: Any, **more: Any) -> Any:
         found = fragment.number, float(fragment.take(sync.state()["anchor"]).sum())
@@ -143,7 +146,9 @@ def test_anchors_agree_two_rounds_after_a_kill_and_after_the_return(outer: str, 
     for runs in range(6):
         kill = Fault(0.1 + 0.0013 * runs, "killed", runs % 3, 0, (0.01, inf)[runs // 3])
         simulate(options, batches=210, pipelines=3, epochs=1, delay_s=0.003, faults=(kill,), seed=runs)
-        members, since, settled = (), 0, set()
+        members = ()
+        since = 0
+        settled = set()
         for (run, *_), seen in sorted(rounds.items()):
             if run == runs:
                 members, since = seen[0][0], since + 1 if seen[0][0] == members else 0

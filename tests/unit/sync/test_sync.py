@@ -35,7 +35,8 @@ def models(count: int, seed: int = 0) -> list[Tensor]:
 def gradient(pipeline: int, x: Tensor, step: int) -> Tensor:
     """Return the linear-regression gradient on this replica's batch for this step."""
     rng = torch.Generator().manual_seed(draw(pipeline, step))
-    a, b = torch.randn(8, SIZE, generator=rng), torch.randn(8, generator=rng)
+    a = torch.randn(8, SIZE, generator=rng)
+    b = torch.randn(8, generator=rng)
     return a.T @ (a @ x - b) / 8
 
 
@@ -84,7 +85,8 @@ def local_sgd(count: int, rule: OuterRule | None = None, **step_schedule: int | 
 )
 def test_mixing_preserves_the_mean_of_the_models(sync: BaseSynchroniser, count: int, groups: Grouping) -> None:
     replicas = Replicas(models(count), groups=groups, hosts=["a", "b"] * count)
-    before, apart = replicas.mean, replicas.disagreement
+    before = replicas.mean
+    apart = replicas.disagreement
     for step in range(1, 13):
         replicas.mix(sync, step)
         torch.testing.assert_close(replicas.mean, before, rtol=0, atol=1e-6)
@@ -101,12 +103,14 @@ def test_local_sgd_with_one_local_step_is_all_reduce_of_gradients() -> None:
 
 
 def test_partial_reduce_with_groups_of_all_is_model_averaging() -> None:
-    ours, theirs = train([PartialReduce()] * 4, 10), train(local_sgd(4, local_steps=1), 10)
+    ours = train([PartialReduce()] * 4, 10)
+    theirs = train(local_sgd(4, local_steps=1), 10)
     assert all(torch.equal(ours.models[pipeline], theirs.models[pipeline]) for pipeline in range(4))
 
 
 def test_synchronous_adpsgd_in_pairs_of_two_replicas_is_model_averaging() -> None:
-    ours, theirs = train([MatchedAdPsgd()] * 2, 10, groups=pairs), train([PartialReduce()] * 2, 10)
+    ours = train([MatchedAdPsgd()] * 2, 10, groups=pairs)
+    theirs = train([PartialReduce()] * 2, 10)
     assert all(torch.equal(ours.models[pipeline], theirs.models[pipeline]) for pipeline in range(2))
 
 
@@ -169,7 +173,8 @@ def test_hierarchical_local_sgd_averages_inside_hosts_more_often_than_across() -
 @pytest.mark.parametrize("begin", [True, False])
 @pytest.mark.parametrize("rule", [SlowMo(beta=0, alpha=1), DiLoCo(momentum=0, outer_learning_rate=1)])
 def test_outer_optimiser_without_momentum_at_lr_one_equals_local_sgd(rule: OuterRule, begin: bool) -> None:
-    ours, plain = train(local_sgd(3, rule, local_steps=4), 17, begin=begin), train(local_sgd(3, local_steps=4), 17)
+    ours = train(local_sgd(3, rule, local_steps=4), 17, begin=begin)
+    plain = train(local_sgd(3, local_steps=4), 17)
     for pipeline in range(3):
         torch.testing.assert_close(ours.models[pipeline], plain.models[pipeline], rtol=0, atol=1e-6)
 
@@ -231,7 +236,8 @@ def test_outer_optimiser_skips_running_statistics() -> None:
 
 
 def test_loading_an_empty_outer_optimiser_state_resets_the_anchor() -> None:
-    ours, theirs = OuterOptimiser(SlowMo()), OuterOptimiser(SlowMo())
+    ours = OuterOptimiser(SlowMo())
+    theirs = OuterOptimiser(SlowMo())
     theirs.begin(torch.ones(2))
     theirs.load_state(ours.state())
     assert not theirs.state()
@@ -244,7 +250,8 @@ def test_loading_an_empty_outer_optimiser_state_resets_the_anchor() -> None:
 @pytest.mark.parametrize("count", [2, 3, 4, 5, 8])
 def test_swaps_contract_the_disagreement_for_odd_counts_too(count: int) -> None:
     replicas = Replicas(models(count))
-    before, apart = replicas.mean, replicas.disagreement
+    before = replicas.mean
+    apart = replicas.disagreement
     for step in range(1, 60):
         replicas.mix(AdPsgd(seed=1), step)
     torch.testing.assert_close(replicas.mean, before, rtol=0, atol=1e-5)
@@ -317,7 +324,8 @@ def test_group_of_one_does_not_communicate() -> None:
 
 
 def test_partial_reduce_requests_the_average_of_its_group() -> None:
-    x, group = torch.ones(1), Group(41, (0, 2), "timeout")
+    x = torch.ones(1)
+    group = Group(41, (0, 2), "timeout")
     assert PartialReduce().scope(5) == ""
     assert next(PartialReduce().mix(x, 5, group)) == Average(group, x)
 

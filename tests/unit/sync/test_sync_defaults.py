@@ -58,7 +58,8 @@ class Cached:
     """A data set that augments each sample once, so that all runs see the same inputs."""
 
     def __init__(self, samples: Any) -> None:
-        self._size, self._get = len(samples), cache(samples.__getitem__)
+        self._size = len(samples)
+        self._get = cache(samples.__getitem__)
 
     def __len__(self) -> int:
         return self._size

@@ -56,10 +56,13 @@ def test_resumed_run_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> 
         "epochs": 1,
     }
     options |= {"task": {"train_size": 8 * UPDATES * pipelines}, "pipelines": pipelines, **OPTIONS.get(name, {})}
-    whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
+    whole = tmp_path / "whole" / "ck"
+    resumed = tmp_path / "resumed" / "ck"
     train_here(whole.parent, checkpoint=str(whole), **options)
     train_here(resumed.parent, checkpoint=str(resumed), resume=str(whole / f"step-{CHECKPOINT_STEP:08}"), **options)
-    one, two, begun = final(whole), final(resumed), final(whole / f"step-{CHECKPOINT_STEP:08}")
+    one = final(whole)
+    two = final(resumed)
+    begun = final(whole / f"step-{CHECKPOINT_STEP:08}")
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
     assert not all(torch.equal(one[key], begun[key]) for key in one), "it has learnt something since"
 

@@ -14,7 +14,9 @@ from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
-PIPELINES, BATCH, EPOCHS = 4, 8, 3
+PIPELINES = 4
+BATCH = 8
+EPOCHS = 3
 
 
 def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
@@ -53,9 +55,11 @@ def test_every_synchroniser_trains_on_all_samples_of_three_epochs(tmp_path: Path
 @thorough
 @pytest.mark.parametrize("name", ["parallel_choco", "relaysum"])
 def test_gossip_resumed_before_a_partial_update_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> None:
-    whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
+    whole = tmp_path / "whole" / "ck"
+    resumed = tmp_path / "resumed" / "ck"
     options: dict[str, Any] = {"samples": 10 * BATCH, "checkpoint_every": 2, "keep": 99}
     train(whole.parent, name, checkpoint=str(whole), **options)
     train(resumed.parent, name, checkpoint=str(resumed), resume=str(whole / "step-00000002"), **options)
-    one, two = final(whole), final(resumed)
+    one = final(whole)
+    two = final(resumed)
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)

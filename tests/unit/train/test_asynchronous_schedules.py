@@ -56,7 +56,8 @@ def plain_weights(x, labels, schedule, max_norm):
     ],
 )
 def test_a_run_that_drains_after_every_epoch_equals_the_plain_loop(tmp_path, schedule, max_norm, pipelines, sync):
-    (x, labels), weights = samples(80), {}
+    (x, labels) = samples(80)
+    weights = {}
     values = {"pipeline": schedule, "microbatches": 2 if schedule == "2bw" else None, "partition": "1,1", "sync": sync}
     settings = tiny_settings(tmp_path, **RECIPE | values, batch_size=16 // pipelines, clip_grad_norm=max_norm)
     train_in_threads(settings, task_of(x, labels, weights), pipelines=pipelines, stages=2)
@@ -74,7 +75,8 @@ def test_2bw_holds_two_versions_while_replicas_mix_their_weights(tmp_path, sync)
 def test_2bw_resumes_from_one_version_as_the_uninterrupted_run_continues(tmp_path):
     options = {"pipeline": "2bw", "microbatches": 2, "sync": "d_psgd", "keep": 99, "checkpoint_every": 4, "epochs": 1}
     options |= {"task": {"train_size": 128}, "pipelines": 2}
-    whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
+    whole = tmp_path / "whole" / "ck"
+    resumed = tmp_path / "resumed" / "ck"
     train_here(whole.parent, checkpoint=str(whole), **options)
     train_here(resumed.parent, checkpoint=str(resumed), resume=str(whole / "step-00000004"), **options)
     assert_close(final(whole), final(resumed), 0.0)
@@ -109,8 +111,10 @@ def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_releas
 
 def test_fit_runs_2bw_with_the_users_optimiser_and_a_loop_of_their_own_refuses_it(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    model, data = Tied(), rows()[:8]
-    plain, (inputs, labels) = copy.deepcopy(model), torch.utils.data.default_collate(data)
+    model = Tied()
+    data = rows()[:8]
+    plain = copy.deepcopy(model)
+    (inputs, labels) = torch.utils.data.default_collate(data)
     loop = StaleLoop(plain, [[plain]], torch.optim.SGD(plain.parameters(), 0.5, 0.9), "2bw")
     loop.train_until_drained([lambda stale: [F.cross_entropy(stale(inputs), labels)]] * 4)
     optimizer = torch.optim.SGD(model.parameters(), 0.5, 0.9)

@@ -62,7 +62,8 @@ def test_impossible_sizes_are_refused(options, message):
 
 @pytest.mark.parametrize("size", range(36, 55))
 def test_the_pipelines_together_read_the_joint_batch(size):
-    sizes, joint = (8, 8, 2), TrainSampler(size=size, batch_size=18, microbatches=6)
+    sizes = (8, 8, 2)
+    joint = TrainSampler(size=size, batch_size=18, microbatches=6)
     own = [
         TrainSampler(size=size, batch_size=8, batch_sizes=sizes, pipelines=3, pipeline=number, microbatches=2)
         for number in range(3)
@@ -109,7 +110,8 @@ def test_a_plan_gives_a_slow_device_a_smaller_batch_and_simulates_it():
 @pytest.mark.integration
 @pytest.mark.parametrize("launcher", ["local", "threads"])
 def test_gradients_equal_those_of_the_joint_batch(tmp_path, launcher):
-    own, file = tmp_path / "own.py", tmp_path / "weights.safetensors"
+    own = tmp_path / "own.py"
+    file = tmp_path / "weights.safetensors"
     own.write_text(PLUGIN_SOURCE)
     options = (
         f"--model {own}:net --dataset {own}:data --placement 1x2 --batch-size 8,2 --pipeline 1f1b --epochs 2 "

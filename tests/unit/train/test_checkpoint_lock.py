@@ -79,7 +79,8 @@ def write_leftover_lock(lock: DirectoryLock, *, age_s: float, **changes: object)
 
 
 def test_second_job_is_rejected_until_the_first_releases_the_lock(lock: Make, tmp_path: Path) -> None:
-    first, second = lock("first"), lock("second")
+    first = lock("first")
+    second = lock("second")
     assert first.take("run of the first") == "run of the first"
     expected = rf"--checkpoint {tmp_path}/c: another job writes there \(process {os.getpid()} on .*, since ..:..:..\)"
     with pytest.raises(UserError, match=expected) as raised:

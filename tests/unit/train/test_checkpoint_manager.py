@@ -60,7 +60,8 @@ def test_fresh_run_rejects_a_directory_with_existing_checkpoints(tmp_path: Path)
 
 
 def test_resumed_run_may_write_to_its_own_or_a_new_directory_only(tmp_path: Path) -> None:
-    mine, others = write_checkpoint(tmp_path / "a", "one"), write_checkpoint(tmp_path / "b", "another").parent
+    mine = write_checkpoint(tmp_path / "a", "one")
+    others = write_checkpoint(tmp_path / "b", "another").parent
     for resumed in (mine.parent, mine):
         assert directory_conflict(mine.parent, str(resumed), run="one") is None
         assert directory_conflict(tmp_path / "none", str(resumed), run="one") is None

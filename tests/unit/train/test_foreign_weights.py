@@ -152,7 +152,8 @@ def test_transformers_resnet_with_another_activation_is_rejected(tmp_path):
     ids=["other classes", "no head", "head of two layers"],
 )
 def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fresh):
-    state, model = plain(perceptron(*theirs)).state_dict(), layered(perceptron(8, 7, 3))
+    state = plain(perceptron(*theirs)).state_dict()
+    model = layered(perceptron(8, 7, 3))
     torch.save(state, tmp_path / "w")
     with pytest.raises(UserError, match=r"--init-partial leaves heads out$"):
         start(model, (6,), tmp_path / "w")

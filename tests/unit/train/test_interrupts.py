@@ -43,7 +43,8 @@ def users_handler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Non
 
 def before_call(patch: pytest.MonkeyPatch, owner: Any, name: str, act: Callable[[int], object]) -> None:
     """Call `act` with the number of the call, from 1, before every call of a function."""
-    original, calls = getattr(owner, name), []
+    original = getattr(owner, name)
+    calls = []
 
     def wrapper(*args: Any, **keywords: Any) -> Any:
         calls.append(None)
@@ -121,7 +122,8 @@ def test_training_continues_while_a_snapshot_is_written(tmp_path: Path, monkeypa
         patch.setattr(background, "has_memory_for", lambda *_, **__: False)
         before_call(patch, dcp, "write_part", lambda number: pytest.fail("there is no memory for a snapshot"))
         run_here(tmp_path, checkpoint=str(tmp_path / "at once"), **options)
-    trained_on, seen = threading.Event(), []
+    trained_on = threading.Event()
+    seen = []
 
     def at_update(number: int) -> None:
         if number == 4:

@@ -19,7 +19,9 @@ from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_task import losses, run_here
 
-ETA, MU, DECAY = 0.5, 0.9, 0.01
+ETA = 0.5
+MU = 0.9
+DECAY = 0.01
 Rule = Callable[[Tensor, list[Tensor]], Tensor]  # weights, gradients of the updates -> the last weights
 
 
@@ -35,7 +37,8 @@ def lars(w: Tensor, gradients: list[Tensor]) -> Tensor:
 def lamb(w: Tensor, gradients: list[Tensor]) -> Tensor:
     m = v = torch.zeros_like(w)
     for t, g in enumerate(gradients, 1):
-        m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g**2
+        m = 0.9 * m + 0.1 * g
+        v = 0.999 * v + 0.001 * g**2
         r = (m / (1 - 0.9**t)) / ((v / (1 - 0.999**t)).sqrt() + 1e-6) + DECAY * w
         w = w - ETA * w.norm() / r.norm() * r
     return w
@@ -69,7 +72,8 @@ def trained(name: str, weights: list[Tensor], gradients: list[list[Tensor]], **o
 def test_layerwise_update_matches_the_papers_formula(name: str, rule: Rule, options: dict[str, Any]) -> None:
     """Cover a matrix, a bias, and a layer whose tiny gradients give it the largest trust ratio."""
     generator = torch.Generator().manual_seed(0)
-    shapes, sizes = [(5, 7), (7,), (3, 2, 2)], [1.0, 1.0, 1e-4]
+    shapes = [(5, 7), (7,), (3, 2, 2)]
+    sizes = [1.0, 1.0, 1e-4]
     weights = [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in shapes]
     gradients = [
         [size * torch.randn(shape, generator=generator, dtype=torch.float64) for _ in range(4)]
@@ -82,14 +86,16 @@ def test_layerwise_update_matches_the_papers_formula(name: str, rule: Rule, opti
 
 @pytest.mark.parametrize("name", ["lars", "lamb"])
 def test_zero_weights_are_updated_and_zero_gradients_change_nothing(name: str) -> None:
-    zeros, ones = torch.zeros(3, 3), torch.ones(3, 3)
+    zeros = torch.zeros(3, 3)
+    ones = torch.ones(3, 3)
     moved, still = trained(name, [zeros, ones], [[ones], [zeros]], weight_decay=0.0)
     torch.testing.assert_close(moved, -ETA * ones)
     assert torch.equal(still, ones)
 
 
 def test_lamb_is_plain_adam_for_vectors_without_weight_decay() -> None:
-    one, w = torch.ones(4), torch.full((4,), 8.0)
+    one = torch.ones(4)
+    w = torch.full((4,), 8.0)
     (found,) = trained("lamb", [w], [[one]], weight_decay=0.0)
     torch.testing.assert_close(found, w - ETA)
 

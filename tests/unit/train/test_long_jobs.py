@@ -27,7 +27,8 @@ from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots
 
-X, Y = torch.randn(32, 4, generator=torch.Generator().manual_seed(0)), torch.arange(32) % 3
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+Y = torch.arange(32) % 3
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +78,8 @@ def rewrite(checkpoint, change):
 class Masked(nn.Module):
     def __init__(self):
         super().__init__()
-        self.body, self.norm = net(), nn.BatchNorm1d(4)
+        self.body = net()
+        self.norm = nn.BatchNorm1d(4)
         self.register_buffer("mask", torch.tensor([0.0, 0.0, 0.0, -math.inf]))
         self.register_buffer("unset", torch.tensor(math.nan))
         self.register_buffer("extreme", torch.zeros(1))
@@ -291,7 +293,8 @@ SCHEDULERS = {
 
 def scheduled(name, size):
     """Return a model, its optimiser and scheduler, and the list that receives the rate of each update."""
-    model, rates = net(), []
+    model = net()
+    rates = []
     optimizer = optim.SGD(model.parameters(), 0.1, momentum=0.9)
     optimizer.register_step_pre_hook(lambda own, *_: rates.append(own.param_groups[0]["lr"]))
     return model, optimizer, SCHEDULERS[name](optimizer, size), rates
@@ -376,11 +379,14 @@ class Stream(torch.utils.data.IterableDataset):
     """200 samples a pass, without a state."""
 
     def __init__(self):
-        self.reads, self.start, self.at = 0, 0, 0
+        self.reads = 0
+        self.start = 0
+        self.at = 0
 
     def __iter__(self):
         for index in range(self.first(), 200):
-            self.reads, self.at = self.reads + 1, index + 1
+            self.reads = self.reads + 1
+            self.at = index + 1
             yield X[index % 32] + index / 100, Y[index % 32]
 
     def first(self):
@@ -399,7 +405,8 @@ class Sticky(Stream):
 
 class Stateful(Sticky):
     def first(self):
-        start, self.start = self.start, 0
+        start = self.start
+        self.start = 0
         return start
 
 

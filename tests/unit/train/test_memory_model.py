@@ -42,7 +42,8 @@ def memory_of(model, data, optimizer=None, *, stages=1, **options):
 
 def test_frozen_weights_count_once():
     block = BlockCost("b", 1.0, 1.0, 0, 1000, 0, 10, largest_bytes=10, frozen_bytes=990)
-    spec, sync = PipelineSpec(stages=2), Footprint(3, 3, 3)
+    spec = PipelineSpec(stages=2)
+    sync = Footprint(3, 3, 3)
     found = estimate_memory([block] * 2, [1, 1], SCHEDULES["pipedream"], spec, 0, moments=2, footprint=sync)
     assert (found.weights, found.versions, found.optimiser, found.gradients, found.communication) == (
         1000,
@@ -66,7 +67,8 @@ def test_frozen_weights_count_once():
 )
 def test_an_optimiser_object_is_measured_without_being_stepped(make, state):
     model = nn.Sequential(nn.Linear(512, 512), nn.Linear(512, 512), nn.Linear(512, 512).requires_grad_(False))
-    optimizer, steps = make(model.parameters()), []
+    optimizer = make(model.parameters())
+    steps = []
     optimizer.register_step_post_hook(lambda *given: steps.append(given))
     settings, memory = memory_of(model, PAIRS, optimizer)
     assert memory.optimizer(settings).state == pytest.approx(state, abs=0.04)
@@ -89,7 +91,8 @@ def test_the_estimate_is_within_15_percent_of_what_a_plain_loop_allocates(lora, 
     """The peak is in the optimiser's step with few tokens, and at the logits with many."""
     model = llama(vocab_size=4000, hidden_size=64, intermediate_size=128, tie_word_embeddings=tied, use_cache=False)
     model = peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear")) if lora else model
-    ids, optimizer = torch.randint(4000, (12, tokens)), torch.optim.AdamW(model.parameters())
+    ids = torch.randint(4000, (12, tokens))
+    optimizer = torch.optim.AdamW(model.parameters())
     batch = {"input_ids": ids, "labels": ids}
     settings, memory = memory_of(model, batch, optimizer, batch_size=12, microbatches=1)
     (estimate,) = memory.estimate(settings, PipelineSpec(stages=1), [1], memory.sizes(settings))

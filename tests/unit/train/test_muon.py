@@ -31,7 +31,9 @@ from tests.helpers.model_families import FAMILIES
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import tiny_task, without_plots
 
-UPDATES, RATE, DECAY = 6, 0.02, 0.1
+UPDATES = 6
+RATE = 0.02
+DECAY = 0.1
 X, Y = torch.tensor([[1, 4, 2, 7, 0, 3]]), torch.tensor([5])  # one sample: the gradients have the loop's bits
 DATA = list(zip(X, Y, strict=True))
 HIDDEN = {"layers.0.weight", "layers.2.weight"}
@@ -48,7 +50,8 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         torch.manual_seed(1)
-        self.embed, self.positions = nn.Embedding(9, 16), nn.Parameter(torch.randn(6, 16))
+        self.embed = nn.Embedding(9, 16)
+        self.positions = nn.Parameter(torch.randn(6, 16))
         self.layers = nn.ModuleList(nn.Linear(16, 16) for _ in range(4))
         self.layers[3].weight = self.layers[1].weight
         self.head = nn.Linear(16, 8)
@@ -101,7 +104,9 @@ def fit(folder, model, **options):
 def fit_in_threads(folder, monkeypatch, *, partition, pipelines=1, **options):
     """Return the trainers in the order of their ranks."""
     settings = resolve_options(OPTIONS | {"out": folder / "out", "partition": partition} | options, []).settings
-    task, trainers, run = task_for_threads(Net(), DATA * pipelines, settings), [], FitLoop.run
+    task = task_for_threads(Net(), DATA * pipelines, settings)
+    trainers = []
+    run = FitLoop.run
     with monkeypatch.context() as patch:
         patch.setattr(FitLoop, "run", lambda self: (trainers.append(self), run(self)))
         train_in_threads(settings, task, pipelines=pipelines, stages=partition.count(",") + 1)
@@ -160,7 +165,8 @@ def train_one_update_late(reference, job):
     for first in range(0, job.count, job.group):
         for microbatch in range(first, first + job.group):
             reference.loss(previous, microbatch).backward()
-        stale, previous = nn.ModuleList(previous), copy.deepcopy(reference.modules)
+        stale = nn.ModuleList(previous)
+        previous = copy.deepcopy(reference.modules)
         for parameter, used in zip(nn.ModuleList(reference.modules).parameters(), stale.parameters(), strict=True):
             parameter.grad = used.grad
         reference.optimizer.step()
@@ -170,7 +176,8 @@ def train_one_update_late(reference, job):
 
 @pytest.mark.parametrize(("schedule", "microbatches", "versions"), [("pipedream", 1, 3), ("2bw", 3, 2)])
 def test_all_weight_versions_share_one_state(monkeypatch, schedule, microbatches, versions):
-    model, hidden = harness.small_mlp(), {f"layer{index}.linear.weight" for index in range(7)}
+    model = harness.small_mlp()
+    hidden = {f"layer{index}.linear.weight" for index in range(7)}
     settings = Settings(optimizer="muon", learning_rate=RATE, weight_decay=DECAY, momentum=0.95, adam_eps=1e-8)
     monkeypatch.setitem(harness.OPTIMIZERS, "muon", make_optimizer_factory(settings, model))
     monkeypatch.setitem(harness.RATE, "muon", RATE)
@@ -191,7 +198,8 @@ def test_all_weight_versions_share_one_state(monkeypatch, schedule, microbatches
 
 
 def test_the_momenta_have_one_layout_whichever_parameters_were_used():
-    model, sizes = mlp(inputs=4, width=4, depth=3, num_classes=2), set()
+    model = mlp(inputs=4, width=4, depth=3, num_classes=2)
+    sizes = set()
     for unused in range(6):
         factory = make_optimizer_factory(Settings(optimizer="muon"), model)
         stage = make_stage(model, [3], 0, factory, seed=0, criterion=None)
@@ -230,7 +238,8 @@ def test_cut_models_give_muon_exactly_their_layers_matrices(name, inside, count)
 
 
 def test_the_profile_times_newton_schulz_only_on_hidden_matrices(monkeypatch):
-    shapes, step = set(), torch.optim._muon._zeropower_via_newtonschulz
+    shapes = set()
+    step = torch.optim._muon._zeropower_via_newtonschulz
 
     def spy(gradient, *more):
         shapes.add(tuple(gradient.shape))

@@ -134,7 +134,8 @@ def example(size: int = 48) -> tuple[Tensor, list[Tensor]]:
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_sgd_matches_its_formula(nesterov: bool) -> None:
     weights, gradients = example()
-    w, v = weights.clone(), torch.zeros_like(weights)
+    w = weights.clone()
+    v = torch.zeros_like(weights)
     for gradient in gradients:
         g = gradient + 0.01 * w
         v = 0.9 * v + g
@@ -145,9 +146,12 @@ def test_sgd_matches_its_formula(nesterov: bool) -> None:
 
 def test_adamw_matches_its_formula() -> None:
     weights, gradients = example()
-    w, m, v = weights.clone(), torch.zeros_like(weights), torch.zeros_like(weights)
+    w = weights.clone()
+    m = torch.zeros_like(weights)
+    v = torch.zeros_like(weights)
     for n, g in enumerate(gradients, 1):
-        m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g * g
+        m = 0.9 * m + 0.1 * g
+        v = 0.999 * v + 0.001 * g * g
         w = w - 0.1 * 0.01 * w
         w = w - 0.1 * (m / (1 - 0.9**n)) / ((v / (1 - 0.999**n)).sqrt() + 1e-7)
     factory = make_optimizer("adamw", learning_rate=0.1, weight_decay=0.01)
@@ -172,10 +176,13 @@ def test_splitting_a_flat_buffer_at_multiples_of_16_is_bit_exact(name: str) -> N
 @pytest.mark.parametrize("name", ["adagrad", "signum"])
 def test_adagrad_and_signum_match_mxnet(name: str) -> None:
     weights, gradients = example(size=8)
-    w, h, m = weights.double(), torch.zeros(8).double(), torch.zeros(8).double()
+    w = weights.double()
+    h = torch.zeros(8).double()
+    m = torch.zeros(8).double()
     for gradient in gradients:
         g = gradient.double()
-        h, m = h + g**2, 0.9 * m + 0.1 * (g + 0.01 * w)
+        h = h + g**2
+        m = 0.9 * m + 0.1 * (g + 0.01 * w)
         w = w - 0.1 * (g / (h + 1e-7).sqrt() + 0.01 * w if name == "adagrad" else m.sign())
     found = run(make_optimizer(name, learning_rate=0.1, weight_decay=0.01), weights, gradients)
     torch.testing.assert_close(found, w.float())

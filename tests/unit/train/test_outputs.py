@@ -79,7 +79,8 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
     world = join_world(None, timeout_s=60, directory=ROOT)
     with pytest.raises(UserError, match=r"^--profile .*file/x: cannot be written"):
         task = tiny_task()
-        profile, memory = ProfileCache(settings, task, world.device), MemoryModel(task, world)
+        profile = ProfileCache(settings, task, world.device)
+        memory = MemoryModel(task, world)
         balanced_partition(settings, task, world, profile=profile, memory=memory)
 
 
@@ -140,7 +141,8 @@ def test_rescue_keeps_non_finite_weights_and_reports_its_own_failure(tmp_path: P
     broken = {"model.w": torch.tensor([float("nan")])}
     assert "are in" in rescue_weights(broken, {}, stage=1, stages=2, host="w0", folder=tmp_path)
     assert load_file(next(tmp_path.rglob("*.safetensors")))["w"].isnan().all()
-    fine, nowhere = {"model.w": torch.ones(2)}, tmp_path / "nowhere"
+    fine = {"model.w": torch.ones(2)}
+    nowhere = tmp_path / "nowhere"
     assert "nor could" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
 
 

@@ -24,7 +24,8 @@ PLATEAU: dict[str, Any] = {"lr_schedule": "plateau", "lr_patience": 1}
 @pytest.mark.parametrize("patience", [0, 1, 3])
 def test_plateau_matches_torch_reduce_lr_on_plateau(patience: int) -> None:
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
-    theirs, ours = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=patience), Plateau()
+    theirs = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=patience)
+    ours = Plateau()
     for loss in (nan, 2.0, 1.5, 1.6, 1.49999, 1.7, nan, 1.5, 1.4, 1.4, 1.3, 1.4, 1.4, 1.4, 1.4, 1.4):
         theirs.step(loss)
         ours = ours.after(loss, patience=patience, factor=0.5)
@@ -34,7 +35,8 @@ def test_plateau_matches_torch_reduce_lr_on_plateau(patience: int) -> None:
 
 @pytest.mark.parametrize("plateau", [Plateau(), Plateau(seen=7, scale=0.1, waited=2, best=1 / 3)])
 def test_joining_replica_copies_the_plateau_state(plateau: Plateau) -> None:
-    source, joiner = PlateauState(), PlateauState()
+    source = PlateauState()
+    joiner = PlateauState()
     source.plateau, joiner.plateau = plateau, Plateau(seen=1, best=9.0)
     States([joiner]).copy_from({}, json.loads(json.dumps(States([source]).values(), allow_nan=False)))
     assert joiner.plateau == plateau

@@ -133,7 +133,8 @@ def test_a_loop_of_ones_own_is_refused(monkeypatch):
 
 @pytest.mark.parametrize("is_own", [True, False])
 def test_a_host_resumes_the_leaders_checkpoint_at_its_own_paths(monkeypatch, is_own):
-    folder, damaged = "/theirs/step-00000002", ["/theirs/replica-1/step-00000002", "/theirs/../other"]
+    folder = "/theirs/step-00000002"
+    damaged = ["/theirs/replica-1/step-00000002", "/theirs/../other"]
     found = {"folder": folder, "position": [0, 0], "updates": 2, "damaged": damaged, "is_own": is_own}
     follower = SimpleNamespace(connect=lambda: None, is_leader=False, broadcast_from_zero=lambda _: found)
     settings = SimpleNamespace(resume="old", resume_directory="old", checkpoint="new", attempt=2)
@@ -144,7 +145,8 @@ def test_a_host_resumes_the_leaders_checkpoint_at_its_own_paths(monkeypatch, is_
 
 
 def test_a_second_training_and_a_text_that_is_read_in_order_are_refused():
-    settings, task = with_attempt(Settings(), FIRST, depths=(1,)), tiny_task()
+    settings = with_attempt(Settings(), FIRST, depths=(1,))
+    task = tiny_task()
     check_task(settings, task, SimpleNamespace(earlier_runs=0))
     with pytest.raises(UserError, match="trains once"):
         check_task(settings, task, SimpleNamespace(earlier_runs=1))

@@ -45,12 +45,14 @@ def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Pa
         "keep": 99,
         "validate_every": 0,
     }
-    whole, resumed = tmp_path / "whole", tmp_path / "resumed"
+    whole = tmp_path / "whole"
+    resumed = tmp_path / "resumed"
     heturun(whole, "local_1x2", launcher="threads", checkpoint=str(whole / "ck"), **options)
     begun = str(whole / "ck" / "step-00000006")
     printed = heturun(resumed, "local_2x2", launcher="local", checkpoint=str(resumed / "ck"), resume=begun, **options)
     assert "after 6 updates, with weights, the synchroniser's anchor" in printed and "left out" not in printed
-    one, two = final(whole / "ck"), final(resumed / "ck")
+    one = final(whole / "ck")
+    two = final(resumed / "ck")
     assert one.keys() == two.keys() and any(key.startswith("sync.") for key in one)
     assert all(torch.equal(one[key], two[key]) for key in one)
 
@@ -71,11 +73,13 @@ def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Pa
 def test_resume_restores_per_replica_state_bit_for_bit(tmp_path: Path, options: dict[str, Any]) -> None:
     """Each replica restores its own weights, momentum and error-feedback residual."""
     options = {**options, "task": {"train_size": 96}, "epochs": 3, "checkpoint_every": 5, "keep": 99}
-    whole, resumed = tmp_path / "whole", tmp_path / "resumed"
+    whole = tmp_path / "whole"
+    resumed = tmp_path / "resumed"
     heturun(whole, "local_1x3", launcher="threads", checkpoint=str(whole / "ck"), **options)
     begun = str(whole / "ck" / "step-00000005")
     heturun(resumed, "local_1x3", launcher="threads", checkpoint=str(resumed / "ck"), resume=begun, **options)
-    one, two = final(whole / "ck"), final(resumed / "ck")
+    one = final(whole / "ck")
+    two = final(resumed / "ck")
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
 
 

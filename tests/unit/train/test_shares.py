@@ -75,7 +75,8 @@ def test_shares_train_the_samples_of_equal_pipelines(size, every_sample):
 
 def test_local_sgd_weights_whichever_replicas_are_in_the_group():
     settings = Settings(pipeline="1f1b", batch_size=8, microbatches=(4, 1, 3), local_sgd=True, local_steps=1)
-    syncs, (a, b, c) = [make_synchroniser(settings) for _ in range(3)], torch.randn(3, 5)
+    syncs = [make_synchroniser(settings) for _ in range(3)]
+    (a, b, c) = torch.randn(3, 5)
     torch.testing.assert_close(Replicas([a, b, c]).settle(syncs), [(4 * a + b + 3 * c) / 8] * 3)
     replicas = Replicas([a, b, c], groups=lambda waiting, step: [(1, 2), (0,)])
     replicas.mix(syncs, 1)

@@ -67,7 +67,8 @@ def train(stage: Stage, first: int, last: int) -> None:
 
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lars", "lamb"])
 def test_copied_state_trains_identically_with_two_weight_versions(name: str) -> None:
-    source, target = stage_of(name=name), stage_of(name=name, seed=1)
+    source = stage_of(name=name)
+    target = stage_of(name=name, seed=1)
     for stage, batches in (source, 5), (target, 2):
         start(stage, 0)
         train(stage, 0, batches)
@@ -80,7 +81,8 @@ def test_copied_state_trains_identically_with_two_weight_versions(name: str) -> 
         start(stage, 6)
         train(stage, 6, 10)
         assert stage.weights.versions >= 2 and stage.updates == 10
-    one, two = copies(states_of(source)), copies(states_of(target))
+    one = copies(states_of(source))
+    two = copies(states_of(target))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one if "running" not in key)
     assert {kind.dtype for key, kind in two.items() if key.endswith(".step")} <= {torch.float32}
 
@@ -95,7 +97,8 @@ def test_step_count_is_allocated_on_the_same_device_as_in_torch(fused: bool, dev
 
 
 def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> None:
-    source, target = stage_of(), stage_of()
+    source = stage_of()
+    target = stage_of()
     start(source, 0)
     train(source, 0, 3)
     finish(source, 3)
@@ -108,7 +111,8 @@ def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> No
 
 
 def test_step_after_reset_momentum_equals_a_first_step() -> None:
-    fresh, used = stage_of(), stage_of()
+    fresh = stage_of()
+    used = stage_of()
     start(used, 0)
     train(used, 0, 3)
     finish(used, 3)
@@ -174,9 +178,11 @@ def test_outer_momentum_is_reinitialised_for_a_different_outer_optimizer() -> No
 
 
 def test_loss_scale_is_loaded_only_under_fp16_and_the_report_says_so() -> None:
-    stage, scaler = stage_of(name="sgd"), LossScaler(scale=4.0)
+    stage = stage_of(name="sgd")
+    scaler = LossScaler(scale=4.0)
     values = {"loss scale": {"scale": 512.0, "good_steps": 7}, "updates": {"made": 3, "skipped": 1}}
-    plain, half = states_of(stage), states_of(stage, LossScaleState(scaler))
+    plain = states_of(stage)
+    half = states_of(stage, LossScaleState(scaler))
     plain.load({}, values)
     assert scaler.scale == 4.0 and (stage.updates, stage.skipped_updates) == (3, 1)
     assert str(plain.load_report(["model.a"], values)) == (

@@ -16,7 +16,8 @@ from tests.helpers.tiny_task import tiny_task
 
 
 def test_root_cause_is_the_first_error_not_caused_by_another_worker() -> None:
-    mine, later = ValueError("mine"), KeyError("later")
+    mine = ValueError("mine")
+    later = KeyError("later")
     secondary = [
         PeerLost("stage 1 went away"),
         GroupBroken(1),

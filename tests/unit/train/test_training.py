@@ -61,7 +61,8 @@ def test_resumed_run_matches_the_uninterrupted_run_bit_for_bit(tmp_path: Path, o
     run_here(tmp_path / "begun", checkpoint=str(tmp_path / "two"), max_steps=stop, **options)
     run_here(tmp_path / "resumed", checkpoint=str(tmp_path / "two"), resume="", **options)
     assert losses(tmp_path / "resumed") == losses(tmp_path / "whole")
-    one, two = state(tmp_path / "one", 12), state(tmp_path / "two", 12)
+    one = state(tmp_path / "one", 12)
+    two = state(tmp_path / "two", 12)
     assert one.keys() == two.keys()
     assert all(torch.equal(one[name], two[name]) for name in one)
 
@@ -74,7 +75,8 @@ def test_resume_with_more_stages_per_worker_is_bit_exact(tmp_path: Path) -> None
     run_here(tmp_path / "on", pipeline="gpipe", max_steps=7, resume="", **options)
     run_here(tmp_path / "end", pipeline="interleaved", stages_per_worker=4, resume="", **options)
     assert losses(tmp_path / "end") == losses(tmp_path / "whole")
-    one, two = state(tmp_path / "one", 12), state(tmp_path / "two", 12)
+    one = state(tmp_path / "one", 12)
+    two = state(tmp_path / "two", 12)
     assert one.keys() == two.keys() and all(torch.equal(one[name], two[name]) for name in one)
 
 
@@ -151,7 +153,8 @@ def test_max_steps_counts_updates_and_validates_at_the_end(tmp_path: Path, capsy
 def test_the_exported_model_is_the_trained_one(tmp_path: Path) -> None:
     target = tmp_path / "model.safetensors"
     run_here(tmp_path, checkpoint=str(tmp_path / "kept"), export=str(target))
-    exported, trained = load_file(target), state(tmp_path / "kept", 12)
+    exported = load_file(target)
+    trained = state(tmp_path / "kept", 12)
     model = mlp(inputs=12, width=16, depth=8, num_classes=5, activation="tanh")
     assert exported.keys() == {name.removeprefix("model.") for name in trained if name.startswith("model.")}
     assert all(torch.equal(tensor, trained[f"model.{name}"]) for name, tensor in exported.items())

@@ -22,7 +22,8 @@ class RecordingReplicas:
     """Records every call, and raises `Fenced` in call number `fenced_at`."""
 
     def __init__(self, fenced_at: int) -> None:
-        self.segment, self.fenced_at = 0, fenced_at
+        self.segment = 0
+        self.fenced_at = fenced_at
         self.calls: list[str] = []
 
     def __getattr__(self, name: str) -> Callable[..., None]:

@@ -91,9 +91,11 @@ def test_workers_in_a_v_have_one_section_each():
 
 @pytest.mark.parametrize("frozen", [False, True])
 def test_pipelines_have_the_same_tensors_in_a_section_and_a_tie_is_in_its_owners(frozen):
-    partitions, found = ((7,), (3, 4), (2, 3, 2)), {}
+    partitions = ((7,), (3, 4), (2, 3, 2))
+    found = {}
     model = task_for_threads(Tied(norm=True, frozen=frozen), rows(), Settings(task="resnet")).model
-    ties, sections = [tie for counts in partitions for tie in ties_of(model, counts)], Sections.of(partitions)
+    ties = [tie for counts in partitions for tie in ties_of(model, counts)]
+    sections = Sections.of(partitions)
     for pipeline, counts in enumerate(partitions):
         for worker in range(len(counts)):
             sgd = make_optimizer("sgd", learning_rate=0.1)
@@ -170,8 +172,11 @@ def test_every_rank_refuses_what_needs_equal_pipelines(flags, message):
 
 
 def partitions_of(folder, spec, devices=(), **values):
-    settings, task, world = tiny_settings(folder, **values), tiny_task(), world_of(spec)
-    memory, profile = MemoryModel(task, world), ProfileCache(settings, task, torch.device("cpu"))
+    settings = tiny_settings(folder, **values)
+    task = tiny_task()
+    world = world_of(spec)
+    memory = MemoryModel(task, world)
+    profile = ProfileCache(settings, task, torch.device("cpu"))
     for rank, nbytes in devices:
         memory.devices[rank] = memory_model.DeviceMemory(str(rank), nbytes)
     return choose_partitions(settings, task, world, profile=profile, memory=memory)

@@ -25,7 +25,8 @@ pytestmark = pytest.mark.filterwarnings("error:.*lr_scheduler.step.*", "error:.*
 
 UPDATES = 6  # an epoch is one batch, so that the order of the samples does not matter
 GENERATOR = torch.Generator().manual_seed(0)
-X, Y = torch.randn(8, 4, generator=GENERATOR), torch.randint(4, (8,), generator=GENERATOR)
+X = torch.randn(8, 4, generator=GENERATOR)
+Y = torch.randint(4, (8,), generator=GENERATOR)
 DATA = list(zip(X, Y, strict=True))
 
 
@@ -67,7 +68,8 @@ class HandWritten(optim.Optimizer):
                 old = self.state[p] or {"step": 0, "last": [p.grad * 0], "sum": p.grad.double() * 0}
                 new = {"step": old["step"] + 1, "last": [p.grad.clone()], "sum": old["sum"] + p.grad}
                 direction = (new["sum"] / new["step"]).float() + old["last"][0] / group["count"]
-                p.data, self.state[p] = p.data - group["lr"] * (direction + group["weight_decay"] * p.data), new
+                p.data = p.data - group["lr"] * (direction + group["weight_decay"] * p.data)
+                self.state[p] = new
 
 
 class ByPosition(optim.Optimizer):
@@ -158,7 +160,9 @@ def fit_in_threads(folder, monkeypatch, model, optimizer, scheduler, *, pipeline
     options = {"epochs": UPDATES, "batch_size": 8 // pipelines, "out": folder / "out", "partition": "2,2", **options}
     named = optimizer if isinstance(optimizer, str) else None
     settings = resolve_options({"device": "cpu", "optimizer": named, **options}, []).settings
-    task, trainers, run = task_for_threads(model, DATA, settings, val=DATA), [], FitLoop.run
+    task = task_for_threads(model, DATA, settings, val=DATA)
+    trainers = []
+    run = FitLoop.run
     monkeypatch.setattr(FitLoop, "run", lambda self: (trainers.append(self), run(self)))
     user = None if named else UserOptimizer(model, optimizer, scheduler)
     train_in_threads(settings, replace(task, optimizer=user), pipelines=pipelines, stages=2)
@@ -177,7 +181,9 @@ def assert_close(actual, wanted):
 
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_fit_equals_a_plain_loop_and_logs_its_rates(tmp_path, recipe):
-    reference, model, steps = Net(), Net(), []
+    reference = Net()
+    model = Net()
+    steps = []
     reference_optimizer, reference_scheduler = recipe(reference)
     rates = plain_loop(reference, reference_optimizer, reference_scheduler)
     optimizer, scheduler = recipe(model)
@@ -204,7 +210,8 @@ def test_an_optimiser_keeps_its_state_before_and_after_fit(tmp_path):
 @thorough(except_cases=["one_cycle"])
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_path, monkeypatch, recipe):
-    first, second = Net(), Net()
+    first = Net()
+    second = Net()
     fit(tmp_path, first, *recipe(first), max_steps=3, checkpoint=tmp_path / "saved", batch_size=4, accumulate=2)
     trainers = fit_in_threads(tmp_path, monkeypatch, second, *recipe(second), pipelines=2, resume=tmp_path / "saved")
     assert [each.stage.updates for each in trainers] == [UPDATES] * 4
@@ -215,13 +222,15 @@ def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_pa
 @thorough(except_cases=["*hand_written*"])
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkeypatch, recipe):
-    old, new = Net(), Net()
+    old = Net()
+    new = Net()
     donors = fit_in_threads(tmp_path, monkeypatch, old, *recipe(old), max_steps=4)
     joiners = fit_in_threads(tmp_path, monkeypatch, new, *recipe(new), max_steps=1)
     for donor, joiner in zip(donors, joiners, strict=True):
         tensors, values = donor.replica_state.state_dict()
         joiner.replica_state.load_state_dict(tensors, json.loads(json.dumps(values, allow_nan=False)))
-        theirs, mine = donor.stage.user_optimizer, joiner.stage.user_optimizer
+        theirs = donor.stage.user_optimizer
+        mine = joiner.stage.user_optimizer
         assert mine.scheduler.state_dict() == theirs.scheduler.state_dict() and mine.scheduler.last_epoch == 4
         assert mine.optimizer.state_dict()["param_groups"] == theirs.optimizer.state_dict()["param_groups"]
         assert any(theirs.states())
@@ -229,7 +238,8 @@ def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkey
 
 
 def test_optimizer_object_matches_the_built_in_optimizer_under_weight_stashing(tmp_path, monkeypatch):
-    options, model = {"pipeline": "pipedream", "batch_size": 2, "epochs": 2}, Net()
+    options = {"pipeline": "pipedream", "batch_size": 2, "epochs": 2}
+    model = Net()
     optimizer = optim.SGD([{"params": [each]} for each in model.parameters()], lr=0.1, momentum=0.9)
     own = fit_in_threads(tmp_path, monkeypatch, model, optimizer, None, **options)
     options |= {"learning_rate": 0.1, "momentum": 0.9, "weight_decay": 0}
@@ -241,7 +251,8 @@ def test_optimizer_object_matches_the_built_in_optimizer_under_weight_stashing(t
 @thorough(except_cases=["*dist_sync*", "*preduce*"])
 @pytest.mark.parametrize("options", [{"sync": "dist_sync"}, {"preduce": True}, {"local_sgd": True}], ids=str)
 def test_optimizer_and_scheduler_step_once_per_update_under_each_synchroniser(tmp_path, monkeypatch, options):
-    model, steps = Net(), []
+    model = Net()
+    steps = []
     optimizer, scheduler = one_cycle(model)
     optimizer.register_step_pre_hook(lambda own, *_: steps.append(own))
     trainers = fit_in_threads(tmp_path, monkeypatch, model, optimizer, scheduler, pipelines=2, **options)
@@ -282,7 +293,8 @@ REFUSED = {
 
 @pytest.mark.parametrize("message", REFUSED)
 def test_unsupported_optimizer_setup_gives_a_one_line_error(tmp_path, message):
-    (recipe, options), model = REFUSED[message], Net()
+    (recipe, options) = REFUSED[message]
+    model = Net()
     with pytest.raises(UserError, match=message) as error:
         fit(tmp_path, model, *recipe(model), **options)
     assert "\n" not in str(error.value)
@@ -325,7 +337,9 @@ def wrong(params):
 )
 def test_a_plugin_follows_the_schedule_and_resumes(tmp_path, name, options, build):
     (tmp_path / "own.py").write_text(PLUGINS)
-    reference, model, plugins = Net(), Net(), {}
+    reference = Net()
+    model = Net()
+    plugins = {}
     exec(PLUGINS, plugins)
     optimizer = build(plugins, reference)
     plain_loop(reference, optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES))

@@ -24,7 +24,8 @@ from tests.unit.train.test_foreign_weights import FORMATS, TIED, layered, percep
 
 pytestmark = pytest.mark.forkable
 
-X, Y = torch.randn(16, 6, generator=torch.Generator().manual_seed(1)), torch.arange(16) % 3
+X = torch.randn(16, 6, generator=torch.Generator().manual_seed(1))
+Y = torch.arange(16) % 3
 DATA = Points(Column(X), Column(Y), len(Y))
 MODES = ("train", "evaluate", "measure", "dry-run")
 SOURCES = ("safetensors", "torch", "mxnet", "folder", "hub", "export", "checkpoint", "resume", "resume and init")
@@ -70,7 +71,8 @@ def provide(folder, source, state, monkeypatch, **values):
         monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **_: str(file))
         return {"init": str(file) if source == "folder" else "some/model"}
     torch.save(state, file)
-    checkpoint, export = str(folder / "ck"), str(folder / "w.st")
+    checkpoint = str(folder / "ck")
+    export = str(folder / "w.st")
     run(folder / "earlier", "train", init=str(file), epochs=1, checkpoint=checkpoint, export=export, **values)
     torch.save(plain(perceptron(8, 3)).state_dict(), file)
     return {
@@ -135,7 +137,8 @@ def test_evaluate_exports_a_tied_parameter_under_all_its_names(tmp_path, monkeyp
 @pytest.mark.integration
 @thorough
 def test_two_stages_of_two_pipelines_evaluate_and_export_the_given_weights(tmp_path):
-    given, again = tmp_path / "given.st", tmp_path / "again.st"
+    given = tmp_path / "given.st"
+    again = tmp_path / "again.st"
     run_here(tmp_path / "trained", export=str(given))
     heturun(tmp_path, "local_2x2", launcher="local", evaluate=True, init=str(given), export=str(again), preduce=True)
     assert validations(tmp_path)[0]["loss"] == pytest.approx(validations(tmp_path / "trained")[-1]["loss"], abs=1e-6)

@@ -29,10 +29,8 @@ CPU = torch.device("cpu")
 
 
 def reported(settings, task, counts, pipelines) -> Workload:
-    plan, memory = (
-        plan_run(settings, task, counts, pipelines=pipelines),
-        MemoryModel(task, world_of(grid(len(counts), pipelines))),
-    )
+    plan = plan_run(settings, task, counts, pipelines=pipelines)
+    memory = MemoryModel(task, world_of(grid(len(counts), pipelines)))
     return Workload.from_json(workload_of(plan, memory, profile=ProfileCache(settings, task, CPU), speed=1e9).to_json())
 
 
@@ -83,7 +81,8 @@ def test_a_model_that_trains_as_one_block_is_described_with_its_cuts_and_ties_an
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
-    plain, found = trained(), []
+    plain = trained()
+    found = []
     monkeypatch.setattr("pipeline.train.startup.report_workload", report)
     torch.testing.assert_close(trained(), plain, atol=0, rtol=0)
     (workload,) = found
@@ -93,10 +92,8 @@ def test_a_model_that_trains_as_one_block_is_described_with_its_cuts_and_ties_an
 
 
 def test_cpu_workers_that_a_host_may_add_share_its_memory():
-    replanner, member = (
-        Replanner(Launch(grid(1, 1))),
-        SimpleNamespace(node=Node(host=LOCAL, workers=4), speeds=None, memory=None),
-    )
+    replanner = Replanner(Launch(grid(1, 1)))
+    member = SimpleNamespace(node=Node(host=LOCAL, workers=4), speeds=None, memory=None)
     replanner.observe(Published(0, DEVICE, DeviceReport(8e9, 1e9, False).to_json()))
     assert [each.memory_bytes for each in replanner._offers_of(member, None)] == [2e9] * 4
 

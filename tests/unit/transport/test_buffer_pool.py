@@ -138,7 +138,8 @@ def test_empty_tensor_gets_a_slot(kind: Make) -> None:
 
 def test_pool_memory_stays_bounded_across_group_sizes() -> None:
     """Under partial reduce every group size has a different chunk size; the pool must not keep buffers for all."""
-    memory, whole = BufferPool(), 840 << 16
+    memory = BufferPool()
+    whole = 840 << 16
     handed = {}
     for members in range(2, 9):
         received = [memory.take(whole if members == 2 else whole // members) for _ in range(members - 1)]

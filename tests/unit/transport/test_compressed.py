@@ -81,7 +81,8 @@ def test_int8_sends_a_byte_per_value_and_errs_by_at_most_its_step(dtype, channel
 
 
 def test_bf16_is_torchs_cast_and_leaves_16_bit_tensors_alone():
-    x, half = noise(64, 100), noise(64, 100, seed=1).half()
+    x = noise(64, 100)
+    half = noise(64, 100, seed=1).half()
     arrived, sent = carried("bf16", (x, half))
     assert_identical(arrived, (x.bfloat16().float(), half))
     assert sent == 2 * (x.numel() + half.numel())
@@ -135,7 +136,8 @@ def test_memory_formats_are_kept_and_other_views_are_made_dense(compression):
 
 @BOTH
 def test_only_training_messages_between_neighbours_on_two_hosts_are_compressed(compression):
-    ends, x = ends_of(compression, "aab", stages_per_worker=2), (noise(64, 64),)
+    ends = ends_of(compression, "aab", stages_per_worker=2)
+    x = (noise(64, 64),)
 
     def is_exact(source, to, channel):
         ends[source].send(to, channel, 0, x)
@@ -239,15 +241,18 @@ def test_int8_trains_cut_models_on_changing_shapes(name):
         model=model, counts=(2, blocks - 3, 1), schedule="1f1b", microbatches=4, batches=1, criterion=WeightedMean(),
         batch=lambda index: (model.recipe.batches.flatten(batches[index]), (torch.ones(20),)),
     )  # fmt: skip
-    ends, plain = ends_of("int8", "abc", model), local_transports(3)
-    state, exact = run_threads(job, ends)[1], run_threads(job, plain)[1]
+    ends = ends_of("int8", "abc", model)
+    plain = local_transports(3)
+    state = run_threads(job, ends)[1]
+    exact = run_threads(job, plain)[1]
     assert 0 < relative_error(job, state, exact) < 0.1
     assert ends[1].bytes_sent < 0.8 * plain[1].bytes_sent
 
 
 def test_a_cut_models_floating_point_labels_reach_the_loss_exactly():
     torch.manual_seed(0)
-    seen, batch = [], (noise(64, 64), noise(64, 64, seed=1))
+    seen = []
+    batch = (noise(64, 64), noise(64, 64, seed=1))
 
     def loss(model, batch):
         error = nn.functional.mse_loss(model(batch[0]), batch[1])
@@ -269,7 +274,8 @@ def test_a_cut_models_floating_point_labels_reach_the_loss_exactly():
 def test_an_fp16_overflow_in_the_last_stage_reaches_the_first():
     options = StageOptions(amp=torch.float16, loss_scale=2.0**40)
     job = Job(model=WIDE, counts=(2, 2), schedule="1f1b", batches=1, batch=changing_batch, options=options)
-    ends, arrived = ends_of("int8", "ab"), []
+    ends = ends_of("int8", "ab")
+    arrived = []
     recv = ends[0].recv
     ends[0].recv = lambda *message: arrived.append(recv(*message)) or arrived[-1]
     executors, _ = run_threads(job, ends)
@@ -280,7 +286,8 @@ def test_an_fp16_overflow_in_the_last_stage_reaches_the_first():
 @pytest.mark.parametrize("pipelines", [1, 2])
 def test_a_run_compresses_its_training_and_not_its_validation(tmp_path, monkeypatch, pipelines):
     monkeypatch.setattr(World, "remote_stages", property(lambda world: frozenset({1 - world.stage})))
-    task, found = Task(model=WIDE, criterion=Masked(), train=Points.make(128, 1), val=Points.make(64, 2)), {}
+    task = Task(model=WIDE, criterion=Masked(), train=Points.make(128, 1), val=Points.make(64, 2))
+    found = {}
     for compression in (None, "int8"):
         folder = tmp_path / str(compression)
         folder.mkdir()

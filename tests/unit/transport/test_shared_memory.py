@@ -48,7 +48,8 @@ def test_a_segment_is_nameless_private_and_reserved_in_full():
 
 def test_views_outlive_the_segment_and_the_last_one_unmaps_it():
     segment = create(16)
-    handle, tensor = segment.handle, segment.tensor(torch.int32)
+    handle = segment.handle
+    tensor = segment.tensor(torch.int32)
     segment.close()
     del segment
     gc.collect()

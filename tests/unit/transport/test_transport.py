@@ -91,7 +91,8 @@ def _run_mpi(folder: Path, names: tuple[str, ...], environment: dict[str, str]) 
 
 def run_threads(backend: str) -> list[dict[str, str]]:
     """Run all scenarios with the stages as threads of this process."""
-    barrier, shared = threading.Barrier(STAGES), {}
+    barrier = threading.Barrier(STAGES)
+    shared = {}
     results: list[dict[str, str]] = [{} for _ in range(STAGES)]
 
     def make(stage: int, *, timeout_s: float = 30.0, oversubscribed: bool = True, stages_per_worker: int = 1) -> Any:
@@ -207,7 +208,8 @@ def test_unsupported_dtype_is_named_in_the_error() -> None:
 
 
 def test_dense_copies_only_non_dense_tensors() -> None:
-    plain, last = torch.empty(2, 3, 4, 4), torch.empty(2, 3, 4, 4).to(memory_format=torch.channels_last)
+    plain = torch.empty(2, 3, 4, 4)
+    last = torch.empty(2, 3, 4, 4).to(memory_format=torch.channels_last)
     assert dense(plain) is plain and dense(last) is last
     assert dense(plain[:, :2]).is_contiguous()
     assert dense(torch.zeros(()).expand(5)).stride() == (1,)

@@ -58,7 +58,8 @@ def run_transformers(model: nn.Module, ids: Tensor, segments: Tensor, mask: Tens
 
 @pytest.mark.parametrize("tied", [True, False])
 def test_gathered_weights_load_strictly_into_transformers_and_back(tied):
-    model, reference = tiny(tied=tied), transformers_model(TINY, tied=tied)
+    model = tiny(tied=tied)
+    reference = transformers_model(TINY, tied=tied)
     state = full_state(model, list(build_whole(model, 0).links))
     reference.load_state_dict(state, strict=True)
     loaded = reference.state_dict()
@@ -71,17 +72,20 @@ def test_gathered_weights_load_strictly_into_transformers_and_back(tied):
 
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 def test_chained_blocks_equal_transformers_in_eval_with_padding(attention):
-    model, reference = tiny(attention=attention), transformers_model(TINY, attention=attention)
+    model = tiny(attention=attention)
+    reference = transformers_model(TINY, attention=attention)
     whole = build_whole(model, 0)
     reference.load_state_dict(full_state(model, list(whole.links)))
-    ours, theirs = whole.eval()(*batch()), run_transformers(reference.eval(), *batch())
+    ours = whole.eval()(*batch())
+    theirs = run_transformers(reference.eval(), *batch())
     for a, b in zip(ours, theirs, strict=True):
         torch.testing.assert_close(a, b, rtol=1e-6, atol=1e-6)
 
 
 @pytest.mark.parametrize("tied", [True, False])
 def test_gradients_in_training_equal_those_of_transformers(tied):
-    model, reference = tiny(NO_DROPOUT, tied=tied), transformers_model(NO_DROPOUT, tied=tied)
+    model = tiny(NO_DROPOUT, tied=tied)
+    reference = transformers_model(NO_DROPOUT, tied=tied)
     whole = build_whole(model, 0)
     reference.load_state_dict(full_state(model, list(whole.links)))
     for outputs in (whole.train()(*batch()), run_transformers(reference.train(), *batch())):
@@ -95,7 +99,8 @@ def test_gradients_in_training_equal_those_of_transformers(tied):
 
 
 def test_dropout_masks_match_transformers_with_the_same_seed():
-    model, reference = tiny(attention="eager"), transformers_model(TINY, attention="eager")
+    model = tiny(attention="eager")
+    reference = transformers_model(TINY, attention="eager")
     whole = build_whole(model, 0)
     reference.load_state_dict(full_state(model, list(whole.links)))
     torch.manual_seed(3)
@@ -117,7 +122,8 @@ def test_every_parameter_gets_a_gradient_and_the_count_matches_transformers():
 
 
 def test_the_decoder_is_tied_to_the_word_embeddings_unless_untied():
-    tied, untied = tiny(), tiny(tied=False)
+    tied = tiny()
+    untied = tiny(tied=False)
     assert (dict(tied.ties), dict(untied.ties)) == (TIES, {})
     borrower = dict(named_parameters(tied, build_blocks(tied, 0, 4, 0)))["cls.predictions.decoder.weight"]
     owner = dict(named_parameters(tied, build_blocks(tied, 0, 1, 0)))["bert.embeddings.word_embeddings.weight"]
@@ -133,7 +139,8 @@ def test_blocks_pass_a_bool_attention_mask_with_the_hidden_states():
 
 def test_initialisation_follows_transformers():
     shape = json.dumps(SIZES | {"vocab_size": 400, "hidden_size": 64})
-    model, reference = tiny(shape), transformers_model(shape).state_dict()
+    model = tiny(shape)
+    reference = transformers_model(shape).state_dict()
     state = full_state(model, build_blocks(model, 0, 4, 0))
     for name, tensor in reference.items():
         spread, sampling_error = (

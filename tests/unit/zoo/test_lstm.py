@@ -155,7 +155,8 @@ def test_io_benchmark_handles_short_last_windows(tmp_path: Path) -> None:
 
 
 def measured(scores: Sequence[Tensor], targets: Sequence[Tensor]) -> dict[str, float]:
-    criterion, sums = NextWord(), Counter[str]()
+    criterion = NextWord()
+    sums = Counter[str]()
     for outputs, labels in zip(scores, targets, strict=True):
         _, parts = criterion((outputs,), (labels,), criterion.count((labels,)))
         sums.update({name: float(part) for name, part in parts.items()})
@@ -169,7 +170,8 @@ def test_uniform_prediction_has_the_vocabulary_size_as_perplexity() -> None:
 
 def test_perplexity_is_the_word_weighted_mean_over_windows() -> None:
     """4 words of probability 1/2 and 2 words of 1/8 give (4 * 2 + 2 * 8) / 6 = 4, not 2^(5/3)."""
-    half, eighth = torch.tensor([1 / 2, 1 / 2, 0]), torch.tensor([1 / 8, 0, 7 / 8])
+    half = torch.tensor([1 / 2, 1 / 2, 0])
+    eighth = torch.tensor([1 / 8, 0, 7 / 8])
     scores = [half.log().expand(2, 2, 3), eighth.log().expand(2, 1, 3)]
     means = measured(scores, [torch.tensor([[0, 1], [1, 0]]), torch.tensor([[0, IGNORE], [0, IGNORE]])])
     assert means["ppl"] == pytest.approx(4) and means["loss"] == pytest.approx(math.log(2) * 10 / 6)
@@ -223,9 +225,11 @@ def test_pipedream_carries_hidden_state_in_forward_order() -> None:
 
 def test_evaluation_starts_from_a_fresh_hidden_state_and_keeps_the_training_state() -> None:
     model = make_model("lstm-2-8", vocab_size=20, places=3, seq_length=5)
-    whole, alone = build_whole(model, 0), build_whole(model, 0)
+    whole = build_whole(model, 0)
+    alone = build_whole(model, 0)
     batch = model.sample(3)
-    first, second = whole(*batch), whole(*batch)
+    first = whole(*batch)
+    second = whole(*batch)
     assert not torch.equal(first, second), "it remembers what it has read"
     assert torch.equal(alone.eval()(*batch), first)
     assert torch.equal(alone(*batch), second)
@@ -278,7 +282,8 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
     optimizer = torch.optim.SGD(plain.parameters(), lr=2.0)
     epoch = bptt_windows(numbered(text, vocabulary), places=4, length=7)
     assert len(epoch) < 12 and epoch[-1].shape[1] < 8
-    states, theirs = None, []
+    states = None
+    theirs = []
     for piece in (epoch * 2)[:12]:
         loss, states = plain.loss(piece, states)
         optimizer.zero_grad()
@@ -288,10 +293,13 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
         theirs.append(float(loss.detach()))
     assert ours == pytest.approx(theirs, rel=1e-4)
 
-    states, total, count = None, 0.0, 0
+    states = None
+    total = 0.0
+    count = 0
     for piece in bptt_windows(numbered(words(folder / "wiki.valid.tokens"), vocabulary), places=4, length=7):
         loss, states = plain.loss(piece, states)
-        total, count = total + float(loss.detach().exp()) * (piece.shape[1] - 1), count + piece.shape[1] - 1
+        total = total + float(loss.detach().exp()) * (piece.shape[1] - 1)
+        count = count + piece.shape[1] - 1
     assert [each["ppl"] for each in events if each["event"] == "validation"][-1] == pytest.approx(total / count, 1e-4)
 
 

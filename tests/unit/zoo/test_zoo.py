@@ -125,7 +125,9 @@ def torchvisions_resnet(
     plain = ResNet(kind, [1, 1, 1, 1], **shape)
     plain.inplanes = planes
     plain.conv1 = nn.Conv2d(3, planes, 3, padding=1, bias=False)
-    plain.bn1, plain.maxpool, plain.layer4 = nn.BatchNorm2d(planes), nn.Identity(), nn.Identity()
+    plain.bn1 = nn.BatchNorm2d(planes)
+    plain.maxpool = nn.Identity()
+    plain.layer4 = nn.Identity()
     for layer in range(3):
         made = plain._make_layer(kind, planes << layer, count, stride=2 if layer else 1)
         setattr(plain, f"layer{layer + 1}", made)
@@ -245,11 +247,13 @@ PLAIN: dict[str, Callable[[], nn.Module]] = {
 
 @pytest.mark.parametrize("kind", PLAIN)
 def test_forward_and_gradients_are_those_of_a_plain_module_with_the_same_weights(kind: str) -> None:
-    model, plain = small(kind), PLAIN[kind]()
+    model = small(kind)
+    plain = PLAIN[kind]()
     whole = build_whole(model, 3)
     plain.load_state_dict(dict(zip(plain.state_dict(), whole.state_dict().values(), strict=True)))  # in their order
     (inputs,), _ = images(0, size=2, side=32)
-    ours, theirs = whole(inputs), plain(inputs)
+    ours = whole(inputs)
+    theirs = plain(inputs)
     assert torch.equal(ours, theirs)
     ours.square().sum().backward()
     theirs.square().sum().backward()

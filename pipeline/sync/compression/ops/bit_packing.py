@@ -47,7 +47,8 @@ def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
     if bits in (1, 8) and x.numel() <= PIECE:  # the common case: one chunk, one field
         (only,) = codes
         return squeezed(only, bits).to(torch.uint8)
-    packed, widths = torch.empty(sum(packed_bytes(x.numel(), bits)), dtype=torch.uint8, device=x.device), fields(bits)
+    packed = torch.empty(sum(packed_bytes(x.numel(), bits)), dtype=torch.uint8, device=x.device)
+    widths = fields(bits)
     for each, places in zip(codes, _field_slices(packed, bits, x), strict=True):
         if len(widths) == 1:
             places[0].copy_(squeezed(each, bits))
@@ -59,7 +60,8 @@ def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
 
 def unpack(packed: Tensor, bits: int, x: Tensor) -> Iterator[Tensor]:
     """Invert `pack`: yield the codes of each chunk of x, as uint8, or as int32 if they have more than 8 bits."""
-    widths, dtype = fields(bits), torch.uint8 if bits <= 8 else torch.int32
+    widths = fields(bits)
+    dtype = torch.uint8 if bits <= 8 else torch.int32
     tables = {width: _codes_of_bytes(width, x.device) for width in widths if width < 8}
     for piece, places in zip(pieces(x), _field_slices(packed.to(x.device), bits, x), strict=True):
         parts = [
@@ -74,7 +76,8 @@ def unpack(packed: Tensor, bits: int, x: Tensor) -> Iterator[Tensor]:
 
 def _field_slices(packed: Tensor, bits: int, x: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Yield, for each chunk of x, its slice of every field in `packed`."""
-    widths, size = fields(bits), chunk_size(x)
+    widths = fields(bits)
+    size = chunk_size(x)
     parts = torch.split(packed, packed_bytes(x.numel(), bits)) if len(widths) > 1 else (packed,)
     if x.numel() <= size:
         return iter([tuple(parts)])
@@ -131,7 +134,8 @@ def spread(packed: Tensor, table: Tensor, out: Tensor) -> Tensor:
     """Decode the bytes through `table` into `out`, (n,); the last byte may hold surplus codes."""
     count = table.shape[1]
     whole = out.numel() // count
-    rows, rest = out[: whole * count].view(-1, count), out[whole * count :]
+    rows = out[: whole * count].view(-1, count)
+    rest = out[whole * count :]
     if out.device.type == "cpu":
         raw = _WORDS[out.itemsize]  # NumPy has no bfloat16
         np.take(table.view(raw).numpy(), packed[:whole].numpy(), axis=0, out=rows.view(raw).numpy(), mode="clip")

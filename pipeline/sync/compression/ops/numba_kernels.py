@@ -31,7 +31,8 @@ def l1_norm(x: Array) -> float:
     """Return |x|_1; inf if a partial sum overflows float32."""
     total = 0.0
     for start in range(0, x.size, _SUMMED):
-        some, part = x[start : start + _SUMMED], float32(0)
+        some = x[start : start + _SUMMED]
+        part = float32(0)
         for i in range(some.size):
             part += abs(some[i])
         total += float(part)
@@ -43,8 +44,12 @@ def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array)
     """Write the payload of `Int8`."""
     bits, unit_bits = x.view(int32), units.view(int32)  # float magnitudes order like their bit patterns
     for at in range(units.size):
-        start, stop, largest = at * block, (at + 1) * block, int32(0)
-        some, sizes, place = x[start:stop], bits[start:stop], levels[start:stop]
+        start = at * block
+        stop = (at + 1) * block
+        largest = int32(0)
+        some = x[start:stop]
+        sizes = bits[start:stop]
+        place = levels[start:stop]
         for i in range(sizes.size):
             largest = max(largest, int32(sizes[i] & 0x7FFFFFFF))
         unit_bits[at] = largest
@@ -57,7 +62,8 @@ def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array)
 @_compiled()
 def drawn_levels(x: Array, unit: float, most: int, drawn: Array, codes: Array) -> None:
     """Write the codes of `encode_levels`; `drawn` has 32 random bits per element."""
-    u, s = float32(unit), float32(most)
+    u = float32(unit)
+    s = float32(most)
     for i in range(x.size):
         level = np.rint(x[i] / u + float32(drawn[i]) * float32(2.0**-32))
         codes[i] = int32(min(max(level, -s), s) + s)
@@ -70,10 +76,14 @@ def two_bits_with_error(x: Array, error: Array, threshold: float, gather: int, l
     codes = np.zeros(4096, uint8)  # small enough to stay in the cache
     fours = codes.view(np.uint32)
     for start in range(0, x.size, codes.size):
-        some, before, after, place = x[start : start + codes.size], error[start:], left[start:], packed[start // 4 :]
+        some = x[start : start + codes.size]
+        before = error[start:]
+        after = left[start:]
+        place = packed[start // 4 :]
         for i in range(some.size):
             p = some[i] + before[i]
-            above, below = p >= t, p <= -t
+            above = p >= t
+            below = p <= -t
             after[i] = p - t * (float32(above) - float32(below))
             codes[i] = 3 * above + 2 * below
         for i in range(some.size, codes.size):

@@ -42,7 +42,8 @@ def noise(state: Tensor, x: Tensor) -> tuple[Iterator[Tensor], Tensor]:
     """
     rows = max(1, -(-x.numel() // DRAWN))
     drawn, after = take(state, rows + (min(x.numel(), DRAWN) + 1) // 2)
-    first, added = drawn[rows:].view(torch.int32), drawn[:rows, None].to(torch.int32)
+    first = drawn[rows:].view(torch.int32)
+    added = drawn[:rows, None].to(torch.int32)
     each = zip(pieces(x), torch.split(added, chunk_size(x) // DRAWN), strict=True)
     return ((first + some).view(-1)[: piece.numel()] for piece, some in each), after
 

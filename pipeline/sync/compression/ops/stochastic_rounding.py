@@ -32,7 +32,8 @@ def quantisation_step(largest: Tensor, steps: int) -> Tensor:
 
 def encode_levels(x: Tensor, unit: Tensor, bits: int, state: Tensor) -> tuple[Tensor, Tensor]:
     """Round x, (n,), of at most s units per element; return the packed bytes and the next RNG state."""
-    s, dtype = max_level(bits), torch.int8 if bits <= 8 else torch.int32
+    s = max_level(bits)
+    dtype = torch.int8 if bits <= 8 else torch.int32
     random_bits, after = noise(state, x)
 
     def codes(piece: Tensor, drawn: Tensor) -> Tensor:
@@ -48,7 +49,8 @@ def encode_levels(x: Tensor, unit: Tensor, bits: int, state: Tensor) -> tuple[Te
 
 def decode_levels(packed: Tensor, unit: Tensor, bits: int, like: Tensor) -> Tensor:
     """Return the packed levels times their unit."""
-    out, unit = torch.empty_like(like), unit.to(like.device)
+    out = torch.empty_like(like)
+    unit = unit.to(like.device)
     for piece, codes in zip(pieces(out), unpack(packed, bits, out), strict=True):
         levels = codes - max_level(bits)
         piece.copy_((levels.view(torch.int8) if bits <= 8 else levels) * unit)
