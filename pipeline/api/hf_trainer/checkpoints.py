@@ -132,14 +132,14 @@ class CheckpointMixin(TrainerBase):
             return self._load_weights(resume_from_checkpoint)
         warn = self._issue_warnings_after_load
 
-        def load_renamed_weights(load_result: Any) -> None:
+        def load_renamed_weights(load_result: Any, *more: Any, **named: Any) -> None:
             """Load what `save_pretrained` has renamed or converted, such as ViT's layers; Trainer leaves that out."""
             if not (load_result.missing_keys and load_result.unexpected_keys):
-                return warn(load_result)
+                return warn(load_result, *more, **named)
             try:
                 load_exported(self.model if model is None else model, Path(resume_from_checkpoint))
             except UserError:  # the checkpoint does lack weights, which Trainer accepts
-                warn(load_result)
+                warn(load_result, *more, **named)
 
         with patches.RENAMED_WEIGHTS.applied(self, _issue_warnings_after_load=load_renamed_weights):
             super()._load_from_checkpoint(resume_from_checkpoint, model)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import inspect
 import os
 import re
-from collections.abc import Iterable, Mapping
-from functools import cache
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, wraps
+from typing import Any, TypeVar
 
 import transformers
 
@@ -24,20 +24,23 @@ from pipeline.sync.registry import FOR_TRAINER
 
 logger = get_logger(__name__, rank_zero_only=True)
 
+T = TypeVar("T", bound=type)
+
 TESTED_VERSIONS = {"transformers": ("5.15", "5.27"), "trl": ("1.20", "1.20")}  # the first and the last
-RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; "..." allows more
-    "compute_loss": "model inputs return_outputs num_items_in_batch ...",
+ANY_PARAMETERS = "..."
+RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; optional ones may follow
+    "compute_loss": "model inputs return_outputs num_items_in_batch",
     "training_step": "model inputs num_items_in_batch",
     "get_total_train_batch_size": "args",
-    "_get_num_items_in_batch": "batch_samples device ...",
-    "_prepare_inputs": "inputs ...",
+    "_get_num_items_in_batch": "batch_samples device",
+    "_prepare_inputs": "inputs",
     "_move_model_to_device": "model device",
     "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
-    "_evaluate": "...",
-    "_inner_training_loop": "...",
-    "_prepare_for_training": "...",
-    "_run_epoch": "...",
-    "_maybe_log_save_evaluate": "...",
+    "_evaluate": ANY_PARAMETERS,
+    "_inner_training_loop": ANY_PARAMETERS,
+    "_prepare_for_training": ANY_PARAMETERS,
+    "_run_epoch": ANY_PARAMETERS,
+    "_maybe_log_save_evaluate": ANY_PARAMETERS,
     "save_model": "output_dir _internal_call",
     "_save": "output_dir state_dict",
     "_save_checkpoint": "model trial",
@@ -98,7 +101,7 @@ def check_transformers() -> None:
     called = {name for method in methods for name in method.__code__.co_names}
     for name, parameters in RELIED_ON.items():
         method = getattr(transformers.Trainer, name, None)
-        if method is None or name not in called or not _takes(method, parameters.split()):
+        if method is None or name not in called or not _takes(method, parameters):
             raise UserError(
                 f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
                 f"it; install a tested version ({_tested('transformers')}), or use heturun.fit"
@@ -125,19 +128,56 @@ def _tested(library: str) -> str:
     return first if first == last else f"{first} to {last}"
 
 
-def _takes(method: Any, expected: list[str]) -> bool:
-    """Whether a method has these parameters. After others, "..." stands for optional ones; alone, for any."""
-    parameters = list(inspect.signature(method).parameters.values())[1:]
-    names = [parameter.name for parameter in parameters]
-    if expected[-1:] != ["..."]:
-        return names == expected
-    leading = expected[:-1]
-    if not leading:
+def _takes(method: Any, expected: str) -> bool:
+    """Whether a method's parameters begin with those of `RELIED_ON`, and all further ones are optional."""
+    if expected == ANY_PARAMETERS:
         return True
+    leading = expected.split()
+    parameters = list(inspect.signature(method).parameters.values())[1:]
     for parameter in parameters[len(leading) :]:
-        if parameter.default is parameter.empty and parameter.kind != parameter.VAR_KEYWORD:
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if parameter.default is parameter.empty and not is_variadic:
             return False
-    return names[: len(leading)] == leading
+    return [parameter.name for parameter in parameters[: len(leading)]] == leading
+
+
+def accepting_new_parameters(adapter: T) -> T:
+    """Let the overrides of `adapter` accept optional parameters that a later transformers has added to their methods.
+
+    The overrides cannot use such an argument, so a value other than its default gets a warning.
+    """
+    for name, expected in RELIED_ON.items():
+        stock = getattr(transformers.Trainer, name, None)
+        if stock is None or getattr(adapter, name) is stock or expected == ANY_PARAMETERS:
+            continue
+        signature = inspect.signature(stock)
+        num_known = 1 + len(expected.split())  # with `self`
+        if len(signature.parameters) > num_known:
+            setattr(adapter, name, _without_new_arguments(getattr(adapter, name), signature, num_known))
+    return adapter
+
+
+def _without_new_arguments(method: Callable[..., Any], stock: inspect.Signature, num_known: int) -> Callable[..., Any]:
+    new_parameters = list(stock.parameters.values())[num_known:]
+
+    @wraps(method)
+    def call(*positional: Any, **named: Any) -> Any:
+        bound = stock.bind(*positional, **named)
+        for parameter in new_parameters:
+            if bound.arguments.pop(parameter.name, parameter.default) is not parameter.default:
+                _warn_of_ignored_argument(method.__name__, parameter.name)
+        return method(*bound.args, **bound.kwargs)
+
+    return call
+
+
+@cache
+def _warn_of_ignored_argument(method: str, parameter: str) -> None:
+    logger.warning(
+        f"warning: heturun ignores the argument {parameter} of Trainer.{method}, which is new in transformers "
+        f"{transformers.__version__}; compare a short run with the stock class, or install a tested version "
+        f"({_tested('transformers')})"
+    )
 
 
 def check_class(kind: type, adapter: type) -> None:

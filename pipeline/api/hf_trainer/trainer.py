@@ -34,6 +34,7 @@ from pipeline.replan.job_identity import identify_trainer
 T = TypeVar("T", bound=type)
 
 
+@checks.accepting_new_parameters
 class Trainer(PrecomputeMixin):
     """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
 

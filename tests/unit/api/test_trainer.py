@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 import heturun
+from pipeline.api.hf_trainer import checks
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
@@ -508,6 +509,19 @@ def test_a_further_parameter_is_refused_only_if_it_would_break_a_call(monkeypatc
     monkeypatch.setattr(transformers.Trainer, "_prepare_inputs", lambda self, inputs, more: inputs)
     with pytest.raises(UserError, match=r"Trainer\._prepare_inputs has changed"):
         make(heturun.Trainer)
+
+
+def test_a_new_optional_parameter_of_an_overridden_method_is_ignored_with_one_warning(monkeypatch):
+    stock = transformers.Trainer.get_total_train_batch_size
+    monkeypatch.setattr(
+        transformers.Trainer, "get_total_train_batch_size", lambda self, args, hint=None, *, tag=None: stock(self, args)
+    )
+    trainer = make(checks.accepting_new_parameters(type("Later", (heturun.Trainer,), {})))
+    with logged_lines() as lines:
+        sizes = [trainer.get_total_train_batch_size(trainer.args, hint, tag=None) for hint in (None, 1, 2)]
+    assert sizes == [12] * 3
+    (warning,) = lines
+    assert "heturun ignores the argument hint of Trainer.get_total_train_batch_size" in warning
 
 
 def test_a_missing_accelerate_is_named(monkeypatch):
