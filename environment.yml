@@ -17,6 +17,7 @@ dependencies:
       - "safetensors>=0.4.3"
       - "huggingface_hub>=1.3"
       - "h5py>=3.10"
+      - "pyarrow>=16"
       - "lmdb>=1.4"
       - "msgpack>=1.0.3"
       - "scikit-learn>=1.3"

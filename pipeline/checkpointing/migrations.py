@@ -112,6 +112,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "require_encryption": False,
         # Absent from release 7a7ab9a0 as well.
         "stay_split": True,
+        # Absent from release 7ddd3acf as well.
+        "shuffle": "rows",
     }
 )
 

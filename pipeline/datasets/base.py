@@ -20,6 +20,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.loading.loader import Key, Samples
+from pipeline.loading.shard_shuffle import ShardShuffle
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_sampler import SamplerOrder
 
@@ -35,6 +36,7 @@ class Split:
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
         reader: the reader of that iterable data set.
         order: the user's sampler, which draws `size` samples in an epoch.
+        shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
     """
 
     inputs: Samples
@@ -47,6 +49,7 @@ class Split:
     stream: bool = False
     reader: StreamReader | None = None
     order: SamplerOrder | None = None
+    shard_shuffle: ShardShuffle | None = None
 
 
 @dataclass(frozen=True)

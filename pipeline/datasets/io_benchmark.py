@@ -27,9 +27,8 @@ def test_io(
 
     Both inputs and targets are read. Timing starts after the first batch.
     """
-    plan = TrainSampler(
-        size=split.size, batch_size=min(batch_size, split.size), order=sequential_order if split.places else None
-    )
+    order = sequential_order if split.places else split.shard_shuffle
+    plan = TrainSampler(size=split.size, batch_size=min(batch_size, split.size), order=order)
     feed = iter(MicrobatchFeed(_InputsAndTargets(split.inputs, split.targets), plan, workers=workers))
     next(feed)
     begin = last = time_s = now()

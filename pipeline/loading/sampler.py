@@ -34,6 +34,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.legacy.renamed import renamed_fields
 from pipeline.loading.epochs import START_OF_DATA, DataPosition
+from pipeline.loading.shard_shuffle import ShardShuffle
 
 ENDLESS = 10**12  # the size of a stream that has no length
 EMPTY_KEY = (-1, -1)  # the only key of an empty micro-batch; a list without keys ends the data
@@ -142,7 +143,7 @@ class TrainSampler:
     seed: int = 0
     drop_last: bool = False
     start_position: DataPosition = START_OF_DATA
-    order: EpochOrder | None = None
+    order: EpochOrder | ShardShuffle | None = None
     batch_sizes: tuple[int, ...] | None = None
     every_sample: bool = False
     tail: Tail | None = None
@@ -306,6 +307,8 @@ class TrainSampler:
         start, length, _ = self._span(batch)
         if self.order is sequential_order:  # a stream may be too long for a tensor of its indices
             return list(range(start, start + length))
+        if isinstance(self.order, ShardShuffle):
+            return self.order.indices(start, length, epoch=self.epoch(batch), seed=self.seed)
         order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
         chosen: list[int] = order[start : start + length].tolist()
         return chosen

@@ -60,6 +60,7 @@ class Decided(TypedDict, total=False):
     consensus_stepsize: float | None
     norm_rule: str
     pooling: str
+    shuffle: str
 
     # Options that are accepted without having an effect.
     local_steps: None

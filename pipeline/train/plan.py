@@ -29,6 +29,7 @@ from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.loading.loader import Samples
 from pipeline.loading.non_iid import InterleavedOrder, shares, whole_batches
 from pipeline.loading.sampler import ENDLESS, EpochOrder, Tail, TrainSampler, batch_too_small, sequential_order
+from pipeline.loading.shard_shuffle import ShardShuffle
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
@@ -76,6 +77,11 @@ def is_stream(split: Split) -> bool:
 def sampler_order(split: Split | None) -> SamplerOrder | None:
     """Return the order of a split that a user's sampler draws from."""
     return getattr(split, "order", None)
+
+
+def shard_shuffle(split: Split | None) -> ShardShuffle | None:
+    """Return the order in which a split that lies in shards is fast to read."""
+    return getattr(split, "shard_shuffle", None)
 
 
 def untrimmed_size(split: Split) -> int:
@@ -373,6 +379,8 @@ def plan_run(
             check_stream(settings, task.train)
         deepest = max(map(len, (counts, *unequal)))
         decisions = _completed(decisions, resume, pipelines=pipelines, stages=deepest, elastic=elastic)
+        if shard_shuffle(task.train) is not None:
+            decisions = decisions.add(shuffle=_chosen_shuffle(settings.shuffle, resume))
         settings = decisions.settings
     stages = settings.stage_placement(len(counts) // settings.num_stages_per_worker)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
@@ -434,6 +442,21 @@ def _completed(
     if warning:
         logger.warning(warning, extra=STDOUT)
     return decisions
+
+
+def _chosen_shuffle(asked: str | None, resume: ResumeState | None) -> str:
+    """Return --shuffle for data in shards: as it was given, else as in the resumed run, else by shards."""
+    if resume is None:
+        return asked or "shards"
+    stored: str = resume.settings.get("shuffle") or "rows"
+    if asked is None and stored == "rows":
+        logger.info("keeping --shuffle rows from the checkpoint; --shuffle shards reads far faster, in another order")
+    if asked not in (None, stored) and resume.position.samples:
+        logger.warning(
+            f"warning: --shuffle changes from {stored} to {asked} within an epoch, so the rest of it repeats some "
+            "samples and leaves out others"
+        )
+    return asked or stored
 
 
 def _check_batch_can_be_split(settings: Settings, *, pipelines: int, min_samples: int) -> None:
@@ -692,10 +715,16 @@ def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
     return whole_batches(size, together=global_batch)
 
 
-def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
+def partitioned_order(
+    settings: Settings, train: Split, *, pipelines: int, team: int
+) -> EpochOrder | ShardShuffle | None:
     """Return the sample order that gives each team of pipelines its own partition; None for a random order."""
     if settings.partition_data == "random":
-        return sequential_order if is_stream(train) else sampler_order(train)
+        if is_stream(train):
+            return sequential_order
+        if settings.shuffle == "rows":
+            return sampler_order(train)
+        return sampler_order(train) or shard_shuffle(train)
     if settings.partition_data == "fixed":  # which does not look at the labels
         labels = torch.zeros(train.size, dtype=torch.int64)
     else:
@@ -719,7 +748,7 @@ def make_sampler(
     pipeline: int,
     min_samples: int = 1,
     start_position: DataPosition = START_OF_DATA,
-    order: EpochOrder | None = None,
+    order: EpochOrder | ShardShuffle | None = None,
 ) -> TrainSampler:
     """Return the training sampler of one pipeline, starting at a position in the data."""
     batch_sizes = settings.batch_sizes if settings.unequal_batches else None

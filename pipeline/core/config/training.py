@@ -31,6 +31,13 @@ class DataConfig(Config):
         numbered=True,
         tasks=("resnet",),
     )
+    shuffle: str | None = flag(
+        None,
+        "order of data that lie in shards: shards mixes the samples of a few random shards at a time; rows permutes "
+        "all samples, and reads far more slowly (default: shards; a resumed run keeps its order)",
+        choices=("shards", "rows"),
+        tasks=("resnet", "bert"),
+    )
     image_size: int | None = flag(None, "image side in pixels (default: the data set's)", ge=1, tasks=("resnet",))
     workers: int | None = flag(
         None,
