@@ -56,9 +56,13 @@ def _signature(module: nn.Module) -> tuple[float, bool]:
         parameters = list(inspect.signature(module.forward).parameters.values())
     except ValueError:  # TorchScript
         return math.inf, False
-    if any(each.kind is each.VAR_POSITIONAL for each in parameters):
+    if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters):
         return math.inf, False
-    positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    positional = [
+        parameter
+        for parameter in parameters
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    ]
     annotated = bool(positional) and positional[0].annotation in (Tensor, "Tensor", "torch.Tensor")
     return len(positional), annotated and not isinstance(module, nn.Identity)
 
@@ -81,7 +85,7 @@ def pack(value: Any, block: str) -> Tensors:
     """
     if isinstance(value, Tensor):
         return (value,)
-    if type(value) is tuple and len(value) != 1 and all(isinstance(each, Tensor) for each in value):
+    if type(value) is tuple and len(value) != 1 and all(isinstance(element, Tensor) for element in value):
         return value
     leaves: list[Tensor] = []
     description = _describe(value, leaves, block)
@@ -120,7 +124,7 @@ def _describe(value: Any, leaves: list[Tensor], block: str) -> list[Any]:
     if type(value) in (dict, OrderedDict):
         return ["dict", [_describe(item, leaves, block) for item in value.items()]]
     if isinstance(value, tuple) or type(value) is list:
-        items = [_describe(each, leaves, block) for each in value]
+        items = [_describe(element, leaves, block) for element in value]
         if hasattr(value, "_fields"):
             return ["namedtuple", items, type(value).__name__, value._fields]
         return ["list" if type(value) is list else "tuple", items]
@@ -136,7 +140,7 @@ def _rebuild(description: list[Any], leaves: Iterator[Tensor]) -> Any:
         return next(leaves)
     if kind == "constant":
         return details[0]
-    items = [_rebuild(each, leaves) for each in details[0]]
+    items = [_rebuild(element, leaves) for element in details[0]]
     if kind == "namedtuple":
         return _namedtuple(details[1], tuple(details[2]))(*items)
     return {"dict": dict, "list": list, "tuple": tuple}[kind](items)

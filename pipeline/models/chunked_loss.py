@@ -7,6 +7,7 @@ scale of float16 is known when the gradients are computed.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
@@ -16,14 +17,15 @@ import torch.nn.functional as F
 from torch import Tensor
 from typing_extensions import override
 
-MIN_CHUNKS, MAX_LOGITS = 8, 1 << 25  # per loss, and per chunk
+MIN_CHUNKS = 8  # per loss
+MAX_LOGITS = 1 << 25  # per chunk
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]  # (logits, labels) -> one loss per token
 
 
 def chunk_tokens(tokens: int, classes: int) -> int:
     """Return the number of tokens whose logits exist at a time."""
-    return max(1, min(-(-tokens // MIN_CHUNKS), MAX_LOGITS // classes))
+    return max(1, min(math.ceil(tokens / MIN_CHUNKS), MAX_LOGITS // classes))
 
 
 def token_losses(
@@ -74,8 +76,8 @@ class _InChunks(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> Any:
         hidden, weight, bias, labels = ctx.saved_tensors
         of_hidden, of_weight, of_bias = (
-            torch.zeros_like(each) if needed else None
-            for each, needed in zip((hidden, weight, bias), ctx.needs_input_grad, strict=False)
+            torch.zeros_like(tensor) if needed else None
+            for tensor, needed in zip((hidden, weight, bias), ctx.needs_input_grad, strict=False)
         )
         for rows in (slice(start, start + ctx.size) for start in range(0, len(hidden), ctx.size)):
             logits = F.linear(hidden[rows], weight, bias).requires_grad_()

@@ -123,7 +123,8 @@ class Classification:
         return _number_of(classes) if self.ignore_index is None else (classes != self.ignore_index).sum().float()
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
-        (scores, *_), (labels, *_) = outputs, targets  # the loss stays in float32 whatever autocast made of the scores
+        scores = outputs[0]  # the loss stays in float32 whatever autocast made of the scores
+        labels = targets[0]
         check_values = labels.is_cpu or self.ignore_index is not None  # avoids a GPU sync for built-in data
         labels = as_targets(labels, scores, ignore_index=self.ignore_index, check_values=check_values)
         soft = labels.is_floating_point()
@@ -133,15 +134,15 @@ class Classification:
         )
         with torch.no_grad():
             classes = labels.argmax(1) if soft else labels
-            kept = classes != ignored
+            is_scored = classes != ignored
             sums = {
                 "loss": total.detach(),
-                "samples": kept.sum().float(),
-                "correct": ((scores.argmax(1) == classes) & kept).sum(),
+                "samples": is_scored.sum().float(),
+                "correct": ((scores.argmax(1) == classes) & is_scored).sum(),
             }
             for k in self.top_k:
                 best = scores.topk(min(k, scores.shape[1]), dim=1).indices  # (batch, k, ...)
-                sums[f"correct{k}"] = ((best == classes[:, None]).any(1) & kept).sum()
+                sums[f"correct{k}"] = ((best == classes[:, None]).any(1) & is_scored).sum()
         return _divided(total, counts[-1] if soft else counts[0]), sums
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
@@ -181,7 +182,8 @@ class BertPretraining:
         (scores, sentence, *_) = outputs
         (labels, follows, *_) = targets
         (masked, samples) = counts
-        scores, labels = scores.flatten(0, -2), labels.flatten()  # (batch * seq, vocab), (batch * seq,)
+        scores = scores.flatten(0, -2)  # (batch * seq, vocab)
+        labels = labels.flatten()
         follows = follows.flatten()
         lm = F.cross_entropy(scores.float(), labels, reduction="sum", ignore_index=self.ignore)
         nsp = F.cross_entropy(sentence.float(), follows, reduction="sum")

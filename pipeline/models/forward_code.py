@@ -56,27 +56,27 @@ def may_be_sparse(block: nn.Module) -> bool:
 
 
 def _names(block: nn.Module) -> set[str]:
-    found: set[str] = set()
+    names: set[str] = set()
     for part in block.modules():
         kind: type = type(part)
-        found |= _names_of_class(kind)
+        names |= _names_of_class(kind)
         for hook in (*part._forward_pre_hooks.values(), *part._forward_hooks.values()):
-            found.update(names_of_function(hook))
-    return found
+            names.update(names_of_function(hook))
+    return names
 
 
 @lru_cache(maxsize=1024)
 def _names_of_class(kind: type) -> frozenset[str]:
     """Return the names used in `forward` and `train`, and in the methods that these refer to."""
-    found = set[str]()
+    names = set[str]()
     pending = ["forward", "train"]
     while pending:
         method = pending.pop()
         for base in kind.__mro__:
-            new = set(names_of_function(vars(base).get(method))) - found
-            found |= new
+            new = set(names_of_function(vars(base).get(method))) - names
+            names |= new
             pending += [name for name in new if name != "__init__"]
-    return frozenset(found)
+    return frozenset(names)
 
 
 def names_of_function(function: Callable[..., Any] | None, *, follow: bool = True) -> Iterator[str]:
@@ -96,9 +96,11 @@ def names_of_function(function: Callable[..., Any] | None, *, follow: bool = Tru
 def _names_in(code: CodeType) -> Iterator[str]:
     """Yield the attributes, globals and keywords in `code` and its nested functions; "name=" for an attribute store."""
     yield from code.co_names
-    yield from (f"{each.argval}=" for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
+    yield from (
+        f"{instruction.argval}=" for instruction in dis.get_instructions(code) if instruction.opname == "STORE_ATTR"
+    )
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _names_in(constant)
         elif isinstance(constant, tuple):
-            yield from (each for each in constant if isinstance(each, str))
+            yield from (element for element in constant if isinstance(element, str))

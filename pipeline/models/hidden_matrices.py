@@ -17,15 +17,15 @@ def hidden_matrices(model: LayeredModel) -> frozenset[str]:
     """
     model = (model.in_blocks() or model) if isinstance(model, CutModel) else model
     names = defaultdict[int, set[str]](set)
-    found = set[str]()
+    matrices = set[str]()
     for block, skeleton in zip(model.blocks, model.skeletons, strict=True):
         for local, parameter in skeleton.named_parameters(remove_duplicate=False):
             path, _, attribute = local.rpartition(".")
             names[id(parameter)].add(block.prefix + local)
             if parameter.dim() == 2 and "weight" in attribute and _multiplies(skeleton, path):
-                found.add(block.prefix + local)
+                matrices.add(block.prefix + local)
     tied = {name for group in names.values() if len(group) > 1 for name in group}
-    return frozenset(found - tied - {*model.ties, *model.ties.values()} - _output_head(model))
+    return frozenset(matrices - tied - {*model.ties, *model.ties.values()} - _output_head(model))
 
 
 def _multiplies(block: nn.Module, path: str) -> bool:

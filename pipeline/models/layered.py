@@ -199,7 +199,7 @@ def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool
     for index in range(len(model.blocks)):
         module = _build_seeded(model, index, 0)
         if prebuilt:  # a copy if possible, since other threads may use the block; its code may reach the original
-            module = next(each for each in (private_copy(module), module) if each is not None)
+            module = next(candidate for candidate in (private_copy(module), module) if candidate is not None)
             with scratch(module, device):
                 yield module
         else:

@@ -46,11 +46,13 @@ def block_memory(costs: Sequence[BlockCost], *, recompute: bool) -> list[BlockMe
     With `recompute` a block keeps only its output, and makes the rest again in its backward. The last block holds the
     loss, whose backward follows at once.
     """
-    found = []
+    memories = []
     for index, cost in enumerate(costs):
         trained = cost.trained_bytes
         activations = cost.activation_bytes or 0
-        kept = min(activations, cost.output_bytes) if recompute and index < len(costs) - 1 else activations
-        workspace = max(0, (cost.workspace_bytes or 0) - trained) + activations - kept
-        found.append(BlockMemory(cost.parameter_bytes, trained, min(trained, cost.largest_bytes), kept, workspace))
-    return found
+        saved_bytes = min(activations, cost.output_bytes) if recompute and index < len(costs) - 1 else activations
+        workspace = max(0, (cost.workspace_bytes or 0) - trained) + activations - saved_bytes
+        memories.append(
+            BlockMemory(cost.parameter_bytes, trained, min(trained, cost.largest_bytes), saved_bytes, workspace)
+        )
+    return memories

@@ -33,7 +33,7 @@ STORED_BYTES = "_stored_bytes"  # an attribute of a meta tensor: the `stored_byt
 def stored_bytes(tensor: Tensor) -> int:
     """Return the bytes of a tensor's values as they are stored, which for a quantised subclass is not `nbytes`."""
     known: int | None = getattr(tensor, STORED_BYTES, None)
-    return sum(each.numel() * each.element_size() for each in _plain_tensors(tensor)) if known is None else known
+    return sum(plain.numel() * plain.element_size() for plain in _plain_tensors(tensor)) if known is None else known
 
 
 def _plain_tensors(tensor: Tensor) -> Iterable[Tensor]:
@@ -73,8 +73,8 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
     def _see(self, tensor: Tensor, *, counts: bool) -> None:
-        for each in _plain_tensors(tensor):
-            self._see_storage(each.untyped_storage(), counts=counts)
+        for plain in _plain_tensors(tensor):
+            self._see_storage(plain.untyped_storage(), counts=counts)
 
     def _see_storage(self, storage: torch.UntypedStorage, *, counts: bool) -> None:
         key = storage._cdata

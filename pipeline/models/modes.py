@@ -12,14 +12,14 @@ _PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")  # who
 
 def all_modules(model: nn.Module) -> list[nn.Module]:
     """Return `model.modules()` in another order, several times as fast; for what runs at every step."""
-    found = [model]
+    modules = [model]
     seen = {id(model), id(None)}
-    for module in found:
+    for module in modules:
         for child in module._modules.values():
             if id(child) not in seen:
                 seen.add(id(child))
-                found.append(child)  # type: ignore[arg-type]
-    return found
+                modules.append(child)  # type: ignore[arg-type]
+    return modules
 
 
 def are_in_training_mode(modules: Sequence[nn.Module]) -> bool:
@@ -36,9 +36,9 @@ def enter_training_mode(model: nn.Module) -> None:
 
     The parts of a pretrained model do not: `from_pretrained` returns them in evaluation mode.
     """
-    kept = list(_set_to_eval(model)) if model.training else []
+    in_eval_mode = list(_set_to_eval(model)) if model.training else []
     model.train()
-    for part in kept:
+    for part in in_eval_mode:
         part.training = False
 
 

@@ -91,8 +91,8 @@ def _closes_over_state(value: Any, depth: int = 3) -> bool:
     if isinstance(value, MethodType):  # deepcopy binds it to the copy
         return False
     if isinstance(value, FunctionType):
-        held = [*(cell.cell_contents for cell in value.__closure__ or ()), *(value.__defaults__ or ())]
-        return any(not isinstance(each, int | float | str | type | None) for each in held)
+        captured = [*(cell.cell_contents for cell in value.__closure__ or ()), *(value.__defaults__ or ())]
+        return any(not isinstance(element, int | float | str | type | None) for element in captured)
     if isinstance(value, partial):
         value = [value.func, *value.args, *value.keywords.values()]
     elif isinstance(value, dict):

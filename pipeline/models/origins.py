@@ -49,11 +49,13 @@ class Origin:
         entries = {key: read(name) for key, name in self.names.items()}
         if self.dtype:
             entries[VALUE] = entries[VALUE].to(getattr(torch, self.dtype))
-        found = checksum(entries)
+        digest = checksum(entries)
         report_progress()
         if self.quantisation is not None:
             entries = self.quantisation.apply(entries[VALUE].to(device))
-        return entries, replace(self, checksum=found, shapes={key: list(each.shape) for key, each in entries.items()})
+        return entries, replace(
+            self, checksum=digest, shapes={key: list(entry.shape) for key, entry in entries.items()}
+        )
 
     def is_same_value(self, other: Origin) -> bool:
         """Whether both stand for the same value, wherever it is stored."""
@@ -108,7 +110,7 @@ class Origins:
     @property
     def source(self) -> str | None:
         """Where this run's initial weights are, if that is known."""
-        return self.init or next((each.origin.source for each in self.loaded.values()), None)
+        return self.init or next((loaded.origin.source for loaded in self.loaded.values()), None)
 
 
 class StoredTensor(NamedTuple):

@@ -123,7 +123,7 @@ def _unit(stages_per_worker: int) -> str:
 
 
 def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, unit: str) -> tuple[int, ...]:
-    given = f"--partition {spec}"
+    option = f"--partition {spec}"
     counts = _parse(spec)
     rows = sum(rows_per_stage)
     stages = len(rows_per_stage)
@@ -131,15 +131,15 @@ def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, 
     blocks = len(model.blocks)
     if len(counts) not in (rows, stages):
         wanted = f"{rows} (one per {unit})" + (f" or {stages} (one per stage)" if stages != rows else "")
-        raise UserError(f"{given} has {len(counts)} counts; this layout needs {wanted}")
+        raise UserError(f"{option} has {len(counts)} counts; this layout needs {wanted}")
     if sum(counts) not in (body, blocks):
         extra = f", or {blocks} with its stem and head" if blocks != body else ""
         extra += model.why_not_more_blocks()
-        raise UserError(f"{given} adds up to {sum(counts)}; {model.name} has {body} blocks to divide{extra}")
+        raise UserError(f"{option} adds up to {sum(counts)}; {model.name} has {body} blocks to divide{extra}")
     merged = counts if len(counts) == stages else _merged(counts, rows_per_stage)
     result = merged if sum(counts) == blocks else _with_stem_and_head(model, merged)
     if 0 in result:
-        raise UserError(f"{given} leaves stage {result.index(0)} without a block; give every stage at least one")
+        raise UserError(f"{option} leaves stage {result.index(0)} without a block; give every stage at least one")
     return result
 
 

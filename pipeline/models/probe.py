@@ -99,9 +99,7 @@ class Probe(TorchFunctionMode):
         self.change_trained: Callable[[str, Tensor], object] | None = None
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
-        self._borrowed: dict[
-            int, Tensor
-        ] = {}  # the mapped memory that weights have had in place of a copy, by their ids
+        self._borrowed: dict[int, Tensor] = {}  # the mapped memory that weights have had in place of a copy, by id
         self._moved = ExitStack()  # returns wrapper subclasses, which keep their memory, to their own device
         self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # by the id of their parameter
         self._large: dict[int, str] = {}  # the matrices that can be sketched
@@ -123,22 +121,24 @@ class Probe(TorchFunctionMode):
             self._check_uncopied()
 
     def _take_stock(self) -> dict[int, _Original]:
-        members = {id(each) for each in (*self.model.parameters(), *self.model.buffers())}
-        found = {}
+        members = {id(tensor) for tensor in (*self.model.parameters(), *self.model.buffers())}
+        originals = {}
         budget = COPY_BUDGET
         self._large = stand_ins.large_matrices(self.model)
         self._attached = {}
         attached = {}
         if self.substitutes:  # they take the place of all stand-ins
             self._large = {}
-        for each in attached_tensors(self.model):
-            self._attached.setdefault(id(each.parameter), []).append((each, each.tensor))
-            attached[id(each.tensor)] = each.key, each.tensor
+        for scale in attached_tensors(self.model):
+            self._attached.setdefault(id(scale.parameter), []).append((scale, scale.tensor))
+            attached[id(scale.tensor)] = scale.key, scale.tensor
         members |= attached.keys()
         tensors = [
-            each for each in (attached | self.reachable.tensors).values() if not is_lazy(each[1]) and each[1].is_leaf
+            named
+            for named in (attached | self.reachable.tensors).values()
+            if not is_lazy(named[1]) and named[1].is_leaf
         ]
-        for name, tensor in sorted(tensors, key=lambda each: each[1].numel()):
+        for name, tensor in sorted(tensors, key=lambda named: named[1].numel()):
             is_member = id(tensor) in members
             value = tensor.data
             device = self.device if is_member or tensor.is_cuda else tensor.device
@@ -148,11 +148,11 @@ class Probe(TorchFunctionMode):
             is_copied = is_plain and (is_member or budget >= 0 or device != tensor.device)
             is_weight = is_plain and is_member and (isinstance(tensor, nn.Parameter) or value.nbytes >= LARGE_BUFFER)
             is_weight |= is_plain and id(tensor) in attached and tensor.dim() > 0
-            found[id(tensor)] = _Original(
+            originals[id(tensor)] = _Original(
                 name, tensor, value if is_copied else None, device, is_weight, tensor.requires_grad, tensor.grad,
-                [dict(each) for each in hook_tables(tensor)], version=tensor._version if is_plain else -1,
+                [dict(table) for table in hook_tables(tensor)], version=tensor._version if is_plain else -1,
             )  # fmt: skip
-        return found
+        return originals
 
     def reset(self) -> None:
         """Give the model its original state again, with no weight loaded, and without the hooks of its tensors."""
@@ -204,7 +204,7 @@ class Probe(TorchFunctionMode):
 
     def load(self, tensors: Iterable[Tensor]) -> None:
         """Give these weights a copy of their values; those that are being sketched get it only when they are read."""
-        self._load(each for each in tensors if id(each) not in self._sketched)
+        self._load(candidate for candidate in tensors if id(candidate) not in self._sketched)
 
     def _load(self, tensors: Iterable[Tensor]) -> None:
         with _plainly():
@@ -216,8 +216,8 @@ class Probe(TorchFunctionMode):
                 if id(tensor) not in self._loaded:
                     attached = self._attached.get(id(tensor), [])
                     self._fill(tensor, partial(stand_ins.stand_in, quantised=bool(attached)))
-                    for place, each in attached:
-                        self._fill(each, stand_ins.stand_in_scales, tensor.data if place.is_alias else None)
+                    for place, scale in attached:
+                        self._fill(scale, stand_ins.stand_in_scales, tensor.data if place.is_alias else None)
 
     def _fill(self, tensor: Tensor, stand_in: Callable[..., Tensor], value: Tensor | None = None) -> None:
         original = self._originals.get(id(tensor))
@@ -275,7 +275,7 @@ class Probe(TorchFunctionMode):
             self.load(tensors_in((args, kwargs)))
             return stand_ins.sketch(function, self._sketched[id(args[1])], *args, **kwargs)
         read = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
-        needed = [each for each in tensors_in(read) if id(each) in self._originals]
+        needed = [argument for argument in tensors_in(read) if id(argument) in self._originals]
         if not self._loaded.issuperset(map(id, needed)):
             self._load(needed)
         result = function(*args, **kwargs)
@@ -326,7 +326,8 @@ def _clear(original: _Original) -> None:
 
 def _put(original: _Original, value: Tensor) -> None:
     set_value(original.tensor, value)
-    original.address, original.version = value.data_ptr(), original.tensor._version
+    original.address = value.data_ptr()
+    original.version = original.tensor._version
     original.aliases.clear()
 
 

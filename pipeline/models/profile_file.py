@@ -101,11 +101,11 @@ class JsonFields:
 
     def numbers(self, key: str, *, most: float) -> tuple[float, ...]:
         """Return a list of what `number` takes."""
-        return tuple(self._number(key, each, most) for each in self.array(key))
+        return tuple(self._number(key, element, most) for element in self.array(key))
 
     def counts(self, key: str) -> tuple[int, ...]:
         """Return a list of what `count` takes."""
-        return tuple(self._count(key, each) for each in self.array(key))
+        return tuple(self._count(key, element) for element in self.array(key))
 
     def _number(self, key: str, value: Any, most: float) -> float:
         try:
@@ -276,7 +276,7 @@ class LinkCost:
             raise ValueError(f"a link has as many seconds as sizes, and one at least; got {counts}")
         if self.sizes[0] < 1 or any(a >= b for a, b in pairwise(self.sizes)):
             raise ValueError(f"the sizes of a link's messages grow, from 1 byte or more; got {quoted(self.sizes)}")
-        if not all(isfinite(each) and each > 0 for each in self.seconds):
+        if not all(isfinite(seconds) and seconds > 0 for seconds in self.seconds):
             raise ValueError(f"a message takes more than 0 seconds; got {quoted(self.seconds)}")
 
     def time_s(self, num_bytes: float) -> float:
@@ -423,9 +423,13 @@ def parse_profile_values(raw: Mapping[str, Any]) -> Profile:
         )
     top = JsonFields(raw, "", ("format", *_keys(DeviceCosts), "devices", "links"))
     devices = [_read_device(top, "")]
-    for index, each in enumerate(top.array("devices")):
-        devices.append(_read_device(JsonFields(each, f"devices[{index}]", _keys(DeviceCosts)), f"devices[{index}], "))
-    return profile_of(devices, [link_of(each, f"links[{index}]") for index, each in enumerate(top.array("links"))])
+    for index, device_values in enumerate(top.array("devices")):
+        devices.append(
+            _read_device(JsonFields(device_values, f"devices[{index}]", _keys(DeviceCosts)), f"devices[{index}], ")
+        )
+    return profile_of(
+        devices, [link_of(link_values, f"links[{index}]") for index, link_values in enumerate(top.array("links"))]
+    )
 
 
 def device_of(raw: Mapping[str, Any]) -> DeviceCosts:
@@ -464,21 +468,23 @@ def _read_device(device: JsonFields, prefix: str) -> DeviceCosts:
     return DeviceCosts(conditions, costs, host, memory_bytes, cores, data, device.counts("gpus"))
 
 
-def _read_conditions(given: JsonFields) -> Conditions:
-    inputs = re.sub(r"(?<=\d) *[xX\u00d7] *(?=\d)", "x", given.text("inputs"))
+def _read_conditions(source: JsonFields) -> Conditions:
+    inputs = re.sub(r"(?<=\d) *[xX\u00d7] *(?=\d)", "x", source.text("inputs"))
     shapes = len(inputs) <= 10_000 and all(re.fullmatch(r"([0-9]{1,12}(x[0-9]{1,12})*)?", s) for s in inputs.split(" "))
     if not shapes or any(prod(shape) > MAX_SAMPLE_SIZE for shape in shapes_of(inputs)):
-        raise given.error(f"inputs is {quoted(inputs)}, expected the shape of a sample, such as '3x32x32'")
-    return Conditions(given.text("model"), given.count("batch"), inputs, given.text("device"), given.text("precision"))
+        raise source.error(f"inputs is {quoted(inputs)}, expected the shape of a sample, such as '3x32x32'")
+    return Conditions(
+        source.text("model"), source.count("batch"), inputs, source.text("device"), source.text("precision")
+    )
 
 
-def _read_data(given: JsonFields, num_inputs: int) -> ProfiledData:
-    dtypes = tuple(map(str, given.array("dtypes")))
+def _read_data(source: JsonFields, num_inputs: int) -> ProfiledData:
+    dtypes = tuple(map(str, source.array("dtypes")))
     if len(dtypes) != num_inputs:
-        raise given.error(f"{len(dtypes)} dtypes for {num_inputs} inputs")
-    places = given.optional_count("places") or 0
-    tied = tuple(map(_read_tied, given.array("tied"))) if "tied" in given else None
-    num_classes, vocab_size, batch_size = map(given.optional_count, ("num_classes", "vocab_size", "batch_size"))
+        raise source.error(f"{len(dtypes)} dtypes for {num_inputs} inputs")
+    places = source.optional_count("places") or 0
+    tied = tuple(map(_read_tied, source.array("tied"))) if "tied" in source else None
+    num_classes, vocab_size, batch_size = map(source.optional_count, ("num_classes", "vocab_size", "batch_size"))
     return ProfiledData(dtypes, num_classes, vocab_size, places, tied, batch_size)
 
 

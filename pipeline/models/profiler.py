@@ -57,7 +57,7 @@ class _AsAStage(nn.Module):
     def forward(self, *tensors: Tensor) -> Tensors:
         value = self._call(unpack(tuple(map(writable, tensors))) if self._index else from_inputs(tensors))
         if self._last:
-            return tuple(each for each in to_outputs(value) if isinstance(each, Tensor))
+            return tuple(output for output in to_outputs(value) if isinstance(output, Tensor))
         return pack(value, str(self._index))
 
 
@@ -110,15 +110,15 @@ def profile_blocks(
     ) -> tuple[Tensors, BlockCost]:
         once = partial(_once, module, tensors, clock, autocast, finish)
         memory = partial(_memory, module, tensors, autocast, finish)
-        kept, more = memory()
+        saved_bytes, more = memory()
         copied = _bytes(tensors)  # `_memory` works on a copy of the inputs
         outputs, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
         if kernels:  # after the warm-up, which selects them
-            more = max(more, peak_allocated_bytes(memory, device) - kept - copied)
-        named = ((block.prefix + name, each) for name, each in built.named_parameters())
-        owned = {name: each for name, each in named if name not in model.ties}
+            more = max(more, peak_allocated_bytes(memory, device) - saved_bytes - copied)
+        named = ((block.prefix + name, parameter) for name, parameter in built.named_parameters())
+        owned = {name: parameter for name, parameter in named if name not in model.ties}
         update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
-        sizes = _sizes(block.name, module, outputs, kept, more)
+        sizes = _sizes(block.name, module, outputs, saved_bytes, more)
         return outputs, replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s)
 
     with kept_generators(device), model.scratch(device) as blocks:
@@ -192,8 +192,8 @@ def average_passes(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ..
 
     def seconds(of: Callable[[BlockCost], float]) -> list[float]:
         medians = [median(map(of, costs)) for costs in zip(*passes, strict=True)]
-        slower = fmean(sum(map(of, each)) for each in passes) / (sum(medians) or 1.0)
-        return [slower * each for each in medians]
+        slower = fmean(sum(map(of, timed)) for timed in passes) / (sum(medians) or 1.0)
+        return [slower * median for median in medians]
 
     times = (seconds(attrgetter(name)) for name in ("forward_s", "backward_s", "update_s"))
     return tuple(
@@ -265,18 +265,20 @@ class SizeProbe:
         def extend(one: int | None, other: int | None) -> int:
             return max(0, round((other or 0) + max(0, (other or 0) - (one or 0)) * further))
 
-        found = []
+        extended = []
         for index, (one, other) in enumerate(zip(small, large, strict=True)):
             name = small[index if (earlier := self._model.repeated_block(index)) is None else earlier].name
             first = before[name]
             second = after[name]
             peak = max(map(extend, first, second)) if len(first) == len(second) else extend(max(first), max(second))
-            kept = extend(one.activation_bytes, other.activation_bytes)
+            saved_bytes = extend(one.activation_bytes, other.activation_bytes)
             output = extend(one.output_bytes, other.output_bytes)
-            found.append(
-                replace(other, output_bytes=output, activation_bytes=kept, workspace_bytes=max(0, peak - kept))
+            extended.append(
+                replace(
+                    other, output_bytes=output, activation_bytes=saved_bytes, workspace_bytes=max(0, peak - saved_bytes)
+                )
             )
-        return found
+        return extended
 
     def _elements(self, batch: int) -> int:
         return count_elements(self._model.sample(batch))
@@ -306,9 +308,9 @@ def _sizes_of_blocks(
         block: Block, _: nn.Module, module: nn.Module, inputs: Tensors, finish: Callable[[Tensors], Tensor] | None
     ) -> tuple[Tensors, BlockCost]:
         history = None if histories is None else histories.setdefault(block.name, [0])
-        kept, more = _memory(module, inputs, autocast, finish, history)
+        saved_bytes, more = _memory(module, inputs, autocast, finish, history)
         outputs = _as_leaves(_forward(module, _as_leaves(inputs), autocast, None)[0])
-        return outputs, _sizes(block.name, module, outputs, kept, more)
+        return outputs, _sizes(block.name, module, outputs, saved_bytes, more)
 
     return _measure_blocks(model, blocks, tensors, autocast, loss, measure)
 
@@ -321,20 +323,27 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
     inputs = model.sample(1)
     per_unit = batch * max(x.numel() * (KEPT_PER_PIXEL if x.is_floating_point() else KEPT_PER_TOKEN) for x in inputs)
     return [
-        _sizes(block.name, module, (), per_unit * sum(len(each) for each in module.parameters() if each.ndim), None)
+        _sizes(
+            block.name,
+            module,
+            (),
+            per_unit * sum(len(parameter) for parameter in module.parameters() if parameter.ndim),
+            None,
+        )
         for block, module in zip(model.blocks, model.skeletons, strict=True)
     ]
 
 
-def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
+def _sizes(name: str, module: nn.Module, outputs: Tensors, saved_bytes: int, more: int | None) -> BlockCost:
     weights = _weight_bytes(module)
-    each = [_bytes([parameter]) for parameter in module.parameters() if parameter.requires_grad]
+    trained_sizes = [_bytes([parameter]) for parameter in module.parameters() if parameter.requires_grad]
     large = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES]
     total = _bytes(outputs)
     wide = _bytes(x for x in large if x.itemsize > 2)
     half = _bytes(x for x in large if x.itemsize == 2)
     return BlockCost(
-        name, 0.0, 0.0, total, weights, kept, more, max(each, default=0), frozen_bytes=weights - sum(each) or None,
+        name, 0.0, 0.0, total, weights, saved_bytes, more, max(trained_sizes, default=0),
+        frozen_bytes=weights - sum(trained_sizes) or None,
         output_float32=None if wide + half == total else wide / total, output_float16=half / total if half else None,
     )  # fmt: skip
 
@@ -393,7 +402,7 @@ def _forward(
     module: nn.Module, inputs: Tensors, autocast: torch.dtype | None, loss: Callable[[Tensors], Tensor] | None
 ) -> tuple[Tensors, Tensors]:
     """Return the block's outputs, and the roots of its backward: the same outputs, or their loss."""
-    device = next((each.device.type for each in inputs if not each.is_cpu), "cpu")  # a tape is always on the host
+    device = next((tensor.device.type for tensor in inputs if not tensor.is_cpu), "cpu")  # a tape is always on the host
     with torch.autocast(device, dtype=autocast, enabled=autocast is not None):
         outputs = module(*inputs)
         return outputs, outputs if loss is None else (loss(outputs),)
@@ -418,7 +427,7 @@ def _memory(
     wanted = [tensor for tensor in (*inputs, *module.parameters()) if tensor.requires_grad]
     with LiveBytes(*inputs, *module.parameters(), *module.buffers()) as live:
         ends = [tensor for tensor in _forward(module, inputs, autocast, loss)[1] if tensor.requires_grad]
-        kept = live.now
+        saved_bytes = live.now
         gradients = [torch.ones_like(tensor) for tensor in ends]
         edges = list(map(get_gradient_edge, ends))
         del ends  # autograd alone decides how long it needs them
@@ -428,7 +437,7 @@ def _memory(
         tensor.grad = None
     if history is not None:
         history += live.history
-    return kept, live.most - kept
+    return saved_bytes, live.most - saved_bytes
 
 
 def _as_leaves(tensors: Tensors, *, copy: bool = False) -> Tensors:
@@ -475,16 +484,18 @@ def load_profile(
     """
     profile = read_profile_file(path)
     expected = conditions_of(model, batch=batch, device=device, autocast=autocast)
-    found = sorted(profile.all_devices, key=lambda each: each.conditions != expected)  # the first that fits, if any
+    candidates = sorted(
+        profile.all_devices, key=lambda device: device.conditions != expected
+    )  # the first that fits, if any
     for field in fields(Conditions):
-        measured = getattr(found[0].conditions, field.name)
+        measured = getattr(candidates[0].conditions, field.name)
         wanted = getattr(expected, field.name)
         if measured != wanted:
             raise _mismatch(path, f"{field.name} {measured}, not {wanted}")
-    measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in found[0].costs)
+    measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in candidates[0].costs)
     if measured_blocks != blocks_and_sizes(model):
         raise _mismatch(path, f"other blocks than {model.name} has here")
-    return profile_of(found, profile.links)
+    return profile_of(candidates, profile.links)
 
 
 def _mismatch(path: Path, what: str) -> UserError:
@@ -502,8 +513,12 @@ def tied_size(model: LayeredModel) -> tuple[TiedSize, ...]:
     """Return one entry per shared parameter and additional block that uses it."""
     return tuple(
         TiedSize(
-            model.blocks[each.uses[0].block].name, model.blocks[block].name, each.nbytes, each.owner.name, each.frozen
+            model.blocks[shared.uses[0].block].name,
+            model.blocks[block].name,
+            shared.nbytes,
+            shared.owner.name,
+            shared.frozen,
         )
-        for each in shared_parameters(model)
-        for block in sorted({use.block for use in each.uses})[1:]
+        for shared in shared_parameters(model)
+        for block in sorted({use.block for use in shared.uses})[1:]
     )

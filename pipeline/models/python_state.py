@@ -78,7 +78,8 @@ class Reachable:
         self._libraries = libraries
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
-        pending = deque((name, part, 0) for name, part in (() if model is None else model.named_modules()))
+        modules = () if model is None else model.named_modules()
+        pending = deque((name, part, 0) for name, part in modules)
         pending += ((name, value, 0) for name, value in (code or {}).items())
         while pending:
             name, value, depth = pending.popleft()
@@ -94,19 +95,23 @@ class Reachable:
         """Record an object, and yield those that it refers to."""
         if type(value) is _Variable or isinstance(value, (CellType, *_GENERATORS)):
             self._hold(name, value)
-            yield from () if isinstance(value, _GENERATORS) else ((name, each) for each in _contents(value))
+            if not isinstance(value, _GENERATORS):
+                yield from ((name, element) for element in _contents(value))
         elif isinstance(value, dict | list | tuple | set | deque):
             if len(value) <= MAX_ITEMS:
                 self._hold(name, value)
                 items = value.items() if isinstance(value, dict) else enumerate(value)
-                yield from ((f"{name}[{key!r:.40}]", each) for key, each in items if type(each) not in _SCALARS)
+                yield from (
+                    (f"{name}[{key!r:.40}]", element) for key, element in items if type(element) not in _SCALARS
+                )
             elif isinstance(value, list):
                 self.long_lists[id(value)] = name, value
         elif type(value) is np.ndarray:
             self.arrays[id(value)] = name, value
         elif isinstance(value, Tensor):
             self.tensors[id(value)] = name, value
-            yield from self._visit_object(name, value) if isinstance(value, nn.Parameter) and not value.is_meta else ()
+            if isinstance(value, nn.Parameter) and not value.is_meta:
+                yield from self._visit_object(name, value)
         elif (
             id(value) in self._data
             or (self._libraries and _is_library_object(value))
@@ -129,8 +134,8 @@ class Reachable:
                 continue
             if is_module and key in _MEMBERS:
                 self._hold(prefix + key, attribute)
-                for member, held in attribute.items():
-                    yield f"{prefix}{member}", held
+                for member, member_value in attribute.items():
+                    yield f"{prefix}{member}", member_value
             elif is_module and kind in _MUTABLE_TABLES and not attribute and key in _TORCH_ATTRIBUTES:
                 # Empty tables of hooks are most of a model's holders, so they skip the queue.
                 if id(attribute) not in self._seen:
@@ -154,19 +159,24 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, MethodType):
         yield from ((name, value.__self__), (name, value.__func__))
     elif isinstance(value, partial):
-        yield from ((name, each) for each in (value.func, *value.args, *value.keywords.values()))
+        yield from ((name, part) for part in (value.func, *value.args, *value.keywords.values()))
     elif isinstance(value, FunctionType) and not is_ours(value.__module__):
         yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
-        yield from ((name, each) for each in value.__defaults__ or ())
+        yield from ((name, default) for default in value.__defaults__ or ())
         if is_users_file(value.__code__.co_filename):
             names = dict.fromkeys(names_in(value.__code__))
-            yield from ((each, _Variable(value.__globals__, each)) for each in names if each in value.__globals__)
+            yield from (
+                (variable, _Variable(value.__globals__, variable))
+                for variable in names
+                if variable in value.__globals__
+            )
     elif isinstance(value, type):
         for base in filter(is_users_class, value.__mro__):
-            for key, each in vars(base).items():
-                if isinstance(each, FunctionType):
-                    yield from () if key == "__init__" else [(key, each)]
-                elif not key.startswith("__") and not hasattr(each, "__get__"):
+            for key, method in vars(base).items():
+                if isinstance(method, FunctionType):
+                    if key != "__init__":
+                        yield key, method
+                elif not key.startswith("__") and not hasattr(method, "__get__"):
                     yield f"{base.__name__}.{key}", _Variable(base, key)
 
 
@@ -174,7 +184,8 @@ def names_in(code: CodeType) -> Iterator[str]:
     """Yield the globals and attributes that code and its inner functions name."""
     yield from code.co_names
     for constant in code.co_consts:
-        yield from names_in(constant) if isinstance(constant, CodeType) else ()
+        if isinstance(constant, CodeType):
+            yield from names_in(constant)
 
 
 def _joined(path: str, name: object) -> str:
@@ -187,7 +198,7 @@ def _is_data_of(holder: Any, value: Any) -> bool:
         return False
     package = str(type(value).__module__).partition(".")[0]
     is_related = package != "torch" and package == str(type(holder).__module__).partition(".")[0]
-    return is_related or is_dataclass(value) or any(isinstance(each, Tensor) for each in vars(value).values())
+    return is_related or is_dataclass(value) or any(isinstance(attribute, Tensor) for attribute in vars(value).values())
 
 
 def _is_library_object(value: Any) -> bool:
@@ -250,7 +261,7 @@ class PythonState:
             later: the holders that have these names now. With it, a container that was replaced by an equal one has
                 not changed.
         """
-        found: dict[str, tuple[str, Any]] = {}
+        changed: dict[str, tuple[str, Any]] = {}
         equal = partial(_equal, by_name=later is not None)
         holders = self._holders
         if later is not None:
@@ -262,10 +273,10 @@ class PythonState:
                 path = name.rstrip()
                 path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
                 keys = (key for key in {**before, **now} if not equal(before.get(key, _ABSENT), now.get(key, _ABSENT)))
-                found |= {_joined(path, key): (name, key) for key in keys}
+                changed |= {_joined(path, key): (name, key) for key in keys}
             elif len(before) != len(now) or not all(map(equal, before, now)):
-                found[name.rstrip()] = name, None
-        return found
+                changed[name.rstrip()] = name, None
+        return changed
 
     def restore(self, only: Collection[tuple[str, Any]] | None = None) -> None:
         """Restore all contents, or `only` these values of `changes`."""
@@ -301,7 +312,10 @@ def _fill(holder: Any, contents: Any) -> None:
     if isinstance(holder, dict | set):
         holder.clear()
         for key in contents:  # not `update`, which a Counter takes for an addition
-            holder.add(key) if isinstance(holder, set) else holder.__setitem__(key, contents[key])
+            if isinstance(holder, set):
+                holder.add(key)
+            else:
+                holder[key] = contents[key]
     elif isinstance(holder, list | deque):
         holder.clear()
         holder.extend(contents)

@@ -11,6 +11,7 @@ bitsandbytes is imported only to quantise.
 from __future__ import annotations
 
 import copy
+import math
 import sys
 from collections.abc import Container, Iterator, Mapping
 from functools import cache
@@ -57,7 +58,9 @@ def is_packed(module: nn.Module, key: str) -> bool:
 
 def quantised_layers(model: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the quantised layers of a model, each with every prefix that its tensors' names have."""
-    for path, module in model.named_modules(remove_duplicate=False) if layer_classes() else ():
+    if not layer_classes():
+        return
+    for path, module in model.named_modules(remove_duplicate=False):
         if is_quantised(module):
             yield f"{path}.".lstrip("."), module
 
@@ -88,11 +91,11 @@ class Attached(NamedTuple):
 
 def attached_tensors(model: nn.Module) -> list[Attached]:
     """Return the tensors in the attributes of the model's `Parameter` subclasses, and in its int8 layers' state."""
-    found = [each for parameter in model.parameters() for each in attached_to(parameter)]
+    attachments = [attached for parameter in model.parameters() for attached in attached_to(parameter)]
     for _, layer in quantised_layers(model):
         if _is_int8(layer):
-            found += (Attached(layer.weight, vars(layer.state), key) for key in ("CB", "SCB"))
-    return [each for each in found if each.holder.get(each.key) is not None]
+            attachments += (Attached(layer.weight, vars(layer.state), key) for key in ("CB", "SCB"))
+    return [attached for attached in attachments if attached.holder.get(attached.key) is not None]
 
 
 def attached_to(parameter: nn.Parameter) -> Iterator[Attached]:
@@ -108,17 +111,20 @@ def attached_to(parameter: nn.Parameter) -> Iterator[Attached]:
 
 def move_attached(model: nn.Module) -> None:
     """Move the attached tensors to the devices of their parameters."""
-    for each in attached_tensors(model):
-        if not (each.parameter.is_meta or each.tensor.is_meta):
-            each.holder[each.key] = each.parameter.data if each.is_alias else each.tensor.to(each.parameter.device)
+    for attached in attached_tensors(model):
+        if not (attached.parameter.is_meta or attached.tensor.is_meta):
+            attached.holder[attached.key] = (
+                attached.parameter.data if attached.is_alias else attached.tensor.to(attached.parameter.device)
+            )
 
 
 def free_scales(model: nn.Module) -> None:
     """Free the scales of the quantised weights that are on the meta device; `state_dict` reads the scalars."""
     for _, layer in quantised_layers(model):
-        for each in attached_tensors(layer) if layer.weight.is_meta else ():
-            if each.tensor.dim():
-                each.holder[each.key] = each.tensor.to("meta")
+        if layer.weight.is_meta:
+            for attached in attached_tensors(layer):
+                if attached.tensor.dim():
+                    attached.holder[attached.key] = attached.tensor.to("meta")
 
 
 def scale_bytes(model: nn.Module) -> int:
@@ -152,7 +158,7 @@ def scale_names(name: str, state: Container[str]) -> dict[str, str]:
 
 def scales_of(layer: nn.Module | None) -> dict[str, Tensor]:
     """Return the scales of a quantised layer by their keys, and nothing for None."""
-    return {} if layer is None else {key: each for key, each in layer.state_dict().items() if key in SCALE_KEYS}
+    return {} if layer is None else {key: scale for key, scale in layer.state_dict().items() if key in SCALE_KEYS}
 
 
 def put_scales(model: nn.Module, state: Mapping[str, Tensor], prefix: str = "") -> None:
@@ -169,11 +175,12 @@ def set_scales(layer: Any, scales: Mapping[str, Tensor]) -> None:
         layer.state = copy.copy(layer.state)
         weight.CB = None
         weight.SCB = None
-        layer.state.CB, layer.state.SCB = weight.data, scales["SCB"].to(weight.device, copy=True)
+        layer.state.CB = weight.data
+        layer.state.SCB = scales["SCB"].to(weight.device, copy=True)
     else:
         from bitsandbytes.functional import QuantState
 
-        copies = {key: each.to("cpu", copy=True) for key, each in scales.items()}
+        copies = {key: scale.to("cpu", copy=True) for key, scale in scales.items()}
         layer.quant_state = weight.quant_state = QuantState.from_dict(copies, weight.device)
 
 
@@ -206,16 +213,17 @@ class Quantisation(NamedTuple):
             rows, scales, _ = functional.int8_vectorwise_quant(value.half())
             return {VALUE: rows, "SCB": scales, "weight_format": torch.tensor(0, dtype=torch.uint8)}
         options = {"blocksize": self.blocksize, "quant_type": self.kind, "quant_storage": getattr(torch, self.storage)}
-        parts = [functional.quantize_4bit(each, **options) for each in torch.split(value.view(-1), SLICE)]
+        parts = [functional.quantize_4bit(piece, **options) for piece in torch.split(value.view(-1), SLICE)]
         state = parts[0][1]
         state.shape = value.shape
-        state.absmax = torch.cat([each.absmax for _, each in parts])
+        state.absmax = torch.cat([part_state.absmax for _, part_state in parts])
         if self.nested:
-            state.nested, state.offset = True, state.absmax.mean()
+            state.nested = True
+            state.offset = state.absmax.mean()
             state.absmax, state.state2 = functional.quantize_blockwise(
                 state.absmax - state.offset, blocksize=NESTED_BLOCK
             )
-        scales = {f"weight.{key}": each for key, each in state.as_dict(packed=True).items()}
+        scales = {f"weight.{key}": scale for key, scale in state.as_dict(packed=True).items()}
         return {VALUE: torch.cat([packed for packed, _ in parts]), **scales}
 
 
@@ -256,12 +264,14 @@ def quantise_on_meta(layer: Any, dtype: torch.dtype) -> None:
     weight = layer.weight
     if _is_int8(layer):
         set_value(weight, empty(*weight.shape, dtype=torch.int8))
-        layer.source_dtype, layer.state.CB, layer.state.SCB = dtype, weight.data, empty(layer.out_features)
+        layer.source_dtype = dtype
+        layer.state.CB = weight.data
+        layer.state.SCB = empty(layer.out_features)
         return
-    blocks = -(-weight.numel() // weight.blocksize)
+    blocks = math.ceil(weight.numel() / weight.blocksize)
     scales: dict[str, Any] = {"absmax": empty(blocks)}
     if weight.compress_statistics:
-        outer = QuantState(empty(-(-blocks // NESTED_BLOCK)), None, empty(256), NESTED_BLOCK, dtype=torch.float32)
+        outer = QuantState(empty(math.ceil(blocks / NESTED_BLOCK)), None, empty(256), NESTED_BLOCK, dtype=torch.float32)
         scales = {
             "absmax": empty(blocks, dtype=torch.uint8),
             "state2": outer,
@@ -272,7 +282,8 @@ def quantise_on_meta(layer: Any, dtype: torch.dtype) -> None:
         **scales,
     )  # fmt: skip
     weight.bnb_quantized = True
-    set_value(weight, empty(-(-weight.numel() // (2 * weight.quant_storage.itemsize)), 1, dtype=weight.quant_storage))
+    packed_size = math.ceil(weight.numel() / (2 * weight.quant_storage.itemsize))  # two values per byte
+    set_value(weight, empty(packed_size, 1, dtype=weight.quant_storage))
 
 
 def prepare_for_training(model: nn.Module) -> None:

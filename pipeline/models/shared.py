@@ -59,11 +59,11 @@ def shared_parameters(model: LayeredModel) -> list[SharedParameter]:
 
     for borrower, owner in model.ties.items():
         groups[group(by_name[borrower])] = group(by_name[owner])
-    found: dict[int, list[Use]] = {}
+    uses_by_group: dict[int, list[Use]] = {}
     for use, parameter in parameters.items():
-        found.setdefault(group(parameter), []).append(use)
+        uses_by_group.setdefault(group(parameter), []).append(use)
     shared = []
-    for uses in found.values():
+    for uses in uses_by_group.values():
         declared = [owner_of(model, use.name) for use in uses if use.name in model.ties]
         if declared or uses[0].block != uses[-1].block:
             first = next((use for use in uses if use.name in declared), uses[0])
@@ -85,7 +85,12 @@ def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) ->
 def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None = None) -> LayeredModel:
     """Return the model with complete `ties`, which map every other name of a shared parameter to its owner's."""
     shared = shared_parameters(model) if shared is None else shared
-    ties = {use.name: each.owner.name for each in shared for use in each.uses if use.name != each.owner.name}
+    ties = {
+        use.name: parameter.owner.name
+        for parameter in shared
+        for use in parameter.uses
+        if use.name != parameter.owner.name
+    }
     return model if ties == model.ties else replace(model, ties=ties)
 
 

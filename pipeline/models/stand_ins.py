@@ -7,6 +7,7 @@ Large matrices in mapped files are sketched too, since every trial would read th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partialmethod
@@ -22,9 +23,11 @@ from pipeline.core import patches
 from pipeline.models.mapped.memory import is_mapped
 from pipeline.models.quantised import is_quantised, layer_classes
 
-POOL, STD = 65521, 0.02  # the random values that stand-in weights repeat; a prime number of them
+POOL = 65521  # the random values that stand-in weights repeat; a prime number of them
+STD = 0.02
 SCALE = 0.05  # of a quantised weight's blocks
-LARGE_MATRIX, RANK = 1 << 20, 8  # values from which a matrix is sketched, and the width of its factors
+LARGE_MATRIX = 1 << 20  # values from which a matrix is sketched
+RANK = 8  # the width of its factors
 
 
 def stand_in(name: str, like: Tensor, device: torch.device, *, quantised: bool = False) -> Tensor:
@@ -45,7 +48,7 @@ def _random(name: str, shape: Any, dtype: torch.dtype, device: torch.device) -> 
     with torch._C.DisableTorchFunction(), unset_fake_temporarily():
         pool = _pool().roll(sum(name.encode()) * 64 + len(name))[:count]
         pool = (pool if dtype.is_floating_point else (pool * 1e6).int()).to(device, dtype)
-        return pool.repeat(-(-count // POOL))[:count].view(shape)
+        return pool.repeat(math.ceil(count / POOL))[:count].view(shape)
 
 
 @cache
@@ -100,13 +103,16 @@ def _wide(name: str, features: int, dtype: torch.dtype, device: torch.device) ->
 def sketching_quantised_layers(names: dict[int, str]) -> Iterator[None]:
     """Sketch the quantised layers whose weights are among `names`; their kernels are no torch functions."""
 
-    def forward(layer: Any, own: Callable[..., Any], inputs: Tensor) -> Any:
+    def forward(layer: Any, original_forward: Callable[..., Any], inputs: Tensor) -> Any:
         if id(layer.weight) not in names:
-            return own(layer, inputs)
+            return original_forward(layer, inputs)
         bias = None if layer.bias is None else layer.bias.to(inputs.dtype)
         return _linear(names[id(layer.weight)], inputs, layer.out_features, inputs.dtype, bias).to(inputs.dtype)
 
     with ExitStack() as stack:
-        for kind in layer_classes() if names else ():
-            stack.enter_context(patches.QUANTISED_FORWARD.applied(kind, forward=partialmethod(forward, kind.forward)))
+        if names:
+            for kind in layer_classes():
+                stack.enter_context(
+                    patches.QUANTISED_FORWARD.applied(kind, forward=partialmethod(forward, kind.forward))
+                )
         yield

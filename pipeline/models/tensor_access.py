@@ -48,8 +48,8 @@ def leaves(value: Any) -> Iterator[Any]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, tuple | list):
-        for each in value:
-            yield from leaves(each)
+        for element in value:
+            yield from leaves(element)
     elif isinstance(value, dict):
         yield from leaves(list(value.values()))
     elif isinstance(value, slice):
@@ -60,7 +60,7 @@ def leaves(value: Any) -> Iterator[Any]:
 
 def tensors_in(value: Any) -> list[Tensor]:
     """Return the tensors among the `leaves` of a value."""
-    return [each for each in leaves(value) if isinstance(each, Tensor)]
+    return [leaf for leaf in leaves(value) if isinstance(leaf, Tensor)]
 
 
 def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
@@ -100,13 +100,13 @@ def hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
 @contextmanager
 def without_hooks(tables: Iterable[dict[int, Any]]) -> Iterator[None]:
     """Run the body with these dicts of hooks empty."""
-    kept = [(hooks, dict(hooks)) for hooks in tables if hooks]
-    for hooks, _ in kept:
+    saved_tables = [(hooks, dict(hooks)) for hooks in tables if hooks]
+    for hooks, _ in saved_tables:
         hooks.clear()
     try:
         yield
     finally:
-        for hooks, before in kept:
+        for hooks, before in saved_tables:
             hooks.update(before)
 
 
@@ -115,15 +115,20 @@ def views_of_others(parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Paramet
 
     peft ties the adapters of tied embeddings in this way. Both are trained, and each update changes both.
     """
-    trained = [each for each in parameters if type(each) is nn.Parameter and each.requires_grad and not each.is_meta]
+    trained = [
+        parameter
+        for parameter in parameters
+        if type(parameter) is nn.Parameter and parameter.requires_grad and not parameter.is_meta
+    ]
     bases: dict[tuple[int, int, torch.dtype], nn.Parameter] = {}
-    found = []
-    for each in sorted(dict.fromkeys(trained), key=lambda each: not each.is_contiguous()):
-        if each.numel() and each.layout is torch.strided:
-            base = bases.setdefault((each.data_ptr(), each.numel(), each.dtype), each)
-            span = 1 + sum((size - 1) * stride for size, stride in zip(each.shape, each.stride(), strict=True))
-            found += [(each, base)] if base is not each and base.is_contiguous() and span == each.numel() else []
-    return found
+    views = []
+    for view in sorted(dict.fromkeys(trained), key=lambda parameter: not parameter.is_contiguous()):
+        if view.numel() and view.layout is torch.strided:
+            base = bases.setdefault((view.data_ptr(), view.numel(), view.dtype), view)
+            span = 1 + sum((size - 1) * stride for size, stride in zip(view.shape, view.stride(), strict=True))
+            if base is not view and base.is_contiguous() and span == view.numel():
+                views.append((view, base))
+    return views
 
 
 @contextmanager

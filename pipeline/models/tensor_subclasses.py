@@ -31,13 +31,13 @@ def inner_tensors(wrapper: Any) -> dict[str, Tensor]:
 
 def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Replace each wrapper by its plain tensors, which share its memory."""
-    found: dict[str, Tensor] = {}
+    flat: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
         if is_wrapper(tensor):
-            found |= flattened({f"{name}.{key}": each for key, each in inner_tensors(tensor).items()})
+            flat |= flattened({f"{name}.{key}": part for key, part in inner_tensors(tensor).items()})
         else:
-            found[name] = tensor
-    return found
+            flat[name] = tensor
+    return flat
 
 
 def unflattened(like: Tensor, name: str, tensors: Mapping[str, Tensor]) -> Tensor | None:
@@ -45,8 +45,8 @@ def unflattened(like: Tensor, name: str, tensors: Mapping[str, Tensor]) -> Tenso
     like = vars(like).get(SKELETON, like)
     if name in tensors or not is_wrapper(like):
         return tensors.get(name)
-    inner = {key: unflattened(each, f"{name}.{key}", tensors) for key, each in inner_tensors(like).items()}
-    return None if any(each is None for each in inner.values()) else _with_inner(like, inner)
+    inner = {key: unflattened(part, f"{name}.{key}", tensors) for key, part in inner_tensors(like).items()}
+    return None if any(part is None for part in inner.values()) else _with_inner(like, inner)
 
 
 def dequantised(tensor: Tensor) -> Tensor:

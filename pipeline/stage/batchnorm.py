@@ -63,8 +63,8 @@ class DeferredBatchNorm(_BatchNorm):
         weight = seen / self.num_batches_tracked.clamp(min=1) if self.momentum is None else seen * self.momentum
         for running, value in ((self.running_mean, self._mean), (self.running_var, variance)):
             running.copy_(torch.lerp(running.to(value.dtype), value, weight))
-        for kept in (self._mean, self._deviations, self._count):
-            kept.zero_()
+        for statistic in (self._mean, self._deviations, self._count):
+            statistic.zero_()
 
 
 def defer_batch_norm(module: nn.Module) -> nn.Module:

@@ -53,7 +53,8 @@ def make_buffers(worker: int, spec: PipelineSpec) -> dict[int | None, StageBuffe
         buffers = by_stage[name] = StageBuffers(chunk, first=stage == 0, last=stage == spec.stages - 1)
         before = by_stage.get(stage - 1)
         if before is not None:
-            buffers.inputs, before.gradients = before.outputs, buffers.input_gradients
+            buffers.inputs = before.outputs
+            before.gradients = buffers.input_gradients
         by_op = {
             Op.RECV_ACTIVATION: buffers.inputs,
             Op.SEND_ACTIVATION: buffers.outputs,

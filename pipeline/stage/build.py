@@ -50,12 +50,14 @@ def _ties(
 ) -> tuple[Tie, ...]:
     workers = [spec.worker_of(stage) for stage, count in enumerate(counts) for _ in range(count)]
     check_shared_norms(model, workers)
-    found = []
+    ties = []
     for shared in parameters:
         owner = workers[shared.uses[0].block]
         borrowers = {workers[use.block]: use.name for use in reversed(shared.uses) if workers[use.block] != owner}
-        found += [Tie(owner, each, shared.owner.name, name, shared.frozen) for each, name in sorted(borrowers.items())]
-    return tuple(found)
+        ties += [
+            Tie(owner, borrower, shared.owner.name, name, shared.frozen) for borrower, name in sorted(borrowers.items())
+        ]
+    return tuple(ties)
 
 
 def make_stage(
@@ -83,17 +85,19 @@ def make_stage(
     """
     device = device or torch.device("cpu")
     spec = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker, v_shaped=v_shaped)
-    held = {stage: range(*bounds(counts, stage)) for stage in spec.stages_of(worker).values()}
+    blocks_by_stage = {stage: range(*bounds(counts, stage)) for stage in spec.stages_of(worker).values()}
     with GENERATOR_LOCK:
         shared = shared_parameters(model)
         ties = _ties(model, shared, counts, spec)
         model = with_all_ties(model, shared)
-        modules = _build(model, [index for blocks in held.values() for index in blocks], shared, seed)
+        modules = _build(model, [index for blocks in blocks_by_stage.values() for index in blocks], shared, seed)
         if (instance := instance_of(modules)) is not None:
             instance.place(device, [stage for stage, count in enumerate(counts) for _ in range(count)])
         with keeping_views(parameter for module in modules for parameter in module.parameters()):
             placed = {
-                index: _placed(model, index, modules[index], device) for blocks in held.values() for index in blocks
+                index: _placed(model, index, modules[index], device)
+                for blocks in blocks_by_stage.values()
+                for index in blocks
             }
         chunks = [
             Chunk(
@@ -102,11 +106,14 @@ def make_stage(
                 criterion=criterion if stage == len(counts) - 1 else None,
                 window=(in_flight or {}).get(stage, 1),
             )
-            for stage, blocks in held.items()
+            for stage, blocks in blocks_by_stage.items()
         ]
         borrowed_owners = {tie.owner_name for tie in ties if tie.borrower == worker}
         borrowed = {
-            use.name: each.owner.name for each in shared if each.owner.name in borrowed_owners for use in each.uses
+            use.name: parameter.owner.name
+            for parameter in shared
+            if parameter.owner.name in borrowed_owners
+            for use in parameter.uses
         }
         return Stage(
             chunks,
@@ -126,13 +133,15 @@ def _placed(model: LayeredModel, index: int, module: nn.Module, device: torch.de
     return BlockModule(index, block.prefix, module, block.sequential)
 
 
-def _build(model: LayeredModel, held: Sequence[int], shared: Sequence[SharedParameter], seed: int) -> list[nn.Module]:
+def _build(
+    model: LayeredModel, indices: Sequence[int], shared: Sequence[SharedParameter], seed: int
+) -> list[nn.Module]:
     """Return one module per block: an `Identity`, unless the block is held here or initialises a tied weight."""
     if isinstance(model, CutModel):  # whose tied parameters are the same objects
-        built = build_selected(model, held, seed)
+        built = build_selected(model, indices, seed)
         return [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
-    owners = {each.owner.block for each in shared if any(use.block in held for use in each.uses)}
-    built = _unshared(model, build_selected(model, sorted({*held, *owners}), seed))
+    owners = {parameter.owner.block for parameter in shared if any(use.block in indices for use in parameter.uses)}
+    built = _unshared(model, build_selected(model, sorted({*indices, *owners}), seed))
     modules = [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
     tie(model, modules)
     return modules

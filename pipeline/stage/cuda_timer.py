@@ -63,7 +63,8 @@ class CudaTimer:
     def begin(self) -> None:
         """Realign the device's clock with the host's, so that idle time is not counted in the next span."""
         self.settle()
-        self._last, self._time_s = self._stamp(), self._now()
+        self._last = self._stamp()
+        self._time_s = self._now()
 
     def timed(self, handlers: Handlers) -> Handlers:
         """Return the handlers, wrapped to record an event after each action."""

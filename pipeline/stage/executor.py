@@ -209,7 +209,8 @@ class Executor:
         training = handlers if wrap is None else wrap(handlers)
         self._training = training if clock is None else clock.timed(training)
         if run_ahead is not None:
-            self._training, self._evaluation = run_ahead.wrap(self._training), run_ahead.wrap(self._evaluation)
+            self._training = run_ahead.wrap(self._training)
+            self._evaluation = run_ahead.wrap(self._evaluation)
 
     def _handlers(self) -> Handlers:
         return {
@@ -262,7 +263,7 @@ class Executor:
     def evaluate_parts(self, programs: Iterable[Program]) -> dict[str, float]:
         """Like `evaluate`, for several programs in turn; each is requested when the one before it has ended."""
         self.stage.train(False)
-        kept = self.stage.take_sums()
+        training_sums = self.stage.take_sums()
         busy_s = self._busy_s
         try:
             for program in programs:
@@ -271,7 +272,7 @@ class Executor:
             self.stage.train(True)
             self._busy_s = busy_s
         sums = self.stage.take_sums()
-        self.stage.restore_sums(kept)
+        self.stage.restore_sums(training_sums)
         return {key: float(value) for key, value in sums.items()}
 
     def _run(self, program: Program, handlers: Handlers) -> None:
@@ -279,7 +280,8 @@ class Executor:
         updated = self.hooks.updated
         update = Op.UPDATE  # an enum lookup is slow in older versions of Python
         begin = self.flight_recorder.started.append
-        for action in self._run_exchanges(program) if self._ordered else self._post_receives(program):
+        actions = self._run_exchanges(program) if self._ordered else self._post_receives(program)
+        for action in actions:
             op = action.op
             start = perf_counter()
             begin((action, start))

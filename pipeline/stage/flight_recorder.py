@@ -27,7 +27,7 @@ class FlightRecorder:
         if not started:
             return WorkerStatus("getting ready", 0.0, "", ())
         action, since = started.pop()
-        before = tuple(str(each) for each, _ in started if each is not None)
+        before = tuple(str(begun) for begun, _ in started if begun is not None)
         if action is None:
             return WorkerStatus("between two segments", now - since, "the other pipelines, or its own stages", before)
         return WorkerStatus(str(action), now - since, self.waits_for(action), before)

@@ -67,17 +67,17 @@ def encode(value: Any, *, strict: bool = False, records: bool = False, registere
     if isinstance(value, LRScheduler):  # one that another scheduler wraps
         return ["scheduler", encode(value.state_dict(), registered=registered)]
     if isinstance(value, dict):
-        pairs = [[inner(key), inner(each)] for key, each in value.items()]
+        pairs = [[inner(key), inner(entry)] for key, entry in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
     if isinstance(value, deque):
         return ["deque", [value.maxlen, inner(list(value))]]
     for tag, kind in _SEQUENCES.items():
         if isinstance(value, kind):
-            return [tag, [inner(each) for each in value]]
+            return [tag, [inner(element) for element in value]]
     if records and isinstance(value, SimpleNamespace):
         return ["record", inner(vars(value))]
     if records and is_dataclass(value):
-        return ["record", inner({each.name: getattr(value, each.name) for each in fields(value)})]
+        return ["record", inner({field.name: getattr(value, field.name) for field in fields(value)})]
     if registered and hasattr(value, "__dict__") and _is_registered(value):
         return ["object", [_path_of(type(value)), inner(vars(value))]]
     if strict:
@@ -115,21 +115,23 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
         return dtype_named(content)
     if tag == "record":
         record = copy.copy(like) if is_dataclass(like) else SimpleNamespace()
-        for name, each in content[1]:
-            object.__setattr__(record, name, decode(each, like=getattr(record, name, None), device=device))
+        for name, encoded in content[1]:
+            object.__setattr__(record, name, decode(encoded, like=getattr(record, name, None), device=device))
         return record
     if tag in ("dict", "counter"):
-        own = like if isinstance(like, dict) else {}
-        pairs = [(decode(key), each) for key, each in content]
-        found = {key: decode(each, like=own.get(key), device=device) for key, each in pairs}
+        template = like if isinstance(like, dict) else {}
+        pairs = [(decode(key), encoded) for key, encoded in content]
+        decoded = {key: decode(encoded, like=template.get(key), device=device) for key, encoded in pairs}
         if isinstance(like, defaultdict):
-            return defaultdict(like.default_factory, found)
-        return Counter(found) if tag == "counter" else OrderedDict(found) if type(like) is OrderedDict else found
+            return defaultdict(like.default_factory, decoded)
+        if tag == "counter":
+            return Counter(decoded)
+        return OrderedDict(decoded) if type(like) is OrderedDict else decoded
     if tag == "deque":
         return deque(decode(content[1], device=device), content[0])
     if tag in _SEQUENCES:
         present = dict(enumerate(like)) if isinstance(like, list | tuple) else {}
-        items = [decode(each, like=present.get(index), device=device) for index, each in enumerate(content)]
+        items = [decode(encoded, like=present.get(index), device=device) for index, encoded in enumerate(content)]
         is_named = hasattr(like, "_make") and len(like) == len(items)
         return like._make(items) if is_named else _SEQUENCES[tag](items)
     if tag == "scheduler" and like is not None:

@@ -50,13 +50,13 @@ class LaggedNorm:
 
     def send(self, microbatch: int) -> bool:
         """Send this update's norm, and unscale and clip its gradients; return False to skip it (overflow)."""
-        own = exact_sum(self._stage.gradient_squares().tolist())
-        self._sent.append(_Sent(microbatch, own, self._stage.scaler.scale))
-        message = (torch.tensor([own], dtype=torch.float64, device="cpu"),)
+        squares = exact_sum(self._stage.gradient_squares().tolist())
+        self._sent.append(_Sent(microbatch, squares, self._stage.scaler.scale))
+        message = (torch.tensor([squares], dtype=torch.float64, device="cpu"),)
         for worker in self._others:
             self._transport.send(worker, CHANNEL, microbatch, message)
             self._transport.post(worker, CHANNEL, self._sent[0].microbatch)
-        return self._stage.unscale_and_clip(exact_sum([own, *(self.squares[worker] for worker in self._others)]))
+        return self._stage.unscale_and_clip(exact_sum([squares, *(self.squares[worker] for worker in self._others)]))
 
     def receive(self, microbatch: int) -> None:
         """Receive the other workers' norms of the update that ended with `microbatch`, and adapt the loss scale."""

@@ -12,6 +12,7 @@ Validation runs the same micro-batches without gradients or saved activations, s
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
@@ -71,11 +72,16 @@ class _HeldStage:
         `fresh` means that no gradients have been accumulated yet, so only those of the later blocks exist. Otherwise a
         new gradient briefly coexists with the accumulated one.
         """
-        kept, done = self.kept + self.leaving, 0  # the outputs live until the backward ends
+        saved_bytes = self.kept + self.leaving  # the outputs live until the backward ends
+        done = 0
         for block in reversed(self.blocks):
             done += block.trained
-            yield (done, kept + block.workspace) if fresh else (self.trained, kept + block.workspace + block.largest)
-            kept -= block.kept
+            yield (
+                (done, saved_bytes + block.workspace)
+                if fresh
+                else (self.trained, saved_bytes + block.workspace + block.largest)
+            )
+            saved_bytes -= block.kept
 
 
 def estimate_memory(
@@ -102,15 +108,15 @@ def estimate_memory(
         input_bytes: the size of one micro-batch at the first stage.
         recompute: layers are recomputed, and store only their inputs.
     """
-    held = _held(costs, counts, spec, worker, input_bytes, recompute=recompute)
-    names = {name for stage in held.values() for name in stage.names}
-    blocks = [block for stage in held.values() for block in stage.blocks]
-    again = [each for each in tied if each.borrower in names]  # tied parameters count at their owner
-    weights = sum(block.weights for block in blocks) - sum(each.nbytes for each in again)
-    trained = sum(block.trained for block in blocks) - sum(each.nbytes for each in again if not each.frozen)
+    stages = _held(costs, counts, spec, worker, input_bytes, recompute=recompute)
+    names = {name for stage in stages.values() for name in stage.names}
+    blocks = [block for stage in stages.values() for block in stage.blocks]
+    again = [tie for tie in tied if tie.borrower in names]  # tied parameters count at their owner
+    weights = sum(block.weights for block in blocks) - sum(tie.nbytes for tie in again)
+    trained = sum(block.trained for block in blocks) - sum(tie.nbytes for tie in again if not tie.frozen)
     in_step = round(scratch.of_all * trained + scratch.of_largest * max(block.largest for block in blocks))
-    borrowed = {each.name: each for each in tied if each.borrower in names and each.owner not in names}.values()
-    filling = -(-spec.stages // spec.microbatches) if schedule.flushes else spec.stages  # updates
+    borrowed = {tie.name: tie for tie in tied if tie.borrower in names and tie.owner not in names}.values()
+    filling = math.ceil(spec.stages / spec.microbatches) if schedule.flushes else spec.stages  # updates
     feed = range(2 * spec.microbatches * spec.accumulate * filling)  # long enough to reach the steady state
     steady = replace(spec, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
@@ -120,21 +126,21 @@ def estimate_memory(
         (min(gradients, trained), activations, in_step, trained * footprint.exchange)
         if op is Op.UPDATE
         else (max(gradients, buckets), activations, 0, trained * footprint.kept)
-        for op, gradients, activations in _candidate_peaks(held, schedule, steady, worker, feed, recomputed)
+        for op, gradients, activations in _candidate_peaks(stages, schedule, steady, worker, feed, recomputed)
     )
     gradients, activations, stepping, exchanged = max((*training, (0, 0, 0, trained * footprint.stop)), key=sum)
     # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, spec)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
-    ahead = _received_ahead(held, links, schedule, steady, worker, feed) if spec.ordered else 0
+    ahead = _received_ahead(stages, links, schedule, steady, worker, feed) if spec.ordered else 0
     return WorkerMemory(
-        weights=weights + sum(each.nbytes for each in borrowed),
+        weights=weights + sum(tie.nbytes for tie in borrowed),
         versions=(versions - 1) * trained,
         optimiser=round(moments * trained) + stepping,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, spec) + lent + ahead + round(exchanged),
+        communication=_messages(stages, spec) + lent + ahead + round(exchanged),
     )
 
 
@@ -144,12 +150,12 @@ def bytes_by_link(
     """Return the bytes of tied parameters per link from owner to copy, for these blocks partitioned into `counts`."""
     stages = (stage for stage, count in enumerate(counts) for _ in range(count))
     worker = {name: spec.worker_of(stage) for name, stage in zip(blocks, stages, strict=True)}
-    sent = {(worker[each.owner], worker[each.borrower], each.name): each.nbytes for each in tied if not each.frozen}
-    found = Counter[TieLink]()
+    sent = {(worker[tie.owner], worker[tie.borrower], tie.name): tie.nbytes for tie in tied if not tie.frozen}
+    link_bytes = Counter[TieLink]()
     for (owner, borrower, _), nbytes in sorted(sent.items()):
         if owner != borrower:
-            found[owner, borrower] += nbytes
-    return dict(found)
+            link_bytes[owner, borrower] += nbytes
+    return dict(link_bytes)
 
 
 def _held(
@@ -162,52 +168,59 @@ def _held(
     recompute: bool,
 ) -> dict[int, _HeldStage]:
     """Return a worker's stages, by number."""
-    found = {}
+    stages = {}
     terms = block_memory(costs, recompute=recompute)
     for stage in spec.stages_of(worker).values():
         start = sum(counts[:stage])
         blocks = costs[start : start + counts[stage]]
         entering = costs[start - 1].output_bytes if start else input_bytes
         leaving = blocks[-1].output_bytes if stage < spec.stages - 1 else 0
-        found[stage] = _HeldStage([each.name for each in blocks], terms[start : start + len(blocks)], entering, leaving)
-    return found
+        stages[stage] = _HeldStage(
+            [cost.name for cost in blocks], terms[start : start + len(blocks)], entering, leaving
+        )
+    return stages
 
 
 def _candidate_peaks(
-    held: dict[int, _HeldStage], schedule: Schedule, spec: PipelineSpec, worker: int, feed: range, recomputed: set[int]
+    stages: dict[int, _HeldStage],
+    schedule: Schedule,
+    spec: PipelineSpec,
+    worker: int,
+    feed: range,
+    recomputed: set[int],
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
-    persistent = set(held) if spec.replicas > 1 else set()  # the buckets of a reduction are the gradients
+    persistent = set(stages) if spec.replicas > 1 else set()  # the buckets of a reduction are the gradients
     in_flight = Counter[int]()
     postponed = Counter[int]()
     with_gradients = set(persistent)
-    waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
+    waiting = {stage: memory.entering if stage in recomputed else memory.kept for stage, memory in stages.items()}
     for action in updates_of(schedule, spec, worker, feed):
         stage = action.stage_on(worker)
         traits = action.op.traits
         if traits.makes_input_gradients or traits.ends_graph:
             (in_flight if traits.makes_input_gradients else postponed)[stage] -= 1
-        others = sum(waiting[each] * count for each, count in in_flight.items())
-        others += sum((held[each].kept + held[each].recorded) * count for each, count in postponed.items())
-        other_gradients = sum(held[each].trained for each in with_gradients - {stage})
+        others = sum(waiting[other] * count for other, count in in_flight.items())
+        others += sum((stages[other].kept + stages[other].recorded) * count for other, count in postponed.items())
+        other_gradients = sum(stages[other].trained for other in with_gradients - {stage})
         if traits.begins_graph:
-            yield action.op, sum(held[each].trained for each in with_gradients), others + held[stage].kept
+            yield action.op, sum(stages[other].trained for other in with_gradients), others + stages[stage].kept
             in_flight[stage] += 1
         elif traits.makes_input_gradients or traits.ends_graph:
-            others += held[stage].recorded if action.op in BACKWARD_SHARES else 0
-            for gradients, activations in held[stage].backward(fresh=stage not in with_gradients):
+            others += stages[stage].recorded if action.op in BACKWARD_SHARES else 0
+            for gradients, activations in stages[stage].backward(fresh=stage not in with_gradients):
                 yield action.op, other_gradients + gradients, others + activations
             if traits.ends_graph:
                 with_gradients.add(stage)
             else:
                 postponed[stage] += 1
         elif action.op is Op.UPDATE:
-            yield action.op, sum(held[each].trained for each in with_gradients), others
+            yield action.op, sum(stages[other].trained for other in with_gradients), others
             with_gradients = set(persistent)
 
 
 def _received_ahead(
-    held: dict[int, _HeldStage],
+    stages: dict[int, _HeldStage],
     links: Mapping[TieLink, int],
     schedule: Schedule,
     spec: PipelineSpec,
@@ -217,17 +230,17 @@ def _received_ahead(
     """Return the bytes of the buffers that NCCL receives fill ahead of use, beyond the first of each channel."""
     sizes: dict[Partner | None, int] = {}
     for name, stage in spec.stages_of(worker).items():
-        sizes[spec.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = held[stage].entering
-        sizes[spec.partner(Action(Op.RECV_GRADIENT, 0, name), worker)] = held[stage].leaving
+        sizes[spec.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = stages[stage].entering
+        sizes[spec.partner(Action(Op.RECV_GRADIENT, 0, name), worker)] = stages[stage].leaving
     sizes |= {Partner(borrower, "T"): nbytes for (owner, borrower), nbytes in links.items() if owner == worker}
     sizes |= {Partner(owner, "W"): nbytes for (owner, borrower), nbytes in links.items() if borrower == worker}
     buffers = receive_buffers(schedule, spec, worker, feed)
     return sum((count - 1) * sizes.get(partner, 0) for partner, count in buffers.items())
 
 
-def _messages(held: dict[int, _HeldStage], spec: PipelineSpec) -> int:
+def _messages(stages: dict[int, _HeldStage], spec: PipelineSpec) -> int:
     """Return the bytes of one message at each stage boundary that leads to another worker."""
     if spec.workers == 1:
         return 0
-    before = sum(each.entering for stage, each in held.items() if stage > 0)
-    return before + sum(each.leaving for each in held.values())
+    before = sum(memory.entering for stage, memory in stages.items() if stage > 0)
+    return before + sum(memory.leaving for memory in stages.values())

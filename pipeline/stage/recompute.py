@@ -46,7 +46,7 @@ class ForwardState:
         modules = [module for _, module in reachable.modules.values()]
         internal = [name for name in vars(nn.Module()) if name not in _KEPT_TABLES]
         skipped = {id(vars(module).get(name)) for module in modules for name in internal}
-        self._holders = {name: each for name, each in reachable.holders.items() if id(each) not in skipped}
+        self._holders = {name: holder for name, holder in reachable.holders.items() if id(holder) not in skipped}
         self._modules = modules if layer is None else list(layer.modules())
         self._weights = list(layer.parameters()) if layer is not None and may_write_weights(layer) else []
 
@@ -55,19 +55,23 @@ class ForwardState:
         python_state = PythonState(self._holders)
         tensors = self._tensors()
         live = [tensor.data for tensor in tensors]  # whose writes autograd does not see
-        kept = [tensor.clone() for tensor in live]
+        copies = [tensor.clone() for tensor in live]
 
         def restore() -> None:
             python_state.restore()
-            for tensor, memory, values in zip(tensors, live, kept, strict=True):
+            for tensor, memory, values in zip(tensors, live, copies, strict=True):
                 tensor.data = memory.copy_(values) if memory.shape == values.shape else values
 
         return restore
 
     def _tensors(self) -> list[Tensor]:
-        held = (each for module in self._modules for _, each in (*module._buffers.items(), *vars(module).items()))
-        found = (each for each in (*held, *self._weights) if isinstance(each, Tensor) and not each.requires_grad)
-        return list({id(each): each for each in found if _is_copyable(each)}.values())
+        attributes = (
+            value for module in self._modules for _, value in (*module._buffers.items(), *vars(module).items())
+        )
+        untrained = (
+            value for value in (*attributes, *self._weights) if isinstance(value, Tensor) and not value.requires_grad
+        )
+        return list({id(tensor): tensor for tensor in untrained if _is_copyable(tensor)}.values())
 
 
 def _is_copyable(tensor: Tensor) -> bool:
@@ -148,14 +152,14 @@ class _Call:
     """A layer's call on the arguments `given`; every further call repeats that one on their `copies`."""
 
     def __init__(
-        self, layer: Layer, function: Callable[..., Any], given: Any, copies: Any, device: torch.device
+        self, layer: Layer, function: Callable[..., Any], arguments: Any, copies: Any, device: torch.device
     ) -> None:
         self._layer = layer
         self._function = function
-        self._given = given
+        self._given = arguments
         self._copies = copies
         self._device = device
-        objects = {str(n): each for n, each in enumerate(tree_leaves(given)) if not isinstance(each, nn.Module)}
+        objects = {str(n): leaf for n, leaf in enumerate(tree_leaves(arguments)) if not isinstance(leaf, nn.Module)}
         self._objects = Reachable(None, objects, functions=False, libraries=True).holders  # such as a cache
         generators = (*generators_of(device), random._inst, np.random.mtrand._rand)
         self._rewinds = [*self._save(), *map(_rewind_of, generators)]

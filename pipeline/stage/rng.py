@@ -101,7 +101,8 @@ class SeededCaller:
             self.reseed(seed)
             if part in self._drawing:
                 return function(*arguments)
-            before, others = self._states(), python_and_numpy_states()  # data loading seeds these too
+            before = self._states()
+            others = python_and_numpy_states()  # data loading seeds these too
             result = function(*arguments)
             unchanged = all(map(torch.equal, before, self._states())) and others == python_and_numpy_states()
             self._note(part, drew=not unchanged)

@@ -44,8 +44,8 @@ class StageSection:
         A frozen tied weight is in every section that uses it, since its copies are never sent within a pipeline.
         """
         slot_of = self.stage.weights.slot_of
-        own = {id(each) for _, _, each in parameter_refs(self.modules)}
-        keeps = {name: id(each) in own for name, _, each in parameter_refs(self.stage.modules)}
+        section_ids = {id(parameter) for _, _, parameter in parameter_refs(self.modules)}
+        keeps = {name: id(parameter) in section_ids for name, _, parameter in parameter_refs(self.stage.modules)}
         keeps |= {name: slot in self.slots for name, slot in slot_of.items()}
         keeps |= {name.removeprefix("model."): name not in self.foreign for name in self.stage.homes()}
 
@@ -59,11 +59,11 @@ class StageSection:
         slots = self.stage.weights.slots
         names = {home: name for name, home in find_homes(self.modules).items()}
         lines = [
-            f"{each.name} of shape {tuple(each.shape)}, strides {each.stride}, {each.dtype}"
-            for each in (slots[slot] for slot in self.slots)
+            f"{layout.name} of shape {tuple(layout.shape)}, strides {layout.stride}, {layout.dtype}"
+            for layout in (slots[slot] for slot in self.slots)
         ]
         buffers = ((names[home], home.buffer) for home in self.statistics)
-        return lines + [f"{name} of shape {tuple(each.shape)}" for name, each in buffers if each is not None]
+        return lines + [f"{name} of shape {tuple(buffer.shape)}" for name, buffer in buffers if buffer is not None]
 
 
 def split_stage(stage: Stage, sections: Sequence[Section]) -> tuple[StageSection, ...]:
@@ -82,9 +82,9 @@ def split_stage(stage: Stage, sections: Sequence[Section]) -> tuple[StageSection
     parts = []
     for section in sections:
         modules = [blocks[index] for index in section.blocks]
-        own = [each for each, number in owners.items() if number == section.number]
+        members = [member for member, number in owners.items() if number == section.number]
         foreign = frozenset(f"model.{name}" for name in all_homes.keys() - find_homes(modules).keys())
-        statistics = tuple(each for each in own if isinstance(each, Home))
-        slots = sorted(each for each in own if isinstance(each, int))
+        statistics = tuple(member for member in members if isinstance(member, Home))
+        slots = sorted(member for member in members if isinstance(member, int))
         parts.append(StageSection(stage, section, modules, tuple(slots), statistics, foreign))
     return tuple(parts)

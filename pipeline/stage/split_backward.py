@@ -101,7 +101,8 @@ class WeightGradients:
         """
         if not self._groups:
             return
-        needed = [edge for group in self._groups for edges in group.forks.values() for edge in edges.values()]
+        forks = [edges for group in self._groups for edges in group.forks.values()]
+        needed = [edge for edges in forks for edge in edges.values()]
         leaf = torch.zeros((), device="cpu", requires_grad=True)
         root: Any = leaf.clone()
         root.grad_fn.register_prehook(self._run_groups)
@@ -241,7 +242,8 @@ def _saves_through_hooks(node: Node) -> bool:
     kind: type = type(node)
     for name in _saved_attributes(kind):
         saved = getattr(node, name)
-        if any(getattr(each, "unpack_hook", None) for each in (saved if isinstance(saved, tuple) else (saved,))):
+        tensors = saved if isinstance(saved, tuple) else (saved,)
+        if any(getattr(tensor, "unpack_hook", None) for tensor in tensors):
             return True
     return False
 

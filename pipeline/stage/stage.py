@@ -119,16 +119,17 @@ class Stage:
         self.borrowed = borrow(self.modules, borrowed or {}, private=instance is None)
         self._aliases = aliases.union(borrowed or {}, owners or {})
         fixed = {tie.owner_name for tie in self._all_ties if tie.frozen}  # their copies elsewhere are never refreshed
-        layers = [layer for each in self.modules for layer in layers_of(*each) if may_unfreeze(layer[1])]
+        layers = [layer for block in self.modules for layer in layers_of(*block) if may_unfreeze(layer[1])]
         anywhere = getattr(instance, "may_unfreeze", False) or getattr(optimizer, "may_unfreeze", False)
-        thawing = (each for each in parameter_refs(self.modules if anywhere else layers) if not is_packed(*each[1]))
+        thawing = (ref for ref in parameter_refs(self.modules if anywhere else layers) if not is_packed(*ref[1]))
         unfreezable = {name for name, _, _ in thawing if (owners or {}).get(name, name) not in fixed}
         self.weights = Weights(
             self.modules, exclude=frozenset(borrowed or {}), owners=owners or {}, unfreezable=unfreezable
         )
         self._undo.callback(self.weights.close)
         lent = (tie.owner_name for tie in ties if not tie.frozen and tie.owner_name in self.weights.slot_of)
-        self._borrowers, self._tied_gradients = Counter(lent), Counter[str]()  # by name: expected, and received so far
+        self._borrowers = Counter(lent)  # the gradients expected, by name
+        self._tied_gradients = Counter[str]()  # those received so far
         self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
         self._tied += [loan.leaf for loan in self.borrowed]
         self._local_ties = LocalTies(self.weights, [chunk.modules for chunk in chunks], lent=self._borrowers)
@@ -189,7 +190,7 @@ class Stage:
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
         """Return the full names of the parameters of the chosen blocks."""
-        return {name for name, _, _ in parameter_refs(each for each in self.modules if chosen(each[1]))}
+        return {name for name, _, _ in parameter_refs(block for block in self.modules if chosen(block[1]))}
 
     @cached_property
     def late_gradient_names(self) -> frozenset[str]:
@@ -225,7 +226,9 @@ class Stage:
                 with self._statistics_lock:
                     entry.rewind = local.state.save()
                 with torch.set_grad_enabled(local.segment is not None):  # a tape says which tensors have a graph
-                    copies = tuple(each.clone() for each in inputs)  # an in-place operation must not be applied twice
+                    copies = tuple(
+                        tensor.clone() for tensor in inputs
+                    )  # an in-place operation must not be applied twice
                     return tuple(output.detach() for output in self._compute(local, microbatch, entry, copies))
             entry.outputs = self._compute(local, microbatch, entry, inputs)
         return tuple(output.detach() for output in entry.outputs)
@@ -239,10 +242,10 @@ class Stage:
         local = self.chunks[chunk]
         entry = local.in_flight.pop(microbatch)
         with self._accumulating(entry, chunk):
-            outputs, given = self._roots(local, microbatch, entry, gradients)
+            outputs, output_gradients = self._roots(local, microbatch, entry, gradients)
             if outputs:  # otherwise everything upstream is frozen
                 with self._repeating_units(local, entry):
-                    torch.autograd.backward(outputs, given)
+                    torch.autograd.backward(outputs, output_gradients)
         self.weights.release(entry.version)
         return _input_gradients(local, entry)
 
@@ -251,10 +254,12 @@ class Stage:
         local = self.chunks[chunk]
         entry = local.in_flight[microbatch]
         with self._accumulating(entry, chunk):
-            outputs, given = self._roots(local, microbatch, entry, gradients)
+            outputs, output_gradients = self._roots(local, microbatch, entry, gradients)
             if outputs:
                 with self._repeating_units(local, entry):
-                    entry.postponed = backward_inputs(outputs, given, [x for x in entry.inputs if x.requires_grad])
+                    entry.postponed = backward_inputs(
+                        outputs, output_gradients, [x for x in entry.inputs if x.requires_grad]
+                    )
         entry.outputs = ()
         return _input_gradients(local, entry)
 
@@ -269,7 +274,7 @@ class Stage:
     @contextmanager
     def _accumulating(self, entry: InFlight, chunk: int) -> Iterator[None]:
         """Let a backward add to the gradients so far, through the weights that the micro-batch's forward used."""
-        hooks = (each for tied in self._tied for each in hook_tables(tied))
+        hooks = (table for tied in self._tied for table in hook_tables(tied))
         with self._local_ties.accumulating(chunk):
             with self._weights_of(entry), without_hooks(hooks):
                 self.weights.lend_gradients()
@@ -293,11 +298,14 @@ class Stage:
     def _weights_of(self, entry: InFlight) -> Iterator[None]:
         """Install the weights that a micro-batch's forward used; on exit, collect the gradients of tied copies."""
         for loan, value in zip(self.borrowed, entry.loans, strict=True):
-            loan.leaf.data, loan.leaf.grad = value, loan.gradient
+            loan.leaf.data = value
+            loan.leaf.grad = loan.gradient
         with self.weights.installed(entry.version):
             yield
         for loan in self.borrowed:
-            loan.gradient, loan.leaf.grad, loan.leaf.data = loan.leaf.grad, None, loan.value
+            loan.gradient = loan.leaf.grad
+            loan.leaf.grad = None
+            loan.leaf.data = loan.value
 
     def _roots(
         self, local: Chunk, microbatch: int, entry: InFlight, gradients: Tensors
@@ -613,8 +621,8 @@ class Stage:
 
     def homes(self) -> dict[str, Home]:
         """Return where the buffers and the extra state are kept, by their names in `model_state`."""
-        found = (self._outer_homes | find_homes(self.modules)).items()
-        return {f"model.{name}": home for name, home in found if home.buffer is None or not home.buffer.is_meta}
+        homes = (self._outer_homes | find_homes(self.modules)).items()
+        return {f"model.{name}": home for name, home in homes if home.buffer is None or not home.buffer.is_meta}
 
     def follow_shapes(self, shapes: Mapping[str, torch.Size]) -> None:
         """Tell a cut model the shapes of other stages' buffers in a stored state, by their names in `model_state`."""

@@ -96,17 +96,19 @@ def _overrides(module: nn.Module, method: str) -> bool:
 
 def find_homes(modules: Modules) -> dict[str, Home]:
     """Return the homes of all extra state and all dense buffers, also those that are None or not persistent."""
-    found = {}
+    homes = {}
     for prefix, module in modules:
         for path, part in module.named_modules(remove_duplicate=False):
             names = [
                 name
-                for name, each in part._buffers.items()
-                if each is None or (each.layout is torch.strided and not each.is_quantized)
+                for name, buffer in part._buffers.items()
+                if buffer is None or (buffer.layout is torch.strided and not buffer.is_quantized)
             ]
-            for name in [*names, EXTRA_STATE] if _overrides(part, "get_extra_state") else names:
-                found[f"{prefix}{path}.{name}" if path else prefix + name] = Home(part, name)
-    return found
+            if _overrides(part, "get_extra_state"):
+                names.append(EXTRA_STATE)
+            for name in names:
+                homes[f"{prefix}{path}.{name}" if path else prefix + name] = Home(part, name)
+    return homes
 
 
 def read_homes(homes: Mapping[str, Home], *, strict: bool = False) -> dict[str, Tensor | None]:

@@ -19,6 +19,7 @@ gradients are still arriving is applied to each leaf when a forward reaches it (
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -134,18 +135,16 @@ class Weights:
         owners: Mapping[str, str] = MappingProxyType({}),
         unfreezable: Collection[str] = (),
     ) -> None:
-        found = [each for each in parameter_refs(modules) if each[0] not in exclude]
-        trained = {id(parameter) for name, _, parameter in found if parameter.requires_grad or name in unfreezable}
-        self.slots = _lay_out([each for each in found if id(each[2]) in trained], owners)
-        self.frozen = {
-            owners.get(name, name): parameter for name, _, parameter in found if id(parameter) not in trained
-        }
-        self._frozen_homes = {owners.get(name, name): home for name, home, _ in reversed(found)}
+        refs = [ref for ref in parameter_refs(modules) if ref[0] not in exclude]
+        trained = {id(parameter) for name, _, parameter in refs if parameter.requires_grad or name in unfreezable}
+        self.slots = _lay_out([ref for ref in refs if id(ref[2]) in trained], owners)
+        self.frozen = {owners.get(name, name): parameter for name, _, parameter in refs if id(parameter) not in trained}
+        self._frozen_homes = {owners.get(name, name): home for name, home, _ in reversed(refs)}
         self.parameters: list[nn.Parameter] = [
             vars(module)["_parameters"][name] for module, name in (slot.homes[0] for slot in self.slots)
         ]
         numbers = {id(parameter): number for number, parameter in enumerate(self.parameters)}
-        self.slot_of = {name: numbers[id(parameter)] for name, _, parameter in found if id(parameter) in trained}
+        self.slot_of = {name: numbers[id(parameter)] for name, _, parameter in refs if id(parameter) in trained}
         self.slot_of |= {slot.name: number for number, slot in enumerate(self.slots)}
         self.device = _device_of(modules)
         flats = {
@@ -158,7 +157,9 @@ class Weights:
         ]
         self._newest = self._installed = Version(flats, self._places)
         for parameter, leaf in zip(self.parameters, self._newest.leaves, strict=True):
-            parameter.grad, parameter.data = None, leaf.data.copy_(parameter.data)
+            leaf.data.copy_(parameter.data)
+            parameter.grad = None
+            parameter.data = leaf.data
         self._kept: Version | None = None
         self._pinned = False  # the modules keep their version even if a newer one appears
         self._installing = Lock()
@@ -255,10 +256,10 @@ class Weights:
 
     def drop(self) -> None:
         """Release the kept version, if there is one, and give forwards the newest again."""
-        kept = self._kept
+        kept_version = self._kept
         self._kept = None
-        if kept is not None:
-            self.release(kept)
+        if kept_version is not None:
+            self.release(kept_version)
 
     def release(self, version: Version) -> None:
         """Release a version after its micro-batch's backward."""
@@ -363,12 +364,12 @@ class Weights:
 
     def current_frozen(self) -> dict[str, nn.Parameter]:
         """Return `frozen` as the modules have it now: an update of a teacher may assign new parameters."""
-        found = dict(self.frozen)
-        for name in found:
+        frozen = dict(self.frozen)
+        for name in frozen:
             module, key = self._frozen_homes[name]
             if isinstance(parameter := module._parameters.get(key), nn.Parameter):
-                found[name] = parameter
-        return found
+                frozen[name] = parameter
+        return frozen
 
     def value(self, name: str) -> Tensor:
         """Return a view of a parameter's newest value, by its full name."""
@@ -426,7 +427,7 @@ def spans_of(slots: Sequence[Slot]) -> dict[torch.dtype, slice]:
 
 def _padded(offset: int) -> int:
     """Round `offset` up to 16 elements (64 bytes in float32), for aligned SIMD and GPU access."""
-    return -(-offset // 16) * 16
+    return math.ceil(offset / 16) * 16
 
 
 def _dense_stride(parameter: Tensor) -> tuple[int, ...]:

@@ -78,10 +78,10 @@ class Adapter(NamedTuple):
     def loses_its_base(self, replaced: Collection[int]) -> bool:
         """Whether it has values, and the tensors with the `replaced` ids include its base layer's but not its own."""
         base = list(self.layer.get_base_layer().parameters())
-        if any(each.is_meta for each in (*base, *self.parameters.values())):
+        if any(tensor.is_meta for tensor in (*base, *self.parameters.values())):
             return False
-        is_replaced = any(id(each) in replaced for each in self.parameters.values())
-        return not is_replaced and any(id(each) in replaced for each in base)
+        is_replaced = any(id(parameter) in replaced for parameter in self.parameters.values())
+        return not is_replaced and any(id(tensor) in replaced for tensor in base)
 
     @property
     def _failure(self) -> str:

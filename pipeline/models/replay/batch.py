@@ -49,16 +49,16 @@ class BatchFormat:
 
     def __init__(self, example: Any) -> None:
         self._known = Known()
-        found = Described(example, self._known)
+        described = Described(example, self._known)
         self._known.learning = False
-        if not found.tensors:
+        if not described.tensors:
             raise UserError(
                 f"the example is {example!r:.60}; give a batch of tensors, such as a dict or (input, label)"
             )
-        self.example: Tensors = tuple(tensor.detach().cpu() for tensor in found.tensors)
-        self._tree = found.tree
-        self._paths = found.paths
-        self._text = json.dumps(found.tree)  # unlike the tree, it tells 1 from 1.0 and True
+        self.example: Tensors = tuple(tensor.detach().cpu() for tensor in described.tensors)
+        self._tree = described.tree
+        self._paths = described.paths
+        self._text = json.dumps(described.tree)  # unlike the tree, it tells 1 from 1.0 and True
         self._read: Callable[[int], Any] = lambda size: None
         self._singles: Callable[[], Iterable[Any]] = tuple
         self._samples: dict[int, Tensors] = {}
@@ -84,7 +84,7 @@ class BatchFormat:
         if self._longest is None:
             self._longest = 0
             with suppress(Exception):  # training reports what cannot be read, and `collate` may need several samples
-                self._longest = max((count_elements(self.flatten(each)) for each in self._singles()), default=0)
+                self._longest = max((count_elements(self.flatten(single)) for single in self._singles()), default=0)
         return self._longest
 
     def form(self) -> list[str]:
@@ -98,14 +98,15 @@ class BatchFormat:
         Raises:
             UserError: it is of another kind than the example, or holds a value that cannot be described.
         """
-        found = Described(batch, self._known)
-        if json.dumps(found.tree) == self._text:
-            return tuple(found.tensors)
-        if set(found.paths).isdisjoint(self._paths):
+        described = Described(batch, self._known)
+        if json.dumps(described.tree) == self._text:
+            return tuple(described.tensors)
+        if set(described.paths).isdisjoint(self._paths):
             raise UserError(
-                f"a batch has {_shown(found.paths)}, but the first had {_shown(self._paths)}; give batches of one form"
+                f"a batch has {_shown(described.paths)}, but the first had {_shown(self._paths)}; "
+                "give batches of one form"
             )
-        return (*found.tensors, to_host_data([found.tree, found.paths]))
+        return (*described.tensors, to_host_data([described.tree, described.paths]))
 
     def unflatten(self, tensors: Tensors) -> Any:
         """The inverse of `flatten`."""
@@ -136,17 +137,17 @@ class BatchFormat:
 
     def _repeated(self, size: int) -> Tensors:
         rows = Rows(self.unflatten(self.example))
-        found = rows.samples()
-        if found is None or not found.divisible or not found.size:
+        samples = rows.samples()
+        if samples is None or not samples.divisible or not samples.size:
             return self.example
-        if found.size > LONGEST_SHAPE and any(each.shape == (found.size,) * 2 for each in self.example):
+        if samples.size > LONGEST_SHAPE and any(tensor.shape == (samples.size,) * 2 for tensor in self.example):
             return self.example  # the rows may be nodes, and this their adjacency matrix
-        return self.flatten(rows.select(found.size, [index % found.size for index in range(size)]))
+        return self.flatten(rows.select(samples.size, [index % samples.size for index in range(size)]))
 
 
 def count_elements(batch: Tensors) -> int:
     """Return the elements of a flat batch, without its description."""
-    return sum(each.numel() for each in batch if not is_host_data(each))
+    return sum(tensor.numel() for tensor in batch if not is_host_data(tensor))
 
 
 def _shown(paths: list[str]) -> str:
@@ -159,7 +160,7 @@ def input_and_label(model: nn.Module, batch: Any) -> tuple[Any, Any] | None:
         return (batch[0], batch[1]) if isinstance(batch, tuple | list) and len(batch) == 2 else None
     label = next((key for key in _LABEL_KEYS if key in batch), None)
     parameters = inspect.signature(model.forward).parameters
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     if len(batch) != 2 or label is None or label in parameters or (takes_any and label == "labels"):
         return None
     return next(value for key, value in batch.items() if key != label), batch[label]

@@ -132,8 +132,8 @@ class Recipe:
                         yield block
                     report_progress()
 
-            with closing(blocks()) as found:
-                yield found
+            with closing(blocks()) as built:
+                yield built
 
 
 class Instance(ModuleTree):
@@ -158,28 +158,36 @@ class Instance(ModuleTree):
         new = self.identities([block]) - self.identities(self._built) if self.recipe.stored else set()
         missing = {key for key in new if isinstance(key, int)}
         replaced = missing & {self.homes[name].identity for name in self.recipe.stored if name in self.homes}
-        derived = DerivedValues([each for each in self._adapters if each.loses_its_base(replaced)] if replaced else [])
+        derived = DerivedValues(
+            [adapter for adapter in self._adapters if adapter.loses_its_base(replaced)] if replaced else []
+        )
         self._read(new)
         derived.update()
-        for adapter in self._adapters if missing else ():
-            empty = {id(each) for each in adapter.parameters.values() if each.is_meta} & missing
-            if empty:
-                self._read({id(each) for each in adapter.layer.parameters() if each.is_meta})  # if in another block
-                adapter.initialise(empty, self._seed)
+        if missing:
+            for adapter in self._adapters:
+                empty = {id(tensor) for tensor in adapter.parameters.values() if tensor.is_meta} & missing
+                if empty:
+                    unread = {id(tensor) for tensor in adapter.layer.parameters() if tensor.is_meta}
+                    self._read(unread)  # if in another block
+                    adapter.initialise(empty, self._seed)
         self._built.add(block)
         report_progress()
 
     def _read(self, parameters: Collection[int | str]) -> None:
         """Read those of the parameters with these ids that are stored; a quantised one is quantised at once."""
+        if not parameters:
+            return
         done: dict[int | str, Loaded] = {}
-        for name, (origin, read) in self.recipe.stored.items() if parameters else ():
+        for name, (origin, read) in self.recipe.stored.items():
             home = self.homes.get(name)
             if home is None or home.is_buffer or home.identity not in parameters:
                 continue
             if home.identity not in done:
-                entries, found = origin.fetch(read, self.recipe.conditions.device)
+                entries, fetched = origin.fetch(read, self.recipe.conditions.device)
                 give_value(home.tensor, entries[VALUE])
-                done[home.identity] = finish_loading(self.model.get_submodule(name.rpartition(".")[0]), entries, found)
+                done[home.identity] = finish_loading(
+                    self.model.get_submodule(name.rpartition(".")[0]), entries, fetched
+                )
             if origin.source and not home.tensor.requires_grad:
                 self.loaded[name] = done[home.identity]
 
@@ -195,9 +203,11 @@ class Instance(ModuleTree):
         Args:
             stages: the stage of each block.
         """
-        self.device, done = device, self.identities(self._built)
+        self.device = device
+        done = self.identities(self._built)
         vars(self.recipe).pop("_inspected", None)
-        self.recipe.stored = {} if self.recipe.in_place else self.recipe.stored  # the model has them now
+        if self.recipe.in_place:
+            self.recipe.stored = {}  # the model has them now
         locations = []
         for block in sorted(set(range(len(stages))) - self._built):
             for name in self.names(block):
@@ -207,9 +217,9 @@ class Instance(ModuleTree):
                     locations.append((home.tensor, f"{name} is on stage {stages[block]}"))
         release_other_stages(locations, device)
         free_scales(self.model)
-        own = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
+        prefixes = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
         counters = {name: tensor for name, tensor in held_tensors(self.model) if name in self.plan.counters}
-        used = {id(tensor) for name, tensor in counters.items() if name.startswith(own)}
+        used = {id(tensor) for name, tensor in counters.items() if name.startswith(prefixes)}
         for name in (name for name, tensor in counters.items() if id(tensor) not in used):
             release(counters[name], f"{name} is on another stage")
         state = {home.identity for home in self.homes.values()}
@@ -217,7 +227,8 @@ class Instance(ModuleTree):
         for key, (_, tensor) in Reachable(self.model, {"loss": self.recipe.loss}).tensors.items():
             is_misplaced = key not in state and not tensor.is_meta and tensor.device != device and tensor.is_leaf
             if is_misplaced and (tensor.is_cuda or key in buffers):
-                self.recipe.cleanup.callback(_move, tensor, tensor.device) if key not in buffers else None
+                if key not in buffers:
+                    self.recipe.cleanup.callback(_move, tensor, tensor.device)
                 _move(tensor, device)
 
     @cached_property
@@ -237,19 +248,25 @@ class Instance(ModuleTree):
 
         That is extra state, which the last stage stores, and the user's non-persistent buffers.
         """
-        found: dict[str, tuple[nn.Module, str]] = {}
+        state: dict[str, tuple[nn.Module, str]] = {}
         for path, module in self.outer_modules.items():
             is_table = type(module).__module__.startswith(("transformers.", "timm.", "diffusers."))  # of positions
             keys = [] if is_table else sorted(module._non_persistent_buffers_set)
-            keys += [EXTRA_STATE] if has_extra_state(module) else []
-            found |= {f"{path}.{key}".lstrip("."): (module, key) for key in keys}
-        return found
+            if has_extra_state(module):
+                keys.append(EXTRA_STATE)
+            state |= {f"{path}.{key}".lstrip("."): (module, key) for key in keys}
+        return state
 
     def follow_shapes(self, shapes: Mapping[str, Sequence[int]]) -> None:
         """Give the buffers of other stages these shapes, which a forward may ask for; and whether they are None."""
-        own = {name for block in self._built for name in self.names(block)}
+        built_names = {name for block in self._built for name in self.names(block)}
         for name, home in self.homes.items():
-            if home.is_buffer and name in shapes and name not in own and (home.tensor is None or home.tensor.is_meta):
+            if (
+                home.is_buffer
+                and name in shapes
+                and name not in built_names
+                and (home.tensor is None or home.tensor.is_meta)
+            ):
                 empty = torch.empty(shapes[name], dtype=getattr(home.tensor, "dtype", None), device="meta")
                 home.table[home.key] = release(empty, getattr(home.tensor, "_location", f"{name} is on another stage"))
 
@@ -440,8 +457,8 @@ class Segment:
         """The units that are computed here."""
         contents = self.instance.plan.contents
         units = self.instance.interceptor.units
-        held = {path for block in self._blocks for path in contents[block].units}
-        return [unit for path, unit in units.items() if path in held or self._shell is None]
+        unit_paths = {path for block in self._blocks for path in contents[block].units}
+        return [unit for path, unit in units.items() if path in unit_paths or self._shell is None]
 
     def compute_with(self, compute: Compute) -> None:
         """Run the calls of these units through `compute` from now on."""
@@ -468,11 +485,15 @@ def fused(blocks: Sequence[nn.Module], wrap: Callable[[nn.Module], Callable[...,
         return None
     instance = replayed[0]._replay_instance
     indices = range(replayed[0]._replay_index, replayed[-1]._replay_index + 1)
-    for path in (path for index in indices for path in instance.plan.contents[index].units) if wrap else ():
-        unit = instance.interceptor.units[path]
-        unit.call = unit.module if instance.recipe.head.is_in(unit) else wrap(unit.module)  # type: ignore[misc]
+    if wrap is not None:
+        for index in indices:
+            for path in instance.plan.contents[index].units:
+                unit = instance.interceptor.units[path]
+                unit.call = unit.module if instance.recipe.head.is_in(unit) else wrap(unit.module)
     state = (
-        each.device for each in (*replayed[0].parameters(), *replayed[0].buffers()) if not isinstance(each, Released)
+        tensor.device
+        for tensor in (*replayed[0].parameters(), *replayed[0].buffers())
+        if not isinstance(tensor, Released)
     )
     return Segment(instance, indices, instance.device or next(state, CPU))
 

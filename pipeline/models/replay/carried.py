@@ -78,7 +78,7 @@ class AttributeWatch:
         may_be_hook = (
             unit is not None
             and module not in unit.parts
-            and any(each._forward_hooks or each._forward_pre_hooks for each in unit.parts)
+            and any(part._forward_hooks or part._forward_pre_hooks for part in unit.parts)
         )
         self.accesses[name].append(Access(position, unit, True, unit is None or travels or may_be_hook))
         self.values[name] = value
@@ -88,19 +88,19 @@ def dependencies(name: str, accesses: list[Access]) -> tuple[list[Span], bool]:
     """Return the spans that an attribute joins, and whether it carries a value between forwards outside one unit."""
     spans = []
     is_carried = False
-    write = next((each for each in reversed(accesses) if each.is_write), None)
+    write = next((earlier for earlier in reversed(accesses) if earlier.is_write), None)
     from_before = True  # whether `write` is that of the previous forward
-    for access in accesses if write is not None else ():
-        assert write is not None
-        if access.is_write:
-            write = access
-            from_before = False
-        elif access.unit is None or (access.unit, access.position) != (write.unit, write.position):
-            first, last = sorted((access.position, write.position))
-            if not write.is_repeated:
-                stop = END if access.unit is None else last
-                spans.append(Span(first, stop, f"a layer assigns {name}, and other code reads it"))
-            elif from_before:
-                spans.append(Span(first, last, f"the forward keeps {name} for the next forward"))
-                is_carried = True
+    if write is not None:
+        for access in accesses:
+            if access.is_write:
+                write = access
+                from_before = False
+            elif access.unit is None or (access.unit, access.position) != (write.unit, write.position):
+                first, last = sorted((access.position, write.position))
+                if not write.is_repeated:
+                    stop = END if access.unit is None else last
+                    spans.append(Span(first, stop, f"a layer assigns {name}, and other code reads it"))
+                elif from_before:
+                    spans.append(Span(first, last, f"the forward keeps {name} for the next forward"))
+                    is_carried = True
     return spans, is_carried

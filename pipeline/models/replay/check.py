@@ -33,7 +33,9 @@ from pipeline.models.replay.trial import Trial, explained, trial_of, without_col
 from pipeline.models.replay.units import COPY_REMEDY
 from pipeline.models.tensor_access import tensors_in
 
-TOLERANCE, TF32_TOLERANCE, HALF_TOLERANCE = 1e-4, 1e-2, 5e-2  # of a value's norm
+TOLERANCE = 1e-4  # of a value's norm, as are the next two
+TF32_TOLERANCE = 1e-2
+HALF_TOLERANCE = 5e-2
 NOISE = 10  # times the difference between two runs of the whole model is tolerated too, up to HALF_TOLERANCE
 FOLD = 251  # values compared per result; a prime, so that a row, which may sum to 0, is spread over them
 PRIME = 2**61 - 1  # paths are counted modulo this
@@ -90,13 +92,13 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
 
     reference = recipe.module() if original is None else original
     expected = run(reference, [0])
-    found = run(recipe.module(), starts)
+    actual = run(recipe.module(), starts)
     tolerance = _tolerance(recipe)
-    if _difference(expected, found, tolerance, mode) is None:
+    if _difference(expected, actual, tolerance, mode) is None:
         return
     noise = max(_errors(expected, run(reference, [0])), default=0.0)
     tolerance = min(max(tolerance, NOISE * noise), max(tolerance, HALF_TOLERANCE))
-    if (what := _difference(expected, found, tolerance, mode)) is None:
+    if (what := _difference(expected, actual, tolerance, mode)) is None:
         return
     if not noise <= tolerance:
         raise UserError(
@@ -111,8 +113,8 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
 
 
 def _tolerance(recipe: Recipe) -> float:
-    weights = (each for each in recipe.template.parameters() if each.is_floating_point())
-    if recipe.conditions.autocast is not None or any(each.element_size() < 4 for each in weights):
+    weights = (parameter for parameter in recipe.template.parameters() if parameter.is_floating_point())
+    if recipe.conditions.autocast is not None or any(weight.element_size() < 4 for weight in weights):
         return HALF_TOLERANCE
     return TF32_TOLERANCE if recipe.conditions.device.type == "cuda" else TOLERANCE
 
@@ -145,7 +147,7 @@ def _forward(trial: Trial, segment: Segment, inputs: Tensors, reseed: Callable[[
     reseed(0)
     with trial.forward(), without_collectives(segment.instance.plan.is_traced):
         outputs = segment(trial.on_device(inputs), UnitSeeds(reseed))
-        return tuple(each if is_host_data(each) else each.clone() for each in outputs)  # one may be a weight
+        return tuple(output if is_host_data(output) else output.clone() for output in outputs)  # one may be a weight
 
 
 def _reseed(trial: Trial, forward: int, unit: int) -> None:
@@ -181,55 +183,57 @@ def _paths(loss: Tensor) -> dict[int, int]:
     for node in nodes:
         for child, _ in node.next_functions:
             if child is not None:
-                nodes += [] if waiting[child] else [child]
+                if not waiting[child]:
+                    nodes.append(child)
                 waiting[child] += 1
     counts = Counter(nodes[:1])
     ready = nodes[:1]
-    found = Counter[int]()
+    path_counts = Counter[int]()
     for node in ready:
         is_custom = isinstance(node, torch.autograd.function.BackwardCFunction)
         count = counts[node] * (zlib.crc32(node.name().encode()) if is_custom else 1) % PRIME
         if hasattr(node, "variable") and not is_custom:
-            found[id(node.variable)] = (found[id(node.variable)] + count) % PRIME
+            path_counts[id(node.variable)] = (path_counts[id(node.variable)] + count) % PRIME
         for child in (child for child, _ in node.next_functions if child is not None):
             counts[child] += count
             waiting[child] -= 1
-            ready += [] if waiting[child] else [child]
-    return found
+            if not waiting[child]:
+                ready.append(child)
+    return path_counts
 
 
-def _errors(expected: Sequence[Outcome], found: Sequence[Outcome]) -> list[float]:
+def _errors(expected: Sequence[Outcome], actual: Sequence[Outcome]) -> list[float]:
     """Return the relative error of each value, over all forwards."""
     errors = []
-    for one, other in zip(expected, found, strict=True):
+    for one, other in zip(expected, actual, strict=True):
         errors += [error for _, error in _result_errors(one, other)]
         errors.append(_error(one.loss, other.loss))
     return errors
 
 
-def _result_errors(expected: Outcome, found: Outcome) -> Iterator[tuple[str, float]]:
+def _result_errors(expected: Outcome, actual: Outcome) -> Iterator[tuple[str, float]]:
     """Yield the unit's path and the relative error for each result of one forward."""
-    for call, values in (found.results | expected.results).items():
+    for call, values in (actual.results | expected.results).items():
         path, _ = call
-        if call in expected.results and call in found.results:
+        if call in expected.results and call in actual.results:
             # A leaf that layers pass on, as T5's position bias, gets a graph at a cut and is recorded in stages only.
             # A result that has lost its graph shows in the paths.
-            for place in values.keys() & found.results[call].keys():
-                yield path, _error(values[place], found.results[call][place])
+            for place in values.keys() & actual.results[call].keys():
+                yield path, _error(values[place], actual.results[call][place])
         elif values:
             yield path, float("inf")
 
 
-def _error(expected: Tensor, found: Tensor) -> float:
-    if expected.shape != found.shape or bool(expected.isnan().any() != found.isnan().any()):
+def _error(expected: Tensor, actual: Tensor) -> float:
+    if expected.shape != actual.shape or bool(expected.isnan().any() != actual.isnan().any()):
         return float("inf")
-    expected, found = (each.cpu().double().nan_to_num(0.0, 1e30, -1e30) for each in (expected, found))
-    return float((found - expected).norm() / expected.norm().clamp(min=1e-12))
+    expected, actual = (tensor.cpu().double().nan_to_num(0.0, 1e30, -1e30) for tensor in (expected, actual))
+    return float((actual - expected).norm() / expected.norm().clamp(min=1e-12))
 
 
-def _difference(expected: Sequence[Outcome], found: Sequence[Outcome], tolerance: float, mode: str) -> str | None:
+def _difference(expected: Sequence[Outcome], actual: Sequence[Outcome], tolerance: float, mode: str) -> str | None:
     """Describe the first difference between two runs, if there is one."""
-    for number, (one, other) in enumerate(zip(expected, found, strict=True)):
+    for number, (one, other) in enumerate(zip(expected, actual, strict=True)):
         when = " in the second forward" if number else ""
         first = next((path for path, error in _result_errors(one, other) if error > tolerance), None)
         if _error(one.loss, other.loss) > tolerance:
@@ -244,7 +248,7 @@ def _difference(expected: Sequence[Outcome], found: Sequence[Outcome], tolerance
 
 
 def _holder_ids(reachable: Reachable) -> set[int]:
-    return {id(each) for each in reachable.holders.values() if not isinstance(each, tuple)}  # not variables
+    return {id(holder) for holder in reachable.holders.values() if not isinstance(holder, tuple)}  # not variables
 
 
 def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool) -> None:
@@ -263,8 +267,8 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
     shared = _holder_ids(of_copy) & _holder_ids(of_loss) | of_code - _holder_ids(Reachable(original))
     reachable = Reachable(copy, {"loss": recipe.loss})
     ids = modules | shared if threads else modules
-    watched = {name: each for name, each in reachable.holders.items() if id(each) in ids}
-    tensors = {id(each): name for name, each in (*original.named_parameters(), *original.named_buffers())}
+    watched = {name: holder for name, holder in reachable.holders.items() if id(holder) in ids}
+    tensors = {id(tensor): name for name, tensor in (*original.named_parameters(), *original.named_buffers())}
     if not watched and tensors.keys().isdisjoint(reachable.tensors):
         return
     changed: list[str] = []

@@ -31,19 +31,21 @@ BYTES_PER_LOGIT = 12  # float32 logits, their log-softmax and a gradient
 
 def find_head(model: nn.Module) -> nn.Module | None:
     """Return transformers' output embeddings, else the last linear layer, if possible one as wide as a vocabulary."""
-    for module in (each for each in model.modules() if hasattr(type(each), "get_output_embeddings")):
+    for module in (part for part in model.modules() if hasattr(type(part), "get_output_embeddings")):
         with suppress(Exception):  # some models have the method, and no such layer
             head = module.get_output_embeddings()  # type: ignore[operator]
-            found: nn.Module = next(each for each in model.modules() if each is head)
-            return found
-    vocabularies = {each.num_embeddings for each in model.modules() if isinstance(each, nn.Embedding)}
-    linears = [each for each in model.modules() if isinstance(each, nn.Linear)]
-    return next(reversed([each for each in linears if each.out_features in vocabularies] or linears), None)
+            head_module: nn.Module = next(part for part in model.modules() if part is head)
+            return head_module
+    vocabularies = {part.num_embeddings for part in model.modules() if isinstance(part, nn.Embedding)}
+    linears = [part for part in model.modules() if isinstance(part, nn.Linear)]
+    return next(reversed([linear for linear in linears if linear.out_features in vocabularies] or linears), None)
 
 
 def whole_logit_bytes(model: nn.Module, batch: Tensors) -> int:
     """Estimate the memory that a language model's loss needs for a flat batch, without chunks."""
-    tokens = max((each.numel() for each in batch if not each.is_floating_point() and each.itemsize > 2), default=0)
+    tokens = max(
+        (tensor.numel() for tensor in batch if not tensor.is_floating_point() and tensor.itemsize > 2), default=0
+    )
     return BYTES_PER_LOGIT * tokens * int(getattr(find_head(model), "out_features", 0))
 
 
@@ -79,8 +81,8 @@ class ChunkedHead:
             self.obstacle = f"the head {path} {difference}"
         else:
             with startup_phase("following the logits to the loss", quiet=True):
-                found = attempt(partial(_obstacle, model, path, loss, batches, conditions))
-            self.obstacle = str(found) if isinstance(found, UserError) else found
+                outcome = attempt(partial(_obstacle, model, path, loss, batches, conditions))
+            self.obstacle = str(outcome) if isinstance(outcome, UserError) else outcome
         self.path = path if self.obstacle is None else None
 
 
@@ -106,6 +108,8 @@ def _obstacle(model: nn.Module, path: str, loss: Loss, batches: BatchFormat, con
         return uses.whole[0]
     if not uses.losses:
         return f"the result of {path} does not go into a cross-entropy"
-    if bool(value.isnan()) and not any(bool(each.isnan()) for each in uses.losses):  # deferred logits hold NaN
+    if bool(value.isnan()) and not any(
+        bool(loss_value.isnan()) for loss_value in uses.losses
+    ):  # deferred logits hold NaN
         return "the loss is NaN, so code outside torch may read the logits"
     return f"the forward calls {later[0]} after the head" if later else None

@@ -229,8 +229,8 @@ def _cut(
 
     @cache
     def in_blocks() -> CutModel | None:
-        found = result if options.split else attempt(lambda: check_is_cuttable(template) or again(split_options))  # type: ignore[func-returns-value]
-        return None if isinstance(found, UserError) else found
+        in_parts = result if options.split else attempt(lambda: check_is_cuttable(template) or again(split_options))  # type: ignore[func-returns-value]
+        return None if isinstance(in_parts, UserError) else in_parts
 
     @cache
     def with_whole_levels() -> CutModel | None:
@@ -283,12 +283,12 @@ def _check_copy(recipe: Recipe, original: nn.Module, options: CutOptions) -> Non
 
 def _initialise_lazy_modules(model: nn.Module, batches: BatchFormat, loss: Loss) -> None:
     """Give lazy modules their shapes and initial values, as a plain loop's first forward does."""
-    lazy = [each for each in (*model.parameters(), *model.buffers()) if is_lazy(each)]
+    lazy = [tensor for tensor in (*model.parameters(), *model.buffers()) if is_lazy(tensor)]
     if lazy:
         restore = saved_modes(model)
         device = lazy[0].device
         with kept_generators(device), torch.no_grad():
-            loss(model.eval(), batches.unflatten(tuple(each.to(device) for each in batches.example)))
+            loss(model.eval(), batches.unflatten(tuple(tensor.to(device) for tensor in batches.example)))
         restore()
 
 
@@ -300,8 +300,8 @@ def _warn_of_second_calls(model: CutModel) -> None:
     for block, contents in zip(model.blocks, plan.contents, strict=True):
         again = [path for path in contents.units if path in seen]
         seen.update(contents.units)
-        size = sum(each.numel() for path in again for each in template.get_submodule(path).parameters())
-        share = size / max(1, sum(each.numel() for each in template.parameters())) if len(again) > 1 else 0.0
+        size = sum(weight.numel() for path in again for weight in template.get_submodule(path).parameters())
+        share = size / max(1, sum(weight.numel() for weight in template.parameters())) if len(again) > 1 else 0.0
         if share > 0.25:
             logger.warning(
                 f"the forward calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "

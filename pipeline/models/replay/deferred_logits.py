@@ -74,13 +74,14 @@ def deferring_logits(head: nn.Module | None) -> Iterator[LogitUses]:
     if head is None or why_not_bare(head) is not None:
         yield uses
         return
-    vars(head)["forward"], token = partial(_forward, head), _USES.set(uses)
+    vars(head)["forward"] = partial(_forward, head)
+    token = _USES.set(uses)
     try:
         yield uses
     finally:
         _USES.reset(token)
         vars(head).pop("forward", None)
-    for logits in (each() for each in uses.deferred):
+    for logits in (reference() for reference in uses.deferred):
         if logits is not None:  # the next update changes the weights that they would be computed from
             logits.call.compute("the logits are kept after the forward")
 
@@ -177,9 +178,11 @@ class DeferredLogits(Tensor):
             if result is not None:
                 return result
 
-        def value(each: DeferredLogits) -> Tensor:
-            reason = "" if each.call.values else f"`{name}` reads the logits at {users_line(traceback.extract_stack())}"
-            return each.call.compute(reason)[each.number]
+        def value(deferred: DeferredLogits) -> Tensor:
+            reason = (
+                "" if deferred.call.values else f"`{name}` reads the logits at {users_line(traceback.extract_stack())}"
+            )
+            return deferred.call.compute(reason)[deferred.number]
 
         args, kwargs = tree_map_only(cls, value, (args, kwargs))
         return function(*args, **kwargs)
@@ -192,7 +195,7 @@ def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -
     hidden = logits.hidden
     axis = logits.axis
     dtype = logits.dtype
-    if any(isinstance(each, DeferredLogits) for each in tensors_in((args, kwargs))):
+    if any(isinstance(argument, DeferredLogits) for argument in tensors_in((args, kwargs))):
         return None
 
     def step(tensor: Tensor) -> Tensor:
@@ -204,7 +207,8 @@ def _rearranged(logits: DeferredLogits, function: Any, args: Any, kwargs: Any) -
             return None
         dtype = cast.dtype
     elif name in _PERMUTATIONS:
-        hidden, axis = step(hidden), step(torch.empty([1 + (n == axis) for n in range(hidden.dim())])).shape.index(2)
+        hidden = step(hidden)
+        axis = step(torch.empty([1 + (n == axis) for n in range(hidden.dim())])).shape.index(2)
     elif name in _RESHAPES and axis == hidden.dim() - 1:
         like = step(torch.empty(logits.shape, dtype=dtype, device="meta"))
         if like.dim() < 2 or like.shape[-1] != logits.shape[-1] or like.dtype != dtype:
@@ -225,30 +229,30 @@ def _selects_tokens(index: Any, leading: int) -> bool:
     items = index if isinstance(index, tuple) else (index,)
     if items and isinstance(items[-1], slice) and items[-1] == slice(None):
         return True
-    if not all(isinstance(each, int | slice | Tensor) for each in items):
+    if not all(isinstance(item, int | slice | Tensor) for item in items):
         return False
-    is_mask = [isinstance(each, Tensor) and each.dtype in (torch.bool, torch.uint8) for each in items]
-    return sum(each.dim() if mask else 1 for each, mask in zip(items, is_mask, strict=True)) <= leading
+    is_mask = [isinstance(item, Tensor) and item.dtype in (torch.bool, torch.uint8) for item in items]
+    return sum(item.dim() if mask else 1 for item, mask in zip(items, is_mask, strict=True)) <= leading
 
 
 def _loss(logits: DeferredLogits, *args: Any, **kwargs: Any) -> Tensor | None:
     """Return `F.cross_entropy` of class indices, computed in chunks; None for its other forms."""
     bound = _CROSS_ENTROPY.bind(logits, *args, **kwargs)
     bound.apply_defaults()
-    given = bound.arguments
+    arguments = bound.arguments
     call = logits.call
     hidden = logits.hidden.movedim(logits.axis, -1)
-    labels = given["target"]
-    reduction = given["reduction"]
-    is_plain = all(given[name] is None for name in ("weight", "size_average", "reduce"))
+    labels = arguments["target"]
+    reduction = arguments["reduction"]
+    is_plain = all(arguments[name] is None for name in ("weight", "size_average", "reduce"))
     is_indices = labels.dtype is torch.int64 and labels.shape == hidden.shape[:-1] and labels.numel() > 0
     if not (is_plain and is_indices and logits.axis == 1 and reduction in ("mean", "sum", "none")):
         return None
-    options = {name: given[name] for name in ("ignore_index", "label_smoothing")}
+    options = {name: arguments[name] for name in ("ignore_index", "label_smoothing")}
     result = token_losses(hidden.flatten(0, -2), call.weight, call.bias, labels.flatten(), **options)
     result = result.view(labels.shape) if reduction == "none" else result.sum()
     if reduction == "mean":  # NaN without labels, as torch's is, with gradients of zero
-        count = (labels != given["ignore_index"]).sum()
+        count = (labels != arguments["ignore_index"]).sum()
         result = torch.where(count > 0, result / count.clamp(min=1), torch.nan)
     call.uses.losses.append(result.detach().sum())
     return result if torch.is_autocast_enabled(hidden.device.type) else result.to(logits.dtype)

@@ -38,7 +38,8 @@ class Unit:
         self.module = module
         self.parts = tuple(module.modules())
         self.call: Callable[..., Any] = module
-        self._call, self._forward = partial(dispatch, self, False), partial(dispatch, self, True)
+        self._call = partial(dispatch, self, False)
+        self._forward = partial(dispatch, self, True)
         self._own: list[tuple[str, Any, Any]] = []  # (attribute, ours, what the module had)
         self._class: Any = type(module)
         patches.INTERCEPTED_LAYERS.check(module, _CALL)
@@ -48,9 +49,8 @@ class Unit:
         attributes = vars(self.module)
         vars(self._forward)["__wrapped__"] = module.forward  # for callers that inspect its signature
         self._class = type(module)
-        has_own_call = (
-            self._class.__call__ is not nn.Module.__call__
-        )  # transformers' layers checkpoint themselves there
+        # transformers' layers checkpoint themselves in a `__call__` of their own.
+        has_own_call = self._class.__call__ is not nn.Module.__call__
         overrides = ((_OWN_CALL if has_own_call else _CALL, self._call), ("forward", self._forward))
         self._own = [(name, ours, attributes.get(name, _ABSENT)) for name, ours in overrides]
         attributes.update(overrides)
@@ -59,9 +59,12 @@ class Unit:
 
     def restore(self) -> None:
         attributes = vars(self.module)
-        for name, ours, own in self._own:
+        for name, ours, original in self._own:
             if attributes.get(name) is ours:  # else the model's code has replaced it meanwhile
-                attributes.pop(name) if own is _ABSENT else attributes.update({name: own})
+                if original is _ABSENT:
+                    del attributes[name]
+                else:
+                    attributes[name] = original
         if self._class.__call__ is not nn.Module.__call__:
             object.__setattr__(self.module, "__class__", self._class)
 
@@ -86,7 +89,8 @@ class Interceptor:
     @contextmanager
     def handling(self, handler: Handler) -> Iterator[None]:
         """Hand every call of a unit, and of its `forward`, to `handler`."""
-        self._handler, self._intercepted = handler, set(self.units.values())
+        self._handler = handler
+        self._intercepted = set(self.units.values())
         for unit in self.units.values():
             unit.intercept()
         try:

@@ -45,13 +45,15 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
     """
     tensors = list(held_tensors(model))
     done = {id(tensor) for name, tensor in tensors if name in stored}
-    for name, tensor in (each for each in tensors if isinstance(each[1], Released)):  # by an earlier run
+    for name, tensor in (named for named in tensors if isinstance(named[1], Released)):  # by an earlier run
         if isinstance(tensor, nn.Parameter) and id(tensor) not in done:
             raise UserError(f"{name} was trained on another stage, and `init` does not have it; build the model again")
         give_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
-    done |= {id(each) for adapter in adapters_of(model) for each in adapter.parameters.values()}
+    done |= {id(parameter) for adapter in adapters_of(model) for parameter in adapter.parameters.values()}
     values = [
-        (each, stored[name].value()) for name, each in tensors if name in stored and not isinstance(each, nn.Parameter)
+        (buffer, stored[name].value())
+        for name, buffer in tensors
+        if name in stored and not isinstance(buffer, nn.Parameter)
     ]
     rebuilt: dict[str, Tensor] | None = None
     for name, tensor in tensors:
@@ -106,13 +108,14 @@ def _reset_buffer(model: nn.Module, name: str) -> Tensor:
     """Return what its module's `reset_parameters` makes of a buffer, if that does not depend on the old contents."""
     path, _, attribute = name.rpartition(".")
     results = []
-    for filling in (0, 1) if hasattr(model.get_submodule(path), "reset_parameters") else ():
-        module: Any = copy_modules(model.get_submodule(path), copy.deepcopy)
-        setattr(module, attribute, torch.full_like(getattr(module, attribute), filling, device="cpu"))
-        with seeded(0), torch.no_grad(), torch.device("cpu"):
-            module.reset_parameters()
-        results.append(getattr(module, attribute))
-    if not results or any(each.is_meta for each in results) or not torch.equal(*results):
+    if hasattr(model.get_submodule(path), "reset_parameters"):
+        for filling in (0, 1):
+            module: Any = copy_modules(model.get_submodule(path), copy.deepcopy)
+            setattr(module, attribute, torch.full_like(getattr(module, attribute), filling, device="cpu"))
+            with seeded(0), torch.no_grad(), torch.device("cpu"):
+                module.reset_parameters()
+            results.append(getattr(module, attribute))
+    if not results or any(result.is_meta for result in results) or not torch.equal(*results):
         raise UserError(
             f"{name} is on the meta device, and `init` does not have it; create it with device='cpu', or compute it "
             "in its module's reset_parameters()"

@@ -45,14 +45,14 @@ class Labels:
         is_dict = isinstance(example, Mapping)
         self._keys = [key for key, value in example.items() if value is not None] if is_dict else []
         self._length = len(example) if isinstance(example, tuple | list) else 0
-        found = [key for key in self._keys if "label" in str(key) and key != "shift_labels"]
-        self.names = list(names or found or (key for key in _OTHER_LABELS if key in self._keys))
+        label_keys = [key for key in self._keys if "label" in str(key) and key != "shift_labels"]
+        self.names = list(names or label_keys or (key for key in _OTHER_LABELS if key in self._keys))
 
     def of(self, batch: Any) -> Any:
         """Return the labels of a batch that has them: one value, a tuple of several, or None if the loss needs none."""
         if isinstance(batch, Mapping):
-            found: Any = tuple(batch.get(name) for name in self.names)
-            return from_inputs(found) if found else None
+            labels: Any = tuple(batch.get(name) for name in self.names)
+            return from_inputs(labels) if labels else None
         return batch[-1] if self._length > 1 else None
 
     def are_missing(self, batch: Any) -> bool:
@@ -151,7 +151,7 @@ class OutputRecorder:
             labels = self._labels.of(batch)  # before the loss function, which may remove them
             with _first_output(model, stops=False) as outputs:
                 result = loss(model, batch)
-            self._newest = [self._kept(model, each) for each in outputs], labels
+            self._newest = [self._kept(model, output) for output in outputs], labels
             return result
         self.has_loss = False
         return torch.zeros((), device=self._device), dict.fromkeys(self._metrics, 0.0)
@@ -167,22 +167,22 @@ class OutputRecorder:
         else:
             values = list(output) if isinstance(output, tuple) else [output]
             values = values[1:] if values and isinstance(values[0], Tensor) and not values[0].dim() else values
-        kept = tuple(value for value in values if value is not None)
-        return from_inputs(kept) if kept else None
+        present = tuple(value for value in values if value is not None)
+        return from_inputs(present) if present else None
 
     def end_microbatch(self, outputs: Tensors, targets: Tensors) -> None:
         """Keep the results of the forward that has just ended, given the arguments of the criterion."""
-        found, labels = ([from_inputs(outputs)], from_inputs(targets)) if self._labels is None else self._newest
+        predictions, labels = ([from_inputs(outputs)], from_inputs(targets)) if self._labels is None else self._newest
         self._newest = [], None
         if self.error is not None or not self._keeps:
             return
         try:
-            if not found or found[0] is None:
-                raise _no_outputs("returns only its loss" if found else "is never called by the loss function")
-            logits = tree_map_only(Tensor, _widened, found[0])
+            if not predictions or predictions[0] is None:
+                raise _no_outputs("returns only its loss" if predictions else "is never called by the loss function")
+            logits = tree_map_only(Tensor, _widened, predictions[0])
             if self._preprocess is not None and self._function is None:
                 logits = _plain(self._preprocess(logits, labels))
-            part = tree_map_only(Tensor, lambda each: _widened(each).to("cpu", copy=True), (logits, _plain(labels)))
+            part = tree_map_only(Tensor, lambda tensor: _widened(tensor).to("cpu", copy=True), (logits, _plain(labels)))
             self._parts.append(part if self._function else _with_tuples(part, len(targets[0])))
         except Exception as error:
             self.error = error
@@ -218,7 +218,7 @@ def unlabelled_output(loss: Loss, model: nn.Module, batch: Any) -> Any:
 def stand_in_loss(loss: Loss, model: nn.Module, batch: Any) -> Any:
     """Return a scalar that depends on all outputs of the model, for cutting it on a batch without labels."""
     output = unlabelled_output(loss, model, batch if isinstance(batch, Mapping) else (*batch, None))
-    return sum(each.float().mean() for each in tree_flatten(_plain(output))[0] if isinstance(each, Tensor))
+    return sum(leaf.float().mean() for leaf in tree_flatten(_plain(output))[0] if isinstance(leaf, Tensor))
 
 
 @contextmanager
@@ -245,7 +245,7 @@ def _no_outputs(why: str) -> UserError:
 def _plain(value: Any) -> Any:
     """Return a result as dicts, tuples and lists of tensors and numbers; any other object becomes None."""
     if isinstance(value, Mapping) or is_dataclass(value):
-        return {key: _plain(each) for key, each in (value if isinstance(value, Mapping) else vars(value)).items()}
+        return {key: _plain(entry) for key, entry in (value if isinstance(value, Mapping) else vars(value)).items()}
     if isinstance(value, tuple | list):
         return (list if isinstance(value, list) else tuple)(map(_plain, value))
     if hasattr(value, "__array__") and not isinstance(value, Tensor):
@@ -261,7 +261,7 @@ def _with_tuples(value: Any, samples: int) -> Any:
     """Turn the lists of tensors that each have a row per sample into tuples; other lists have an entry per sample."""
 
     def converted(items: list[Any]) -> Any:
-        has_rows = all(isinstance(each, Tensor) and each.shape[:1] == (samples,) for each in items)
+        has_rows = all(isinstance(item, Tensor) and item.shape[:1] == (samples,) for item in items)
         return tuple(items) if has_rows else items
 
     return tree_map_only(list, converted, value, is_leaf=_is_list)
@@ -288,22 +288,22 @@ def concatenated(parts: Sequence[Any]) -> Any:
 
 
 def _joined(values: Sequence[Any]) -> Any:
-    if all(isinstance(each, list) for each in values):
-        return [item for each in values for item in each]
-    if all(each is None for each in values):
+    if all(isinstance(value, list) for value in values):
+        return [item for value in values for item in value]
+    if all(value is None for value in values):
         return None
-    if not all(isinstance(each, Tensor | Number) for each in values):
+    if not all(isinstance(value, Tensor | Number) for value in values):
         raise _differ("structure")
-    tensors = [each if each.dim() else each[None] for each in map(torch.as_tensor, values)]
-    if len({each.dim() for each in tensors}) > 1:
+    tensors = [tensor if tensor.dim() else tensor[None] for tensor in map(torch.as_tensor, values)]
+    if len({tensor.dim() for tensor in tensors}) > 1:
         raise _differ("number of dimensions")
-    if len({each.shape[1:] for each in tensors}) == 1:
+    if len({tensor.shape[1:] for tensor in tensors}) == 1:
         return torch.cat(tensors)
-    shape = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
+    shape = [max(sizes) for sizes in zip(*(tensor.shape[1:] for tensor in tensors), strict=True)]
     dtype = torch.promote_types(tensors[0].dtype, torch.int8)
     whole = tensors[0].new_full((sum(map(len, tensors)), *shape), IGNORE_INDEX, dtype=dtype)
-    for rows, each in zip(torch.split(whole, [len(each) for each in tensors]), tensors, strict=True):
-        rows[tuple(map(slice, each.shape))] = each
+    for rows, piece in zip(torch.split(whole, [len(tensor) for tensor in tensors]), tensors, strict=True):
+        rows[tuple(map(slice, piece.shape))] = piece
     return whole
 
 

@@ -56,9 +56,10 @@ def make_plan(plan: Plan, trial: Trial, batches: BatchFormat, loss: Loss, exampl
         tracers = _trace_training(trial, plan, trace)
         training = tracers[0]
         if evaluates or len(training.order) < len(plan.units):
-            found = attempt(lambda: _trace_evaluation(trial, trace))
-            plan.evaluation_error = (str(found) if isinstance(found, UserError) else "") if evaluates else None
-            tracers = tracers if isinstance(found, UserError) else [found, *tracers]
+            evaluation = attempt(lambda: _trace_evaluation(trial, trace))
+            error = str(evaluation) if isinstance(evaluation, UserError) else ""
+            plan.evaluation_error = error if evaluates else None
+            tracers = tracers if isinstance(evaluation, UserError) else [evaluation, *tracers]
         if plan.random_functions == known:  # else their first calls were not yet events
             break
     trial.reset()
@@ -74,7 +75,7 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
     inside = tuple(f"{path}." for path in plan.units)
     state = {home.name for home in homes_of(trial.model)}
     buffers = dict(trial.model.named_buffers())
-    plan.written = {name for name, each in held_tensors(trial.model) if id(each) in trial.probe.written} - state
+    plan.written = {name for name, tensor in held_tensors(trial.model) if id(tensor) in trial.probe.written} - state
     counters = [
         name
         for name, tensor in held_tensors(trial.model)
@@ -114,9 +115,9 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
         for origin, position in tracer.last_read.items():
             key = origin._replace(position=moved[origin.position])
             plan.last_read[key] = max(plan.last_read.get(key, -1), moved[position])
-        for found, traced in ((calls, tracer.calls), (reads, tracer.state_reads)):
+        for merged, traced in ((calls, tracer.calls), (reads, tracer.state_reads)):
             for name, positions in traced.items():
-                found[name].update(moved[position] for position in positions)
+                merged[name].update(moved[position] for position in positions)
         spans |= {Span(moved[start], moved[stop], reason) for start, stop, reason in tracer.spans}
         plan.assigned |= {name: moved[position] for name, position in tracer.assigned.items()}
         plan.changed |= tracer.changed
@@ -126,7 +127,7 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
     for path in (path for path in plan.units if path in plan.changed):
         spans.add(Span(0, END, f"the forward replaces {path}; run one forward of the model before it is trained"))
     spans = {span._replace(stop=min(span.stop, len(order) - 1)) for span in spans}
-    plan.joined = sorted((each for each in spans if each.start < each.stop), key=lambda s: (s.start - s.stop, s))
+    plan.joined = sorted((span for span in spans if span.start < span.stop), key=lambda s: (s.start - s.stop, s))
     inside = {cut for start, stop in {span[:2] for span in plan.joined} for cut in range(start + 1, stop + 1)}
     plan.starts = [0, *(cut for cut in range(1, len(order)) if cut not in inside)]
     _assign_state(tree, calls, reads)
@@ -199,10 +200,12 @@ def _assign_state(tree: ModuleTree, calls: Positions, reads: Positions) -> None:
     outer = tree.outer_modules
     tensors: list[list[str]] = [[] for _ in plan.starts]
     for name, home in homes.items():
-        unread = sorted(holders[home.identity])[:1] or [0] if name.rpartition(".")[0] in outer else []
+        unread = []
+        if name.rpartition(".")[0] in outer:
+            unread = [min(holders[home.identity], default=0)]
         for block in readers.get(home.identity, unread):
             tensors[block].append(name)
-    tensors[-1] += [f"{path}.{EXTRA_STATE}".lstrip(".") for path, each in outer.items() if has_extra_state(each)]
+    tensors[-1] += [f"{path}.{EXTRA_STATE}".lstrip(".") for path, module in outer.items() if has_extra_state(module)]
     plan.contents = [Contents(tuple(paths), tuple(names)) for paths, names in zip(units, tensors, strict=True)]
 
 

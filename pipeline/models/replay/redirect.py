@@ -32,8 +32,8 @@ class GpuRedirect(TorchFunctionMode):
             args = (args[0], self._replaced(args[1]), *args[2:])
         return function(*args, **kwargs)
 
-    def _replaced(self, given: Any) -> Any:
-        if not (type(given) is int or (isinstance(given, str | torch.device) and str(given).startswith("cuda"))):
-            return given
-        self.named.add(given if type(given) is int else int(str(given).partition(":")[2] or 0))
+    def _replaced(self, device: Any) -> Any:
+        if not (type(device) is int or (isinstance(device, str | torch.device) and str(device).startswith("cuda"))):
+            return device
+        self.named.add(device if type(device) is int else int(str(device).partition(":")[2] or 0))
         return self._device

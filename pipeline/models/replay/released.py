@@ -132,7 +132,9 @@ def give_value(tensor: Tensor, value: Tensor) -> None:
 
 def parameter_like(parameter: Tensor, value: Tensor) -> nn.Parameter:
     """Return `value` as a parameter with the class and the attributes of another, which may be released."""
-    attributes = {key: each for key, each in vars(parameter).items() if key not in ("_location", "_stage_device")}
+    attributes = {
+        key: attribute for key, attribute in vars(parameter).items() if key not in ("_location", "_stage_device")
+    }
     kind = attributes.pop("_own_class", type(parameter))
     if issubclass(kind, nn.Parameter) and type(value) is Tensor:
         twin: Any = Tensor._make_subclass(kind, value, parameter.requires_grad)
@@ -145,30 +147,32 @@ def parameter_like(parameter: Tensor, value: Tensor) -> nn.Parameter:
 
 def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     tensors = tensors_in((kwargs.get("out"), args, kwargs))
-    source = next(each for each in tensors if isinstance(each, Released))
+    source = next(tensor for tensor in tensors if isinstance(tensor, Released))
     first = tensors[0]
     device = FORWARD_DEVICE.get()
     if device is None and name == "device" and _in_device_property():
         device = source._stage_device
     if name in METADATA or (name in FIRST_ARGUMENT_ONLY and not isinstance(first, Released)):
         if device is not None:
-            args = tree_map_only(Released, lambda each: placeholder(each.shape, each.dtype, device), args)
+            args = tree_map_only(Released, lambda released: placeholder(released.shape, released.dtype, device), args)
             return function(*args, **kwargs)
         if name in ("to", "type_as"):  # the result would lose its values
             raise _no_value(source)
-        return tree_map_only(Tensor, lambda each: _derived(each, source), function(*args, **kwargs))
+        return tree_map_only(Tensor, lambda derived: _derived(derived, source), function(*args, **kwargs))
     writes = writes_in_place(function) or kwargs.get("out") is not None
     if name in _MEMORY or (not isinstance(first, Released) and (writes or first.dim())):
         raise _no_value(source)
     if writes or (name == "grad" and len(args) > 1):
         return None if name in ("data", "grad", "__setitem__") or name.startswith("_foreach_") else first
     if name not in GRAD_FLAGS:
-        args, kwargs = tree_map_only(Tensor, lambda each: each if each.is_meta else each.to("meta"), (args, kwargs))
+        args, kwargs = tree_map_only(
+            Tensor, lambda tensor: tensor if tensor.is_meta else tensor.to("meta"), (args, kwargs)
+        )
     try:
         result = function(*args, **kwargs)
     except (NotImplementedError, RuntimeError, TypeError) as error:
         raise _no_value(source) from error
-    return tree_map_only(Tensor, lambda each: _derived(each, source), result)
+    return tree_map_only(Tensor, lambda derived: _derived(derived, source), result)
 
 
 def _in_device_property() -> bool:
@@ -195,10 +199,12 @@ def _derived(result: Tensor, source: Released) -> Tensor:
 def _one_by_one(function: Any, args: Sequence[Any], kwargs: Any) -> Any:
     """Call a `_foreach_` function once per item, since its lists may hold the tensors of several stages."""
     results = [
-        function(*([each[index]] if isinstance(each, list | tuple) else each for each in args), **kwargs)
+        function(
+            *([argument[index]] if isinstance(argument, list | tuple) else argument for argument in args), **kwargs
+        )
         for index in range(len(args[0]))
     ]
-    return args[0] if writes_in_place(function) else [each[0] for each in results]
+    return args[0] if writes_in_place(function) else [part[0] for part in results]
 
 
 def _no_value(tensor: Released) -> UserError:

@@ -41,7 +41,7 @@ class Rows:
         if count is None and len(self.lengths) <= 1 and self._is_record(tree):
             count = (self.lengths or [1])[0]
         counts = [count] if count is not None else dict.fromkeys([*self.lengths, *self._list_lengths(tree)])
-        fitting = [each for each in counts if self._fits(tree, each)]
+        fitting = [count for count in counts if self._fits(tree, count)]
         if not fitting:
             return None
         return Samples(fitting[0], len(fitting) == 1 and not self._is_ambiguous(tree, fitting[0]))

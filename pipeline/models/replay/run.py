@@ -106,11 +106,13 @@ def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Te
         _, paths, everywhere = from_host_data(inputs[0])[3]
         paths = list(compress(paths, everywhere))
         tensors = inputs[1:]
-    found = {path.strip("[]'."): each for path, each in zip(paths, tensors, strict=False) if travels_everywhere(each)}
-    ids = next((found[key] for key in TOKEN_KEYS if key in found and found[key].dim() > 1), None)
+    by_key = {
+        path.strip("[]'."): tensor for path, tensor in zip(paths, tensors, strict=False) if travels_everywhere(tensor)
+    }
+    ids = next((by_key[key] for key in TOKEN_KEYS if key in by_key and by_key[key].dim() > 1), None)
     if ids is None:
         return None
-    mask = found.get("attention_mask")
+    mask = by_key.get("attention_mask")
     return (
         ids.new_full((), ids.numel(), dtype=torch.int64)
         if mask is None or mask.shape != ids.shape
@@ -145,19 +147,24 @@ class Run(TorchFunctionMode):
         travel everywhere, and the tensors that are still needed.
         """
         if self._is_first:
-            tree, paths, given = batches.parse(inputs)
-            everywhere = [travels_everywhere(tensor) for tensor in given]
-            common = [tensor for tensor, travels in zip(given, everywhere, strict=True) if travels]
+            tree, paths, batch_tensors = batches.parse(inputs)
+            everywhere = [travels_everywhere(tensor) for tensor in batch_tensors]
+            common = [tensor for tensor, travels in zip(batch_tensors, everywhere, strict=True) if travels]
         else:
             events, numbers, have_graphs, (tree, paths, everywhere) = from_host_data(inputs[0])
-            given = ()
+            batch_tensors = ()
             common = list(inputs[1 : 1 + sum(everywhere)])
             rest = inputs[1 + sum(everywhere) :]
-            received = (each if has_graph else each.detach() for each, has_graph in zip(rest, have_graphs, strict=True))
-            self._events, self._received = list(events), dict(zip(numbers, received, strict=True))
+            received = (
+                tensor if has_graph else tensor.detach() for tensor, has_graph in zip(rest, have_graphs, strict=True)
+            )
+            self._events = list(events)
+            self._received = dict(zip(numbers, received, strict=True))
         try:
             with self._shell.forward(loss):
-                tracked = iter(self._inputs(given, {n: path for n, path in enumerate(paths) if not everywhere[n]}))
+                tracked = iter(
+                    self._inputs(batch_tensors, {n: path for n, path in enumerate(paths) if not everywhere[n]})
+                )
                 copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
                 batch = batches.build(tree, tuple(next(copies if travels else tracked) for travels in everywhere))
                 with self, self._shell.interceptor.handling(self._call_unit):
@@ -173,17 +180,19 @@ class Run(TorchFunctionMode):
             self._outgoing = {}
             self._received = {}
 
-    def _inputs(self, given: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
+    def _inputs(self, batch_tensors: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
         """Run the first events, whose results are the inputs with the indices in `paths`, and the shared buffers.
 
         An input's event is named after its path, so the plan says where it is read however long the batch's lists are.
         """
-        inputs = [self._event(f"batch{path}", None, (), partial(given.__getitem__, n)) for n, path in paths.items()]
+        inputs = [
+            self._event(f"batch{path}", None, (), partial(batch_tensors.__getitem__, n)) for n, path in paths.items()
+        ]
         homes = [name.rpartition(".") for name in self._plan.shared_buffers]
         buffers = [(self._shell.model.get_submodule(path)._buffers, name) for path, _, name in homes]
-        values = self._event("buffers", None, (), lambda: [held[name] for held, name in buffers])
-        for (held, name), value in zip(buffers, values, strict=True):
-            held[name] = value
+        values = self._event("buffers", None, (), lambda: [table[name] for table, name in buffers])
+        for (owner, name), value in zip(buffers, values, strict=True):
+            owner[name] = value
         return inputs
 
     def _finish(self, result: Any) -> Tensors:
@@ -209,7 +218,7 @@ class Run(TorchFunctionMode):
 
     def _is_event(self, name: str, arguments: Sequence[Any]) -> bool:
         drawn = name in RANDOM or name in self._plan.random_functions
-        return drawn or any(isinstance(each, Tensor) and self._is_tracked(each) for each in arguments)
+        return drawn or any(isinstance(argument, Tensor) and self._is_tracked(argument) for argument in arguments)
 
     def _is_tracked(self, tensor: Tensor) -> bool:
         return tensor in self._numbers or isinstance(tensor, nn.Parameter) or id(tensor) in self._shell.buffers
@@ -314,17 +323,19 @@ class Run(TorchFunctionMode):
         return tape.rebuild(description, on_leaf, self._plan.classes)
 
     def _record(self, name: str, origin: Callable[[], Origin], arguments: Sequence[Any], compute: Any) -> Any:
-        tensors = [(index, each) for index, each in enumerate(arguments) if isinstance(each, Tensor)]
+        tensors = [(index, leaf) for index, leaf in enumerate(arguments) if isinstance(leaf, Tensor)]
         self._read([tensor for _, tensor in tensors], name)
-        versions = [(index, each, each._version) for index, each in tensors if not self._is_tracked(each)]
+        versions = [(index, tensor, tensor._version) for index, tensor in tensors if not self._is_tracked(tensor)]
         result = compute()
         written = []
         for index, tensor, version in versions:  # a local tensor that an event writes to becomes a result
-            for target in (tensor, tensor._base) if tensor._version != version else ():
+            if tensor._version == version:
+                continue
+            for target in (tensor, tensor._base):
                 if target is not None and target not in self._numbers:
                     written.append((index, target is not tensor))
                     self._track(target, origin())
-        known = {id(each): ["argument", index] for index, each in enumerate(arguments)}
+        known = {id(argument): ["argument", index] for index, argument in enumerate(arguments)}
         first = self._count
 
         def on_tensor(tensor: Tensor) -> list[Any]:

@@ -63,7 +63,11 @@ class ModuleTree:
     def outer_modules(self) -> dict[str, nn.Module]:
         """Path -> module, of all that are not part of a unit."""
         inside = {id(part) for path in self.plan.units for part in self.model.get_submodule(path).modules()}
-        return {path: each for path, each in self.model.named_modules(remove_duplicate=False) if id(each) not in inside}
+        return {
+            path: module
+            for path, module in self.model.named_modules(remove_duplicate=False)
+            if id(module) not in inside
+        }
 
     @cached_property
     def homes(self) -> dict[str, Home]:
@@ -72,22 +76,26 @@ class ModuleTree:
     @cached_property
     def paths(self) -> dict[int, list[str]]:
         """The id of a module -> all of its paths, except those through a unit."""
-        found = defaultdict[int, list[str]](list)
-        inside = {id(self.model.get_submodule(each)) for each in self.plan.units}
+        paths_by_id = defaultdict[int, list[str]](list)
+        inside = {id(self.model.get_submodule(unit_path)) for unit_path in self.plan.units}
 
         def add(path: str, module: nn.Module) -> None:
-            found[id(module)].append(path)
-            for name, child in () if id(module) in inside else module._modules.items():
+            paths_by_id[id(module)].append(path)
+            if id(module) in inside:
+                return
+            for name, child in module._modules.items():
                 if child is not None:
                     add(f"{path}.{name}".lstrip("."), child)
 
         add("", self.model)
-        return found
+        return paths_by_id
 
     def names(self, block: int) -> list[str]:
         """Return the full names of all parameters and buffers that a block uses."""
         contents = self.plan.contents[block]
-        parts = (each for path in contents.units for each in self.model.get_submodule(path).named_modules(prefix=path))
+        parts = (
+            named for path in contents.units for named in self.model.get_submodule(path).named_modules(prefix=path)
+        )
         inside = (
             f"{path}.{key}" for path, part in parts for key, _ in (*part._parameters.items(), *part._buffers.items())
         )
@@ -116,9 +124,11 @@ class Shell:
         plan = tree.plan
         homes = tree.homes.values()
         self.held = set(plan.units if blocks is None else (path for n in blocks for path in plan.contents[n].units))
-        own = {home.identity for home in homes} if blocks is None else tree.identities(blocks)
-        self._parameters = {home.identity: home.name for home in homes if not (home.is_buffer or home.identity in own)}
-        self._buffers = [(home, home.identity in own) for home in homes if home.is_buffer]
+        local = {home.identity for home in homes} if blocks is None else tree.identities(blocks)
+        self._parameters = {
+            home.identity: home.name for home in homes if not (home.is_buffer or home.identity in local)
+        }
+        self._buffers = [(home, home.identity in local) for home in homes if home.is_buffer]
         self._foreign_buffers: dict[int, str] = {}
         self._scalars: dict[tuple[torch.dtype, bool], Tensor] = {}
         self._temporary = {} if blocks is None else plan.temporary
@@ -143,9 +153,11 @@ class Shell:
         It also sets `buffers`, id -> each persistent buffer at its start. Holding them keeps their ids from being used
         again. `replaced` collects (module, attribute, value before) of what a replayed unit leaves in attributes.
         """
-        before = [(home, own, home.tensor) for home, own in self._buffers]
+        before = [(home, is_local, home.tensor) for home, is_local in self._buffers]
         self.buffers = {id(tensor): tensor for _, _, tensor in before if tensor is not None}
-        self._foreign_buffers = {id(each): home.name for home, own, each in before if not own and each is not None}
+        self._foreign_buffers = {
+            id(is_here): home.name for home, buffer, is_here in before if not buffer and is_here is not None
+        }
         temporary = self._temporary_state(loss)
         token = FORWARD_DEVICE.set(self.device)
         try:
@@ -156,8 +168,8 @@ class Shell:
             raise
         finally:
             FORWARD_DEVICE.reset(token)
-            for home, own, tensor in before:
-                if not own and home.tensor is not tensor:
+            for home, is_local, tensor in before:
+                if not is_local and home.tensor is not tensor:
                     home.table[home.key] = _after_replay(home, tensor)
             while self.replaced:
                 module, name, value = self.replaced.pop()
@@ -169,7 +181,7 @@ class Shell:
             return None
         if self._code is None:
             holders = Reachable(self.model, {"loss": loss}).holders
-            self._temporary = {name: each for name, each in self._temporary.items() if each[0] in holders}
+            self._temporary = {name: entry for name, entry in self._temporary.items() if entry[0] in holders}
             self._code = {name: holders[name] for name, _ in self._temporary.values()}
         return PythonState(self._code)
 

@@ -113,7 +113,11 @@ class Described:
 
     def _sequence(self, kind: str, values: Any, path: str) -> Node:
         shared = bool(path) and kind != "fields"
-        return [kind, None, *(self._node(each, f"{path}[{'*' if shared else n}]") for n, each in enumerate(values))]
+        return [
+            kind,
+            None,
+            *(self._node(element, f"{path}[{'*' if shared else n}]") for n, element in enumerate(values)),
+        ]
 
     def _dict(self, values: Mapping[Any, Any], path: str) -> Node:
         nodes = {key: self._node(values[key], f"{path}[{key!r}]") for key in sorted(values, key=str)}
@@ -221,8 +225,9 @@ class _Builder:
         made = self._ancestors[-1]
         if base is list:
             list.extend(made, self.build(contents))
-        for key, value in self.build(contents).items() if issubclass(base, dict) else ():
-            base.__setitem__(made, key, value)
+        if issubclass(base, dict):
+            for key, value in self.build(contents).items():
+                base.__setitem__(made, key, value)
         if attributes is None:
             made.__dict__ = made
         for name, value in (self.build(attributes) or {}).items():

@@ -50,8 +50,10 @@ def describe(
     name = f"{kind.__module__}.{kind.__qualname__}"
     if isinstance(value, tuple | dict) or dataclasses.is_dataclass(value):
         classes.setdefault(name, kind)
-        items = value if isinstance(value, tuple) else (value if isinstance(value, dict) else vars(value)).items()
-        return ["object", name, *map(walk, items)]
+        if isinstance(value, tuple):
+            return ["object", name, *map(walk, value)]
+        members = value if isinstance(value, dict) else vars(value)
+        return ["object", name, *map(walk, members.items())]
     return ["opaque", name]
 
 
@@ -61,12 +63,12 @@ def rebuild(description: Description, on_leaf: Callable[[list[Any]], Any], class
         return description
     kind = description[0]
     if kind in _SEQUENCES:
-        return _SEQUENCES[kind]([rebuild(each, on_leaf, classes) for each in description[1:]])
+        return _SEQUENCES[kind]([rebuild(element, on_leaf, classes) for element in description[1:]])
     if kind == "dtype":
         return getattr(torch, description[1])
     if kind not in ("object", "opaque"):
         return on_leaf(description)
-    items = [rebuild(each, on_leaf, classes) for each in description[2:]]
+    items = [rebuild(element, on_leaf, classes) for element in description[2:]]
     known = classes.get(description[1]) if kind == "object" else None
     return Unavailable(description[1]) if known is None else _instance(known, items)
 

@@ -93,7 +93,7 @@ class Tracer(Run):
             }
         for name, accesses in self._watch.accesses.items():
             if name in self._tree.homes:  # a buffer that is assigned anew
-                self.state_reads[name].update(each.position for each in accesses if each.is_write)
+                self.state_reads[name].update(write.position for write in accesses if write.is_write)
         trial.probe.note_writes()
         for key in self._foreign_uses.keys() & trial.probe.written:
             name = trial.probe.reachable.tensors[key][0]
@@ -108,13 +108,14 @@ class Tracer(Run):
         for name, accesses in self._watch.accesses.items():
             spans, is_carried = dependencies(name, [] if name in self._tree.homes else accesses)
             self.spans.update(spans)
-            writes = [each.position for each in accesses if each.is_write and each.unit is None]
+            writes = [write.position for write in accesses if write.is_write and write.unit is None]
             if writes and name not in self._tree.homes:
                 self.assigned[name] = writes[-1]
             if is_carried:
                 self._plan.carried.add(name)
                 for tensor in tensors_in(self._watch.values[name]):
-                    self.last_read.update({self._origins[tensor][0]: END} if tensor in self._origins else {})
+                    if tensor in self._origins:
+                        self.last_read[self._origins[tensor][0]] = END
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -125,7 +126,7 @@ class Tracer(Run):
             return self._inside_unit(name, tensors, lambda: function(*args, **kwargs))
         self._check_escaped(tensors)
         if getattr(function, "__name__", "") in ("grad", "backward"):
-            first = min((self._origins[each][0].position for each in tensors if each in self._origins), default=0)
+            first = min((self._origins[source][0].position for source in tensors if source in self._origins), default=0)
             self._forbid(first, "the forward computes gradients, whose graph must be on one stage")
         state = self._random_state()
         events = len(self._events)
@@ -135,7 +136,8 @@ class Tracer(Run):
             if not all(map(torch.equal, state, self._random_state())):
                 self._plan.random_functions.add(name)
             sources = [self._source_of(tensor) for tensor in tensors if tensor.requires_grad]
-            self._derived.update(dict.fromkeys(tensors_in(result), min(sources)) if sources else {})
+            if sources:
+                self._derived.update(dict.fromkeys(tensors_in(result), min(sources)))
         return result
 
     def _random_state(self) -> list[Tensor]:
@@ -155,7 +157,7 @@ class Tracer(Run):
         result = compute()
         self._check_registered(name, tensors, result)
         for tensor in tensors_in(result):
-            if not any(tensor is each for each in tensors) and not self._is_tracked(tensor):
+            if not any(tensor is argument for argument in tensors) and not self._is_tracked(tensor):
                 self._escaped.setdefault(tensor, self._position)
         return result
 
@@ -171,7 +173,7 @@ class Tracer(Run):
         for tensor in tensors:
             if isinstance(tensor, nn.Parameter) and id(tensor) not in self._names and tensor.requires_grad:
                 known = self._trial.probe.reachable.tensors.get(id(tensor), ("",))[0]
-                if any(each.grad_fn is not None for each in tensors_in(result)) and (known or self._unit is None):
+                if any(output.grad_fn is not None for output in tensors_in(result)) and (known or self._unit is None):
                     raise _foreign_parameter(known, name if self._unit is None else self._unit.path)
 
     def _check_escaped(self, tensors: Iterable[Tensor]) -> None:
@@ -196,7 +198,7 @@ class Tracer(Run):
     def _advance(self, position: int, arguments: Sequence[Any]) -> None:
         if len(self.order) == 1:  # looking at all state at every unit would take quadratic time
             self.temporary |= {
-                name: each for name, each in self._before.changes().items() if each[1] not in INTERCEPTED
+                name: change for name, change in self._before.changes().items() if change[1] not in INTERCEPTED
             }
         self.temporary |= self._outside.changes()
         super()._advance(position, arguments)
@@ -205,7 +207,7 @@ class Tracer(Run):
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> tuple[Any, list[Any], list[Any]]:
         def call_and_watch() -> Any:
             before = _attribute_tensors(unit.module)
-            self._own = {id(each) for each in (*unit.module.parameters(), *unit.module.buffers())}
+            self._own = {id(tensor) for tensor in (*unit.module.parameters(), *unit.module.buffers())}
             self._unit = unit
             with self:
                 result = call()
@@ -215,15 +217,15 @@ class Tracer(Run):
             homes += [home for home, tensor in after if tensor is not before.get(home) and home not in homes]
             return result
 
-        found = super()._compute(unit, call_and_watch)
+        outcome = super()._compute(unit, call_and_watch)
         self.temporary |= self._outside.changes()
-        return found
+        return outcome
 
     @override
     def _read(self, tensors: Sequence[Tensor], name: str) -> None:
         self._check_escaped(tensors)
         unit = self._shell.interceptor.units.get(name) if self._inside else None
-        shapes = [(each.shape, each.dtype, each.requires_grad) for each in tensors]
+        shapes = [(tensor.shape, tensor.dtype, tensor.requires_grad) for tensor in tensors]
         self.signatures[self._position].append((name if unit is None else _signature(unit), shapes))
         for tensor in tensors:
             if (
@@ -292,12 +294,14 @@ def _signature(unit: Unit) -> Any:
     """Return what a unit's cost depends on: the classes, shapes and options of its parts, but not its number."""
 
     def options(part: nn.Module) -> list[Any]:
-        plain = ((key, each) for key, each in vars(part).items() if isinstance(each, bool | int | str | tuple | None))
-        return [(key, each) for key, each in plain if not isinstance(each, int) or not key.endswith(_NUMBERS)]
+        plain = (
+            (key, value) for key, value in vars(part).items() if isinstance(value, bool | int | str | tuple | None)
+        )
+        return [(key, value) for key, value in plain if not isinstance(value, int) or not key.endswith(_NUMBERS)]
 
     def shapes(part: nn.Module) -> list[Any]:
         tensors = (*part._parameters.values(), *part._buffers.values())
-        return [(each.shape, each.dtype, each.requires_grad) for each in tensors if each is not None]
+        return [(tensor.shape, tensor.dtype, tensor.requires_grad) for tensor in tensors if tensor is not None]
 
     return [(type(part), repr(options(part)), shapes(part), len(part._forward_hooks)) for part in unit.parts]
 

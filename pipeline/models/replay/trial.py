@@ -70,7 +70,10 @@ class Trial:
 
     def _set_mode(self, training: bool) -> None:
         with self.probe:  # a module's own `train` may use its weights
-            enter_training_mode(self.model) if training else self.model.eval()
+            if training:
+                enter_training_mode(self.model)
+            else:
+                self.model.eval()
         self.probe.unload()
 
     def reseed(self, seed: int) -> None:
@@ -81,7 +84,9 @@ class Trial:
 
     def on_device(self, tensors: Tensors) -> Tensors:
         """Return copies of a forward's inputs."""
-        return tuple(each if is_host_data(each) else each.to(self.conditions.device, copy=True) for each in tensors)
+        return tuple(
+            tensor if is_host_data(tensor) else tensor.to(self.conditions.device, copy=True) for tensor in tensors
+        )
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -104,8 +109,10 @@ class Trial:
     def compute(self, unit: Unit, call: Callable[[], Any]) -> Any:
         """The `Compute` of a trial, which loads the unit's weights for the length of its call."""
         self._unload()
-        held = (each for part in unit.parts for _, each in (*part._parameters.items(), *part._buffers.items()))
-        self.probe.load(each for each in held if each is not None)
+        unit_tensors = (
+            tensor for part in unit.parts for _, tensor in (*part._parameters.items(), *part._buffers.items())
+        )
+        self.probe.load(tensor for tensor in unit_tensors if tensor is not None)
         result = call()
         self._unload()
         report_progress()
@@ -172,7 +179,9 @@ def collective_in_stages(name: str) -> UserError:
 
 def users_line(stack: traceback.StackSummary) -> str:
     """Return the file and line of the innermost frame that is neither torch's nor ours."""
-    frames = [each for each in stack if not each.filename.startswith(_LIBRARIES) and "contextlib" not in each.filename]
+    frames = [
+        frame for frame in stack if not frame.filename.startswith(_LIBRARIES) and "contextlib" not in frame.filename
+    ]
     frame = (frames or stack)[-1]
     return f"{frame.filename}:{frame.lineno}"
 

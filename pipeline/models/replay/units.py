@@ -18,7 +18,8 @@ from pipeline.models.tensor_subclasses import is_wrapper
 
 _LISTS = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
 _NOT_UNITS = (nn.ParameterList, nn.ParameterDict, torch.jit.ScriptModule)
-LEVEL_SHARE, SPLIT_SHARE = 0.4, 0.1  # of all parameters: if one level has the first, those above the second are split
+LEVEL_SHARE = 0.4  # if one level has this share of all parameters,
+SPLIT_SHARE = 0.1  # the levels above this share are split
 
 COPY_REMEDY = (
     "heturun.cut and --launcher threads train a copy, so give fit the module itself, with a process per worker"
@@ -37,29 +38,29 @@ def find_units(model: nn.Module, *, levels: bool = True) -> list[str]:
     Args:
         levels: also split large levels of layers, as in Swin, ConvNeXt and U-Nets.
     """
-    found = list(_units_below(model, ""))
+    units = list(_units_below(model, ""))
     total = _size(model)
-    while found:
-        path, largest = max(found, key=lambda unit: _size(unit[1]))
-        has_peers = any(type(other) is type(largest) and other is not largest for _, other in found)
-        if has_peers or 2 * _size(largest) <= total or not _split(found, path, largest):
+    while units:
+        path, largest = max(units, key=lambda unit: _size(unit[1]))
+        has_peers = any(type(other) is type(largest) and other is not largest for _, other in units)
+        if has_peers or 2 * _size(largest) <= total or not _split(units, path, largest):
             break
     share = LEVEL_SHARE
-    while levels and (large := [each for each in found if _size(each[1]) >= share * total and _is_level(each[1])]):
-        if not sum(_split(found, *each) for each in large):
+    while levels and (large := [unit for unit in units if _size(unit[1]) >= share * total and _is_level(unit[1])]):
+        if not sum(_split(units, *unit) for unit in large):
             break
         share = SPLIT_SHARE
     paths: dict[int, str] = {}
-    for path, module in found:
+    for path, module in units:
         paths.setdefault(id(module), path)
     return list(paths.values())
 
 
-def _split(found: Found, path: str, module: nn.Module) -> bool:
+def _split(units: Found, path: str, module: nn.Module) -> bool:
     """Replace a unit by those below it, and return whether it has any."""
     inner = [] if _has_backward_hooks(module) else list(_units_below(module, f"{path}."))
-    index = found.index((path, module))
-    found[index : index + 1] = inner or [(path, module)]
+    index = units.index((path, module))
+    units[index : index + 1] = inner or [(path, module)]
     return bool(inner)
 
 
@@ -67,8 +68,8 @@ def _is_level(module: nn.Module) -> bool:
     """Whether a module holds a list of layers of one class. Which experts of a list are called depends on the data."""
     for path, part in module.named_modules():
         if isinstance(part, nn.ModuleList | nn.Sequential) and "expert" not in path.lower():
-            layers = [each for each in part if each is not None and _has_state(each)]
-            if len({type(each) for each in layers}) == 1 and len(layers) >= (2 if layers[0]._modules else 3):
+            layers = [child for child in part if child is not None and _has_state(child)]
+            if len({type(layer) for layer in layers}) == 1 and len(layers) >= (2 if layers[0]._modules else 3):
                 return True
     return False
 
@@ -105,8 +106,10 @@ def _size(module: nn.Module) -> int:
 
 def own_state(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers that a module holds directly, by attribute."""
-    buffers = {name: each for name, each in module._buffers.items() if name not in module._non_persistent_buffers_set}
-    return {name: each for name, each in {**module._parameters, **buffers}.items() if each is not None}
+    buffers = {
+        name: buffer for name, buffer in module._buffers.items() if name not in module._non_persistent_buffers_set
+    }
+    return {name: tensor for name, tensor in {**module._parameters, **buffers}.items() if tensor is not None}
 
 
 def named_state(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
@@ -153,10 +156,10 @@ def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor] = alias)
         if "config" in vars(part):
             memo.setdefault(id(part.config), part.config)
     attached = attached_tensors(module)
-    memo = {id(each.tensor): each.tensor.detach() for each in attached} | memo
+    memo = {id(scale.tensor): scale.tensor.detach() for scale in attached} | memo
     try:
         result = copy.deepcopy(module, memo)
-        for twin in {id(each.parameter): memo[id(each.parameter)] for each in attached}.values():
+        for twin in {id(scale.parameter): memo[id(scale.parameter)] for scale in attached}.values():
             vars(twin).update(copy.deepcopy(dict(vars(twin)), memo))  # such as `quant_state`, which moves in place
         return result
     except (TypeError, RuntimeError, copy.Error) as error:

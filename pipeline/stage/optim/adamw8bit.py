@@ -7,6 +7,7 @@ quantisation tables are not part of it, so that it can be stored and sliced like
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from typing import Any
 
@@ -17,7 +18,8 @@ from typing_extensions import override
 from pipeline.errors import UserError
 from pipeline.stage.optim.base import ForeachOptimizer
 
-BLOCK, MIN_QUANTISED = 256, 4096  # elements per scale, and in a parameter with 8-bit moments
+BLOCK = 256  # elements per scale
+MIN_QUANTISED = 4096  # elements in a parameter with 8-bit moments
 MOMENTS = ("state1", "state2")
 SCALES = ("absmax1", "absmax2")
 
@@ -40,7 +42,7 @@ class AdamW8bit(ForeachOptimizer):
             dtype = torch.uint8 if weight.numel() >= MIN_QUANTISED else torch.float32
             return torch.zeros(weight.shape, dtype=dtype, device=weight.device)
         if key in SCALES:
-            return torch.zeros(-(-weight.numel() // BLOCK), dtype=torch.float32, device=weight.device)
+            return torch.zeros(math.ceil(weight.numel() / BLOCK), dtype=torch.float32, device=weight.device)
         return torch.zeros((), dtype=torch.float32, device="cpu")
 
     @override

@@ -68,14 +68,17 @@ class BoundOptimizer:
         """Return the live state of each slot; that of a parameter in no group is empty."""
         groups = self.groups()
         state = self.optimizer.state
-        found: list[dict[str, Any]] = [
+        slot_states: list[dict[str, Any]] = [
             state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)
         ]
         if state is not self._placed:  # at first, and after `load_state_dict`
-            self._placed, leaves = state, self._weights.newest.leaves
+            self._placed = state
+            leaves = self._weights.newest.leaves
             for slot, group in groups.items():
-                found[slot].update({key: _placed(key, each, leaves[slot], group) for key, each in found[slot].items()})
-        return found
+                slot_states[slot].update(
+                    {key: _placed(key, value, leaves[slot], group) for key, value in slot_states[slot].items()}
+                )
+        return slot_states
 
     def step(self, learning_rate: float) -> None:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
@@ -109,10 +112,10 @@ class BoundOptimizer:
         self.states()
         groups = self.optimizer.param_groups
         state = self.optimizer.state
-        own = [{key: group[key] for key in MEMBER_LISTS if key in group} for group in groups]
+        member_lists = [{key: group[key] for key in MEMBER_LISTS if key in group} for group in groups]
         copies = (slot for slot in self.groups() if self._parameters[slot] is not leaves[slot])
         pairs = [(self._parameters[slot], leaves[slot]) for slot in copies]
-        for group, lists in zip(groups, own, strict=True):
+        for group, lists in zip(groups, member_lists, strict=True):
             slots = [self._slot_of.get(id(parameter)) for parameter in lists["params"]]
             if _has_own_member_lists(group):  # positions matter, so the others stay; they have no gradients
                 members = zip(lists["params"], slots, strict=True)
@@ -129,7 +132,7 @@ class BoundOptimizer:
         finally:
             for parameter, leaf in pairs:
                 state[parameter] = state.pop(leaf, {})
-            for group, lists in zip(groups, own, strict=True):
+            for group, lists in zip(groups, member_lists, strict=True):
                 group.update(lists)
 
 

@@ -19,7 +19,8 @@ from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
-PROBE_RATE, ROUNDING_STEPS = 1e-3, 16  # enough steps for a compensated sum to reach the last digit
+PROBE_RATE = 1e-3
+ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digit
 SMALL_GRADIENT = 1e-3  # a usual size, whose share of Adam's second moment is 0 in float16
 OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
 REMEDY = "choose one that updates each parameter by itself, such as AdamW"
@@ -37,13 +38,15 @@ def check_optimizer(optimizer: object) -> None:
     """Raise `UserError` unless this is a torch optimiser that steps its `param_groups` from dense gradients alone."""
     name = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
-        given = f"the class {optimizer.__name__}" if isinstance(optimizer, type) else f"a {name}"
+        description = f"the class {optimizer.__name__}" if isinstance(optimizer, type) else f"a {name}"
         raise UserError(
-            f"the optimiser is {given}; expected one torch.optim.Optimizer object, as in "
+            f"the optimiser is {description}; expected one torch.optim.Optimizer object, as in "
             "torch.optim.AdamW(model.parameters())"
         )
     arguments = list(inspect.signature(type(optimizer).step).parameters.values())[1:]
-    required = any(each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD for each in arguments)
+    required = any(
+        argument.default is argument.empty and argument.kind is argument.POSITIONAL_OR_KEYWORD for argument in arguments
+    )
     if required or isinstance(optimizer, torch.optim.LBFGS):
         raise needs_closure(optimizer)
     if isinstance(optimizer, torch.optim.SparseAdam):
@@ -74,7 +77,8 @@ def check_independent_updates(optimizer: Optimizer) -> None:
         return
     try:
         with without_global_hooks():
-            first, second = _probe(optimizer, 1.0), _probe(optimizer, -300.0)
+            first = _probe(optimizer, 1.0)
+            second = _probe(optimizer, -300.0)
     except Exception:  # it runs only on a GPU or on its real shapes; any other error comes again in the first step
         return
     if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):
@@ -142,11 +146,11 @@ def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate:
     """Step a copy on a stand-in whose values are 1.5, and return the largest change in each step."""
     probe, _ = copy_optimizer(optimizer, None, fresh=True)
     group = next(group for group in probe.param_groups if group["params"])
-    shape = [PROBE_WIDTH] * max(each.dim() for each in group["params"])
+    shape = [PROBE_WIDTH] * max(parameter.dim() for parameter in group["params"])
     weight = nn.Parameter(torch.full(shape, 1.5, dtype=dtype, device=device))
     changes = []
-    for each in probe.param_groups:
-        each["params"] = [weight] if each is group else []
+    for probe_group in probe.param_groups:
+        probe_group["params"] = [weight] if probe_group is group else []
     group["lr"] = torch.tensor(rate) if isinstance(group["lr"], Tensor) else rate
     for _ in range(ROUNDING_STEPS):
         before = weight.detach().clone()
@@ -164,7 +168,7 @@ def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
         gradients: dict[nn.Parameter, Tensor] = {}
         for group in groups:
             shape = [min(size, PROBE_WIDTH) for size in max(group["params"], key=Tensor.dim).shape]
-            pair = {nn.Parameter(torch.randn(shape) * each * 1e-3): torch.randn(shape) * each for each in (1.0, scale)}
+            pair = {nn.Parameter(torch.randn(shape) * size * 1e-3): torch.randn(shape) * size for size in (1.0, scale)}
             group.update(params=list(pair), lr=float(group["lr"]) or 1e-2)  # a warm-up starts at 0
             gradients |= pair
         for step in range(PROBE_STEPS):

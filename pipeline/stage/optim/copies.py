@@ -49,7 +49,9 @@ def copy_optimizer(
     if fresh:
         attributes["state"] = defaultdict(dict)
     twin = object.__new__(cls)
-    memo: dict[int, Any] = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+    memo: dict[int, Any] = {
+        id(parameter): parameter for group in optimizer.param_groups for parameter in group["params"]
+    }
     memo[id(optimizer)] = twin
     try:
         attributes, scheduler = copy.deepcopy((attributes, scheduler), memo)
@@ -58,5 +60,5 @@ def copy_optimizer(
     step = partial(cls.step, twin)
     patches.SCHEDULER_ORDER.mark(step, SCHEDULER_MARK, reader=LRScheduler.step)
     vars(twin).update(attributes, step=step)
-    vars(twin).update({name: OrderedDict() if fresh else copy.copy(each) for name, each in hooks.items()})
+    vars(twin).update({name: OrderedDict() if fresh else copy.copy(table) for name, table in hooks.items()})
     return twin, scheduler

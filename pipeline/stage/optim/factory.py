@@ -33,8 +33,9 @@ class Sgd(torch.optim.SGD):
             if group["fused"] and group["momentum"]:
                 moving = [parameter for parameter in group["params"] if parameter.grad is not None]
                 new = [parameter for parameter in moving if self.state[parameter].get("momentum_buffer") is None]
-                for parameter in new if len(new) < len(moving) else ():  # without dampening, 0 gives the first step
-                    self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+                if len(new) < len(moving):
+                    for parameter in new:  # without dampening, 0 gives the first step
+                        self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
         with torch.no_grad():
             return _SGD_STEP(self, closure)
 

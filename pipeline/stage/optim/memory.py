@@ -66,13 +66,13 @@ def groups_of(optimizer: Optimizer) -> list[tuple[Build, Named]]:
     def builder(number: int) -> Build:
         def build(named: Named) -> Optimizer:
             twin, _ = copy_optimizer(optimizer, None, fresh=True)
-            twin.param_groups = [twin.param_groups[number] | {"params": [each for _, each in named]}]
+            twin.param_groups = [twin.param_groups[number] | {"params": [parameter for _, parameter in named]}]
             return twin
 
         return build
 
     groups = enumerate(optimizer.param_groups)
-    return [(builder(number), [("", each) for each in group["params"]]) for number, group in groups]
+    return [(builder(number), [("", parameter) for parameter in group["params"]]) for number, group in groups]
 
 
 def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, device: torch.device) -> OptimizerMemory:
@@ -84,7 +84,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
     sizes = Counter[Any]()
     first = dict[Any, tuple[Build, str, Tensor]]()
     for build, named in groups:
-        for name, parameter in (each for each in named if each[1].requires_grad and each[1].numel()):
+        for name, parameter in (pair for pair in named if pair[1].requires_grad and pair[1].numel()):
             key = build, parameter.shape, parameter.dtype
             sizes[key] += parameter.numel() * parameter.element_size()
             first.setdefault(key, (build, name, parameter))
@@ -94,7 +94,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
     try:
         with eager, kept_generators(device), without_global_hooks():
             state = sum(size * _state(*first[key], device) for key, size in sizes.items()) / max(1, trained)
-            largest = max(first.values(), key=lambda each: each[2].numel())
+            largest = max(first.values(), key=lambda entry: entry[2].numel())
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))
     except Exception as error:  # it needs its real parameters; any other error comes again in the first step
         logger.debug("the optimiser fails on stand-ins, so it is taken to be like AdamW: %r", error)
@@ -111,7 +111,7 @@ def _stepped(build: Build, name: str, like: Tensor, device: torch.device, count:
     parameters = [nn.Parameter(torch.randn(shape, dtype=like.dtype, device=device)) for _ in range(count)]
     for parameter in parameters:
         parameter.grad = torch.randn_like(parameter)
-    optimizer = build([(name, each) for each in parameters])
+    optimizer = build([(name, parameter) for parameter in parameters])
     optimizer.step()
     return optimizer, [*parameters]
 
@@ -123,11 +123,11 @@ def _state(build: Build, name: str, like: Tensor, device: torch.device) -> float
 
 def _scratch(build: Build, name: str, like: Tensor, device: torch.device, count: int) -> float:
     optimizer, parameters = _stepped(build, name, like, device, count)
-    gradients = [each.grad for each in parameters if each.grad is not None]
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     with LiveBytes(*parameters, *gradients, *_state_tensors(optimizer)) as live:
         optimizer.step()
     return float(live.most / parameters[0].nbytes)
 
 
 def _state_tensors(optimizer: Optimizer) -> list[Tensor]:
-    return [each for each in tree_leaves(list(optimizer.state.values())) if isinstance(each, Tensor)]
+    return [value for value in tree_leaves(list(optimizer.state.values())) if isinstance(value, Tensor)]

@@ -57,7 +57,8 @@ class MuonWithAdamW(Optimizer):
             self._allocate_state(matrices, others, fused=group["fused"])
             options = {"lr": group["lr"], "weight_decay": group["weight_decay"]}
             for inner, parameters in ((self._muon, matrices), (self._adamw, others)):
-                inner.state, inner.param_groups = self.state, [{**inner.defaults, **options, "params": parameters}]
+                inner.state = self.state
+                inner.param_groups = [{**inner.defaults, **options, "params": parameters}]
                 inner.step()
 
     def _split(self, group: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:

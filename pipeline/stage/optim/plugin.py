@@ -53,9 +53,9 @@ class PluginOptimizer:
             raise UserError(f"--no-decay-norm-bias with {self._given}, which forms its own groups; leave it out")
 
     def _choose_arguments(self, declared: list[inspect.Parameter]) -> dict[str, float]:
-        by_name = {each.name: each for each in declared}
+        by_name = {argument.name: argument for argument in declared}
         arguments = {}
-        takes_any = any(each.kind is each.VAR_KEYWORD for each in declared)
+        takes_any = any(argument.kind is argument.VAR_KEYWORD for argument in declared)
         for field, names in ARGUMENTS.items():
             value = getattr(self._settings, field)
             name = next((name for name in names if name in by_name), None)
@@ -97,7 +97,7 @@ class PluginOptimizer:
 
 def _is_given(field: str, value: float) -> bool:
     """Return whether an option's value appears to have been set by the user."""
-    flag = next(each for each in flags_of(OptimizerConfig) if each.field == field)
+    flag = next(option for option in flags_of(OptimizerConfig) if option.field == field)
     if isinstance(flag.default, Default):
         return not isinstance(value, Default)
     return value not in (flag.default, *flag.task_defaults.values())
@@ -105,6 +105,6 @@ def _is_given(field: str, value: float) -> bool:
 
 def _decay_groups(parameters: list[Tensor]) -> list[dict[str, Any]]:
     return [
-        {"params": [each for each in parameters if each.dim() > 1]},
-        {"params": [each for each in parameters if each.dim() <= 1], "weight_decay": 0.0},
+        {"params": [parameter for parameter in parameters if parameter.dim() > 1]},
+        {"params": [parameter for parameter in parameters if parameter.dim() <= 1], "weight_decay": 0.0},
     ]

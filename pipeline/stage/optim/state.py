@@ -49,7 +49,7 @@ def reset(states: Iterable[tuple[Tensor, OptimizerDict]]) -> None:
 
 def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
     """Fill each empty state among the (parameter, state) pairs with zeros, under the keys of a non-empty one."""
-    other, example = next((each for each in states if each[1]), (None, {}))
+    other, example = next((pair for pair in states if pair[1]), (None, {}))
     for parameter, state in states:
         if other is not None and not state:
             for key, value in example.items():

@@ -69,7 +69,7 @@ class UserOptimizer:
         return any(name in names_of_function(hook) for hooks in self._hooks().values() for hook in hooks.values())
 
     def _hooks(self) -> dict[str, Any]:
-        return {name: each for name, each in vars(self.optimizer).items() if name.endswith("_hooks") and each}
+        return {name: hooks for name, hooks in vars(self.optimizer).items() if name.endswith("_hooks") and hooks}
 
     def find_parameters(self) -> None:
         """Note the model's present parameters.
@@ -80,7 +80,7 @@ class UserOptimizer:
         self._parameters = dict(self._model.named_parameters(remove_duplicate=False))
         known = self._known = self._known | set(self._parameters.values())
         for number, group in enumerate(self.optimizer.param_groups):
-            foreign = next((each for each in group["params"] if each not in known), None)
+            foreign = next((parameter for parameter in group["params"] if parameter not in known), None)
             if foreign is not None:
                 raise UserError(
                     f"group {number} of the optimiser has a tensor of shape {tuple(foreign.shape)} that is not a "
@@ -110,11 +110,11 @@ class UserOptimizer:
 
     def bind(self, weights: Weights) -> BoundOptimizer:
         """Match a stage's weights with the optimiser's parameters by name, and free the state of other stages'."""
-        own = [self._parameters[slot.name] for slot in weights.slots]
-        held = {*own, *(self._parameters[name] for name in weights.frozen)}
-        for parameter in set(self._parameters.values()) - held:
+        trained_parameters = [self._parameters[slot.name] for slot in weights.slots]
+        stage_parameters = {*trained_parameters, *(self._parameters[name] for name in weights.frozen)}
+        for parameter in set(self._parameters.values()) - stage_parameters:
             self.optimizer.state.pop(parameter, None)
-        return BoundOptimizer(self.optimizer, weights, own, scheduler=self.scheduler)
+        return BoundOptimizer(self.optimizer, weights, trained_parameters, scheduler=self.scheduler)
 
 
 def _check_scheduler(scheduler: object) -> None:
@@ -134,10 +134,10 @@ def describe(optimizer: Optimizer, scheduler: LRScheduler | None) -> str:
     return f"{type(optimizer).__name__} ({groups} group{'s' * (groups > 1)}) and {schedule}"
 
 
-def check_no_optimizer_options(given: Collection[str]) -> None:
+def check_no_optimizer_options(option_names: Collection[str]) -> None:
     """Raise `UserError` if one of these `Settings` fields, given beside an optimiser object, would be ignored."""
     for name in REPLACED_OPTIONS:
-        if name in given:
+        if name in option_names:
             raise UserError(
                 f"{option(name)} was given beside an optimiser object, which has its own settings; leave it out, and "
                 "set it in the optimiser or in a torch scheduler"
