@@ -156,7 +156,7 @@ class Shell:
         before = [(home, is_local, home.tensor) for home, is_local in self._buffers]
         self.buffers = {id(tensor): tensor for _, _, tensor in before if tensor is not None}
         self._foreign_buffers = {
-            id(is_here): home.name for home, buffer, is_here in before if not buffer and is_here is not None
+            id(buffer): home.name for home, is_local, buffer in before if not is_local and buffer is not None
         }
         temporary = self._temporary_state(loss)
         token = FORWARD_DEVICE.set(self.device)
