@@ -51,6 +51,7 @@ dependencies:
       - "torchao>=0.16"
       - "wandb>=0.22.3"
       - "mlflow-skinny>=3.5"
+      - "noiseprotocol>=0.3.1"
       - "diffusers>=0.37"
       - "trl>=1.20; python_version >= '3.11'"
       - "accelerate>=1.4"

@@ -131,8 +131,8 @@ class Pod:
 
     def _accept(self, pending: PendingConnections) -> None:
         def serve(sock: socket.socket) -> None:
-            if (nonces := pending.admit(sock, self._key)) is not None:
-                self._read(wire.accepted(sock, self._key, nonces, lost_s=LOST_S))
+            if (keys := pending.admit(sock, self._key)) is not None:
+                self._read(wire.accepted(sock, keys, lost_s=LOST_S))
 
         for sock in pending.arrivals():
             _in_background(serve, sock)

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from heturun.launch.supervisor.job_view import JobView
 from heturun.launch.supervisor.status_server import FILE
 from pipeline.cluster import channel
-from pipeline.cluster.cipher import CIPHER_NAME
 from pipeline.errors import UserError
 
 CONNECT_S = 5.0
@@ -26,7 +25,6 @@ class JobEndpoint(NamedTuple):
     command: str
     address: str
     key: bytes
-    cipher: str | None
 
 
 def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
@@ -47,7 +45,7 @@ def _read(directory: Path) -> JobEndpoint | None:
             return None
         values = json.loads((directory / FILE).read_text(encoding="utf-8"))
         key = bytes.fromhex(values["key"])
-        return JobEndpoint(int(values["pid"]), values["command"], values["address"], key, values.get("cipher"))
+        return JobEndpoint(int(values["pid"]), values["command"], values["address"], key)
     except (OSError, ValueError, KeyError, TypeError):  # the job has just ended, or this is another kind of directory
         return None
 
@@ -61,8 +59,6 @@ class StatusClient:
 
     def poll(self) -> JobView | None:
         """Return the job's current view, or None if it has ended."""
-        if self.job.cipher != CIPHER_NAME:  # its launcher would hang up, as if the job had ended
-            raise UserError(OTHER_VERSION)
         try:
             self._channel.send({"type": "status_request"})
         except OSError:
@@ -86,10 +82,13 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
         UserError: there is no such job, or there are several.
     """
     clients = []
+    has_older_job = False
     for job in jobs:
         if pid in (None, job.pid):
             try:
                 clients.append(StatusClient(job))
+            except channel.OtherProtocol:
+                has_older_job = True
             except OSError:  # a killed job leaves its directory behind
                 continue
     if len(clients) == 1:
@@ -99,6 +98,8 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
     if clients:
         listed = "\n".join(f"    heturun top {client.job.pid}    {client.job.command}" for client in clients)
         raise UserError(f"{len(clients)} jobs run here; choose one:\n{listed}")
+    if has_older_job:
+        raise UserError(OTHER_VERSION)
     which = "" if pid is None else f" with process {pid}"
     raise UserError(
         f"no job of yours{which} runs on this machine; run this on the launching host, as the same user and with "

@@ -1,15 +1,19 @@
 """The control channel: encrypted JSON messages over TCP between the launcher, agents and training processes.
 
 client                                server          both hold the job's secret key
-  <----------------------- nonce s ---
-  --- nonce c, HMAC(key, "c" s c) --->                a client without the key is disconnected
-  <------------- HMAC(key, "s" c s) ---
-  <== 4-byte length, encrypted JSON ==>               see `pipeline.cluster.cipher`
+  <------------------------- greeting ---
+  --- Noise message 1 ------------------>             a client without the key is disconnected
+  <------------------ Noise message 2 ---             see `pipeline.cluster.noise`
+  <== 4-byte length, encrypted JSON ====>             see `pipeline.cluster.cipher`
+
+The greeting is random, and is the handshake's prologue, so a recorded first message cannot be replayed. It ends with a
+hash of its start, by which a client tells a server with this handshake from any other.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import hmac
 import json
 import os
@@ -20,13 +24,19 @@ import threading
 import time
 from typing import Any
 
+from pipeline.cluster import old_peers
 from pipeline.cluster.cipher import TAG_BYTES, Cipher
+from pipeline.cluster.noise import KEY_BYTES, PROTOCOL_NAME, Handshake, SessionKeys
+from pipeline.core.log import get_logger
+
+logger = get_logger(__name__)
 
 ControlMessage = dict[str, Any]
 
 MAX_FRAME_BYTES = 64 << 20
-NONCE_BYTES = 32
-DIGEST_BYTES = 32
+GREETING_BYTES = 32
+RANDOM_BYTES = 24  # of the greeting
+PADDING = bytes(16)  # makes the first message as long as that of older releases, so that a server reads either whole
 HANDSHAKE_S = 10.0  # deadline for the whole handshake
 RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server drops pending handshakes
 LOST_S = 5  # an unreachable host counts as lost after about this long
@@ -34,6 +44,10 @@ OUTAGE_S = 120  # the same for elastic jobs, which keep training through a netwo
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
 SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
 TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms)
+
+
+class OtherProtocol(PermissionError):
+    """The server is an older heturun, or another program."""
 
 
 class Channel:
@@ -135,6 +149,8 @@ def connect(address: str, key: bytes, *, timeout_s: float, lost_s: int = LOST_S)
     for pause_s in RETRY_PAUSES_S:
         try:
             return _connect(address, key, timeout_s=timeout_s, lost_s=lost_s)
+        except OtherProtocol:
+            raise
         except (PermissionError, ConnectionResetError):
             time.sleep(pause_s)
     return _connect(address, key, timeout_s=timeout_s, lost_s=lost_s)
@@ -148,57 +164,71 @@ def _connect(address: str, key: bytes, *, timeout_s: float, lost_s: int) -> Chan
 def connected(sock: socket.socket, key: bytes, address: str, *, lost_s: int) -> Channel:
     """Return the client's channel for a new connection, or close it and raise as `client_handshake`."""
     try:
-        nonces = client_handshake(sock, key, address)
+        keys = client_handshake(sock, key, address)
     except OSError:
         sock.close()
         raise
-    return Channel(sock, sends=Cipher(key, b"c", nonces), receives=Cipher(key, b"s", nonces), lost_s=lost_s)
+    return Channel(sock, sends=Cipher(keys.client), receives=Cipher(keys.server), lost_s=lost_s)
 
 
-def client_handshake(sock: socket.socket, key: bytes, address: str) -> bytes:
-    """Run the client side of the handshake, under the socket's timeout; return both nonces.
+def client_handshake(sock: socket.socket, key: bytes, address: str) -> SessionKeys:
+    """Run the client side of the handshake, under the socket's timeout; return the keys of the connection.
 
     Raises:
-        PermissionError: the peer at `address` does not hold the key.
+        PermissionError: the peer at `address` does not hold the key, or has an `OtherProtocol`.
         OSError: timeout, or the peer has not begun the handshake.
     """
     try:
-        theirs = _read(sock, NONCE_BYTES)
+        greeting = _read(sock, GREETING_BYTES)
     except EOFError as error:  # a proxy that maps a port accepts connections even while nothing listens behind it
         raise ConnectionResetError(f"{address} closed the connection at once") from error
-    ours = os.urandom(NONCE_BYTES)
+    if greeting != _greeting(greeting[:RANDOM_BYTES]):
+        raise OtherProtocol(f"{address} is an older heturun, or another program; install the same on every host")
+    handshake = _handshake(key, greeting)
     try:
-        sock.sendall(ours + _digest(key, b"c" + theirs + ours))
-        answer = _read(sock, DIGEST_BYTES)
+        sock.sendall(handshake.write(PADDING))
+        handshake.read(_read(sock, KEY_BYTES + TAG_BYTES))
     except EOFError as error:
         raise PermissionError(f"{address} refused the key of this job") from error
-    if not hmac.compare_digest(answer, _digest(key, b"s" + ours + theirs)):
-        raise PermissionError(f"{address} does not hold the key of this job")
-    return theirs + ours
+    except ValueError:
+        raise PermissionError(f"{address} does not hold the key of this job") from None
+    return handshake.split()
 
 
-def accepted(sock: socket.socket, key: bytes, nonces: bytes, *, lost_s: int = LOST_S) -> Channel:
+def accepted(sock: socket.socket, keys: SessionKeys, *, lost_s: int = LOST_S) -> Channel:
     """Return the server's channel for a connection that `admit` has authenticated."""
-    return Channel(sock, sends=Cipher(key, b"s", nonces), receives=Cipher(key, b"c", nonces), lost_s=lost_s)
+    return Channel(sock, sends=Cipher(keys.server), receives=Cipher(keys.client), lost_s=lost_s)
 
 
-def admit(sock: socket.socket, key: bytes) -> bytes | None:
-    """Run the server side of the handshake; return both nonces, or close the socket and return None if it fails."""
+def admit(sock: socket.socket, key: bytes) -> SessionKeys | None:
+    """Run the server side of the handshake; return the connection's keys, or close the socket and return None."""
     deadline = time.monotonic() + HANDSHAKE_S
-    sock.settimeout(HANDSHAKE_S)
-    try:
-        ours = os.urandom(NONCE_BYTES)
-        sock.sendall(ours)
-        answer = _read(sock, NONCE_BYTES + DIGEST_BYTES, deadline)
-        theirs = answer[:NONCE_BYTES]
-        digest = answer[NONCE_BYTES:]
-        if hmac.compare_digest(digest, _digest(key, b"c" + ours + theirs)):
-            sock.sendall(_digest(key, b"s" + theirs + ours))
-            return ours + theirs
-    except (OSError, EOFError):
-        pass  # a port scanner, or a client that gave up
+    greeting = _greeting(os.urandom(RANDOM_BYTES))
+    with contextlib.suppress(OSError, EOFError, ValueError):  # a port scanner, or a client that gave up
+        sock.settimeout(HANDSHAKE_S)
+        sock.sendall(greeting)
+        message = _read(sock, KEY_BYTES + len(PADDING) + TAG_BYTES, deadline)
+        refusal = old_peers.refusal(key, greeting, message)
+        if refusal is None:
+            handshake = _handshake(key, greeting)
+            handshake.read(message)
+            sock.sendall(handshake.write())
+            return handshake.split()
+        peer = plain_address(str(sock.getpeername()[0]))
+        logger.warning(f"heturun: refused {peer}: it has an older heturun; install the same on every host")
+        sock.sendall(refusal)
+        _read(sock, MAX_FRAME_BYTES, deadline)  # until it hangs up: closing with unread bytes would discard the refusal
     sock.close()
     return None
+
+
+def _greeting(random: bytes) -> bytes:
+    return (random + hashlib.sha256(PROTOCOL_NAME.encode() + random).digest())[:GREETING_BYTES]
+
+
+def _handshake(key: bytes, greeting: bytes) -> Handshake:
+    psk = hmac.digest(key, b"noise psk", "sha256")  # a job's key may have any length, and has other uses
+    return Handshake(psk, prologue=greeting)
 
 
 def listen(*, local_only: bool, port: int = 0) -> socket.socket:
@@ -228,10 +258,6 @@ def split_address(address: str) -> tuple[str, int]:
 def plain_address(address: str) -> str:
     """Unwrap an IPv4-mapped IPv6 address such as ::ffff:10.0.0.1."""
     return address.removeprefix("::ffff:") if "." in address else address
-
-
-def _digest(key: bytes, message: bytes) -> bytes:
-    return hmac.digest(key, message, "sha256")
 
 
 def _read(sock: socket.socket, count: int, deadline: float | None = None) -> bytes:

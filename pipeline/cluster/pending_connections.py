@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from pipeline.cluster import channel
+from pipeline.cluster.noise import SessionKeys
 
 MAX_PENDING = 256
 RETRY_S = 0.05  # pause after a failed accept
@@ -58,8 +59,8 @@ class PendingConnections:
         """Until `close`, pass each connection that proves `key` to `handle`, on a thread of its own."""
 
         def authenticate(sock: socket.socket) -> None:
-            if (nonces := self.admit(sock, key)) is not None:
-                handle(channel.accepted(sock, key, nonces, lost_s=lost_s))
+            if (keys := self.admit(sock, key)) is not None:
+                handle(channel.accepted(sock, keys, lost_s=lost_s))
 
         for sock in self.arrivals():
             try:
@@ -67,15 +68,15 @@ class PendingConnections:
             except RuntimeError:  # out of threads
                 self.reject(sock)
 
-    def admit(self, sock: socket.socket, key: bytes) -> bytes | None:
+    def admit(self, sock: socket.socket, key: bytes) -> SessionKeys | None:
         """Authenticate a connection as `channel.admit` does; also return None if it was dropped meanwhile."""
-        nonces = channel.admit(sock, key)
+        keys = channel.admit(sock, key)
         with self._lock:
             stayed = sock in self._waiting
             self._waiting.pop(sock, None)
-        if nonces is not None and not stayed:
+        if keys is not None and not stayed:
             sock.close()
-        return nonces if stayed else None
+        return keys if stayed else None
 
     def reject(self, sock: socket.socket) -> None:
         """Close a connection without a handshake."""

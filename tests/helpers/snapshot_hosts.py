@@ -36,7 +36,7 @@ class Host:
             threading.Thread(target=self._answer, args=(sock,), daemon=True).start()
 
     def _answer(self, sock):
-        with closing(channel.accepted(sock, KEY, self.pending.admit(sock, KEY))) as peer, suppress(OSError):
+        with closing(channel.accepted(sock, self.pending.admit(sock, KEY))) as peer, suppress(OSError):
             message = peer.receive()
             try:
                 peer.send(self.handlers[message["type"]](message, peer))

@@ -409,8 +409,8 @@ def connected_pair() -> tuple[Channel, Channel]:
     client = socket.create_connection(listener.getsockname())
     server, _ = listener.accept()
     listener.close()
-    one = Cipher(b"k", b"c", b"n")
-    other = Cipher(b"k", b"s", b"n")
+    one = Cipher(b"c" * 32)
+    other = Cipher(b"s" * 32)
     return Channel(client, sends=one, receives=other, lost_s=OUTAGE_S), Channel(server, sends=other, receives=one)
 
 

@@ -182,9 +182,9 @@ class ControlServer:
 
     def serve_connection(self, sock: socket.socket) -> None:
         """Serve a connection that has come through the relay's port, until it ends."""
-        nonces = wire.admit(sock, self._key)
-        if nonces is not None and not self._closed.is_set():
-            self._handle_connection(wire.accepted(sock, self._key, nonces, lost_s=self._lost_s))
+        keys = wire.admit(sock, self._key)
+        if keys is not None and not self._closed.is_set():
+            self._handle_connection(wire.accepted(sock, keys, lost_s=self._lost_s))
 
     def broadcast_stop(self, what: str) -> None:
         """Send "stop" (SIGTERM, then SIGKILL) or "kill" to every agent, including those that connect later."""

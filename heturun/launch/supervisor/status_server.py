@@ -23,7 +23,7 @@ from typing import Any
 
 from heturun.launch.supervisor.job_view import JobView
 from pipeline.cluster import channel as wire
-from pipeline.cluster.cipher import CIPHER_NAME
+from pipeline.cluster.noise import PROTOCOL_NAME
 from pipeline.cluster.pending_connections import PendingConnections
 
 FILE = "window.json"
@@ -45,7 +45,7 @@ class StatusServer:
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
         threading.Thread(target=self._accept, name="status-server", daemon=True).start()
-        text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": CIPHER_NAME})
+        text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": PROTOCOL_NAME})
         file = os.open(directory / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
             opened.write(text)
@@ -62,10 +62,10 @@ class StatusServer:
                 self._pending.reject(sock)
 
     def _serve(self, sock: socket.socket) -> None:
-        nonces = self._pending.admit(sock, self._key)
-        if nonces is None:
+        keys = self._pending.admit(sock, self._key)
+        if keys is None:
             return
-        channel = wire.accepted(sock, self._key, nonces)
+        channel = wire.accepted(sock, keys)
         with suppress(OSError):  # the client has disconnected
             while channel.receive() is not None:
                 channel.send(self._view())

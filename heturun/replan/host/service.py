@@ -211,6 +211,8 @@ class HostService:
         while True:
             try:
                 return wire.connect(address, self._key, timeout_s=requests.CONNECT_S, lost_s=requests.SILENT_S)
+            except wire.OtherProtocol as error:
+                raise UserError(str(error)) from None
             except PermissionError as error:
                 raise UserError(f"{error}; copy the launcher's --key-file to this host") from None
             except OSError as error:

@@ -140,9 +140,9 @@ def connect_to(
     try:
         keep(sock)
         sock.settimeout(timeout_s)
-        nonces = client_handshake(sock, key, address)
+        keys = client_handshake(sock, key, address)
         set_deadline(sock, timeout_s)
-        return client_wire(sock, key, nonces, hello)
+        return client_wire(sock, keys, hello)
     except OSError:
         sock.close()
         raise

@@ -279,9 +279,9 @@ class TcpCommunicator(Communicator):
             self._callers[sock] = caller
         hello = None
         try:
-            if (nonces := self._pending.admit(sock, self._key)) is not None:
+            if (keys := self._pending.admit(sock, self._key)) is not None:
                 frames.set_deadline(sock, self.timeout_s, receiving=False)  # an idle connection must not time out
-                wire, hello = server_wire(sock, self._key, nonces)
+                wire, hello = server_wire(sock, keys)
                 with ReplySender(wire, self._count) as replies:
                     while (header := frames.receive_header(wire)).kind != FrameKind.BYE:
                         caller.record_header(header)

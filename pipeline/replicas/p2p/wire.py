@@ -21,6 +21,7 @@ from typing_extensions import override
 
 from pipeline.cluster.channel import plain_address
 from pipeline.cluster.cipher import TAG_BYTES, Cipher
+from pipeline.cluster.noise import SessionKeys
 from pipeline.core.log import get_logger
 
 MAX_PIECES = 512  # per sendmsg call; Linux allows 1024
@@ -84,16 +85,14 @@ class Wire:
 
 
 class EncryptedWire(Wire):
-    """A connection with one key per direction; a record that fails authentication raises `RecordRejected`.
+    """A connection with one key per direction; a record that fails authentication raises `RecordRejected`."""
 
-    Args:
-        nonces: those of the handshake.
-    """
-
-    def __init__(self, sock: socket.socket, key: bytes, nonces: bytes, *, is_client: bool) -> None:
+    def __init__(self, sock: socket.socket, keys: SessionKeys, *, is_client: bool) -> None:
         super().__init__(sock)
-        client, server = (Cipher(key, direction, nonces, algorithm=AESGCM) for direction in (b"c", b"s"))
-        self._sends, self._receives = (client, server) if is_client else (server, client)
+        client = Cipher(keys.client, algorithm=AESGCM)
+        server = Cipher(keys.server, algorithm=AESGCM)
+        self._sends = client if is_client else server
+        self._receives = server if is_client else client
 
     @override
     def send(self, head: bytes, payload: Sequence[View | bytes]) -> int:
@@ -122,9 +121,9 @@ class EncryptedWire(Wire):
                 raise RecordRejected(str(error)) from None
 
 
-def client_wire(sock: socket.socket, key: bytes, nonces: bytes, hello: Hello) -> Wire:
+def client_wire(sock: socket.socket, keys: SessionKeys, hello: Hello) -> Wire:
     """Return the wire of an authenticated connection, which is encrypted if `hello` asks and it leaves this host."""
-    wire = EncryptedWire(sock, key, nonces, is_client=True)
+    wire = EncryptedWire(sock, keys, is_client=True)
     encrypt = hello.encrypt and leaves_host(sock)
     wire.send(_HELLO.pack(hello.sender, hello.generation, encrypt), ())
     try:
@@ -134,9 +133,9 @@ def client_wire(sock: socket.socket, key: bytes, nonces: bytes, hello: Hello) ->
     return wire if encrypt else Wire(sock)
 
 
-def server_wire(sock: socket.socket, key: bytes, nonces: bytes) -> tuple[Wire, Hello]:
+def server_wire(sock: socket.socket, keys: SessionKeys) -> tuple[Wire, Hello]:
     """Return the wire that the client has chosen, and its hello."""
-    wire = EncryptedWire(sock, key, nonces, is_client=False)
+    wire = EncryptedWire(sock, keys, is_client=False)
     data = bytearray(_HELLO.size)
     wire.receive_into(View(data))
     wire.send(_ACCEPTED, ())

@@ -36,9 +36,9 @@ KEY = b"k" * 32
 SECRET = "hf_abcdefghijklmnop"
 
 
-def pair(direction: bytes = b"c", nonces: bytes = b"n") -> tuple[Cipher, Cipher]:
+def pair() -> tuple[Cipher, Cipher]:
     """Return the sending and the receiving cipher of one direction."""
-    return Cipher(KEY, direction, nonces), Cipher(KEY, direction, nonces)
+    return Cipher(KEY), Cipher(KEY)
 
 
 @pytest.mark.parametrize("text", [b"", b"x", b"\0" * 100, os.urandom(100_000)], ids=len)
@@ -50,14 +50,7 @@ def test_encryption_round_trips(text: bytes) -> None:
         assert there.decrypt(ciphertext) == text
 
 
-def test_ciphertexts_differ_per_message_connection_and_direction() -> None:
-    ciphers = [Cipher(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
-    ciphertext = [cipher.encrypt(b"\0" * 64)[:-TAG_BYTES] for cipher in ciphers for _ in range(3)]
-    assert len(set(ciphertext)) == len(ciphertext) == 12
-    assert b"\0" * 8 not in b"".join(ciphertext)
-
-
-def test_modified_replayed_skipped_or_reflected_messages_are_rejected() -> None:
+def test_modified_replayed_or_skipped_messages_are_rejected() -> None:
     here, there = pair()
     first = here.encrypt(b"first")
     second = here.encrypt(b"second")
@@ -66,19 +59,10 @@ def test_modified_replayed_skipped_or_reflected_messages_are_rejected() -> None:
     for bad in (first[:-1] + bytes([first[-1] ^ 1]), bytes([first[0] ^ 1]) + first[1:], first[:10], b""):
         with pytest.raises(ValueError, match="changed"):
             pair()[1].decrypt(bad)
-    with pytest.raises(ValueError, match="changed"):
-        Cipher(KEY, b"s", b"n").decrypt(first)  # sent back to its sender
     _, there = pair()
     assert there.decrypt(first) == b"first"
     with pytest.raises(ValueError, match="changed"):
         there.decrypt(first)
-
-
-def test_a_message_from_another_connection_or_job_does_not_decrypt() -> None:
-    message = Cipher(KEY, b"c", b"n").encrypt(b"first")
-    for other in (Cipher(KEY, b"c", b"m"), Cipher(b"j" * 32, b"c", b"n")):
-        with pytest.raises(ValueError, match="changed"):
-            other.decrypt(message)
 
 
 @pytest.mark.integration

@@ -111,7 +111,7 @@ def test_a_stand_in_refuses_connections_once_its_service_has_ended(relay):
 
 
 def test_a_control_connection_is_one_tcp_connection_to_the_launchers_port(relay):
-    relay.hub.set_control_server(lambda sock: wire.accepted(sock, KEY, wire.admit(sock, KEY)).send({"hello": 1}))
+    relay.hub.set_control_server(lambda sock: wire.accepted(sock, wire.admit(sock, KEY)).send({"hello": 1}))
     control = relay.closed_later(client.connect_channel(str(CONTROL_SERVER), KEY, relay.client("a"), timeout_s=WAIT_S))
     assert control.sock.getpeername() == wire.split_address(relay.address)
     assert control.receive() == {"hello": 1}

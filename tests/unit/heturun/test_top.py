@@ -14,10 +14,11 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -33,6 +34,7 @@ from heturun.top.server import PageServer
 from heturun.top.table import render_lines, select_rows
 from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
+from pipeline.cluster.channel import OtherProtocol
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.live_stats import LiveStats
@@ -282,10 +284,10 @@ def test_discovery_finds_the_users_live_jobs_and_skips_dead_ones(tmp_path: Path)
         with pytest.raises(PermissionError):
             StatusClient(job._replace(key=bytes(32)))
         with (
-            closing(StatusClient(job._replace(cipher=None))) as older,
+            mock.patch("pipeline.cluster.channel.connect", side_effect=OtherProtocol),
             pytest.raises(UserError, match="another version"),
         ):
-            older.poll()
+            attach(None, [job])
 
 
 def test_unresponsive_process_is_not_polled_again() -> None:

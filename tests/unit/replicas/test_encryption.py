@@ -10,15 +10,15 @@ import threading
 import pytest
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from pipeline.cluster.channel import split_address
+from pipeline.cluster.noise import SessionKeys
 from pipeline.errors import GroupBroken
 from pipeline.replicas.p2p import frames, wire
 from pipeline.replicas.p2p.wire import RECORD_BYTES, EncryptedWire
 from tests.unit.replicas.test_p2p import KEY, averages, communicators, run_concurrently
 
+KEYS = SessionKeys(b"c" * 32, b"s" * 32)
 PATTERN = b"TOP?" * 8
 HANDSHAKE_BYTES = 64  # from the client
 HELLO_BYTES = 9 + 16
@@ -101,9 +101,9 @@ def test_flipped_byte_in_the_hello_fails_the_connection():
 def test_an_outsider_cannot_turn_encryption_off():
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        EncryptedWire(theirs, b"another key", b"nonces", is_client=True).send(bytes(9), ())
+        EncryptedWire(theirs, SessionKeys(bytes(32), bytes(32)), is_client=True).send(bytes(9), ())
         with pytest.raises(ConnectionError, match="changed, replayed or reordered"):
-            wire.server_wire(ours, KEY, b"nonces")
+            wire.server_wire(ours, KEYS)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_pieces_arrive_whole(sizes):
     received = [bytearray(4), bytearray(sum(sizes))]
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        client, server = (EncryptedWire(sock, KEY, b"nonces", is_client=sock is ours) for sock in (ours, theirs))
+        client, server = (EncryptedWire(sock, KEYS, is_client=sock is ours) for sock in (ours, theirs))
         run_concurrently(
             {
                 0: lambda: client.send(b"head", pieces),
@@ -124,12 +124,11 @@ def test_pieces_arrive_whole(sizes):
     assert received == [b"head", b"".join(pieces)]
 
 
-def test_records_are_aes_gcm_with_a_key_per_connection_and_direction():
-    for nonces, is_client in ((b"one", True), (b"one", False), (b"two", True)):
+def test_records_are_aes_gcm_with_a_key_per_direction():
+    for key, is_client in ((KEYS.client, True), (KEYS.server, False)):
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            EncryptedWire(ours, KEY, nonces, is_client=is_client).send(b"head", [b"body"])
+            EncryptedWire(ours, KEYS, is_client=is_client).send(b"head", [b"body"])
             sent = theirs.recv(100)
-        info = b"heturun control channel " + (b"c" if is_client else b"s")
-        aead = AESGCM(HKDF(SHA256(), 32, salt=nonces, info=info).derive(KEY))
+        aead = AESGCM(key)
         assert sent == aead.encrypt(bytes(12), b"head", None) + aead.encrypt(bytes(11) + b"\1", b"body", None)

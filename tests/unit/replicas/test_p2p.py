@@ -351,7 +351,9 @@ def frozen_peer() -> Iterator[str]:
             sock, _ = server.accept()
             stack.callback(sock.close)
             with contextlib.suppress(EOFError, OSError):  # the test may be over already
-                server_wire(sock, frames.p2p_key(KEY), admit(sock, frames.p2p_key(KEY)) or b"")
+                keys = admit(sock, frames.p2p_key(KEY))
+                if keys is not None:
+                    server_wire(sock, keys)
 
         threading.Thread(target=welcome, daemon=True).start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
