@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, cast
 
+import torch
 from torch import Tensor
 
 from pipeline.core.peers import Group
@@ -34,6 +35,7 @@ from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import MomentumPolicy
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.replicas.sections import InTurnMixer, SectionMixer, SectionReducer, SectionThreads, UntimedStats
 from pipeline.replicas.sync_driver import CommContext, MixStats
@@ -50,7 +52,7 @@ class Runtime:
 
     Attributes:
         background: a description of its jobs -> a new runner.
-        section_thread: the same for a section, whose job may be as long as a final average.
+        section_thread: the same for a section, whose job may be a whole blocking round or a final average.
         shared_memory_carrier: (endpoint, name) -> a new carrier; None if no other replica shares this host's memory.
     """
 
@@ -113,6 +115,7 @@ class ReplicaOptions:
         replans: whether the job runs under --replan, where replicas often start with the same state or base model.
         norm: whether the gradients' norm rescales them.
         uneven: whether batches of equal size may have different loss normalisers.
+        min_overlapped_bytes: a blocking round of smaller weights does not repay a thread, and runs inline.
     """
 
     timeout_s: float
@@ -126,6 +129,7 @@ class ReplicaOptions:
     uneven: bool = True
     scales_loss: bool = False
     replans: bool = False
+    min_overlapped_bytes: float = MIN_SLICE_BYTES
     consensus_every: int = 0
     first_logs: bool = False  # whether a pipeline's first worker has the loss, as in the V placement
 
@@ -288,7 +292,13 @@ class ReplicaBuilder:
         on_device = mixes_on_device(self.options.replica_transport, sync)
         pushes = pushes_early(sync, norm=self.options.norm)
         waits = sync.timing == "blocking" and not self._receives and not pushes
-        background = InlineRunner() if waits else self.runtime.background("mixing in the background")
+        averages_weights = declares(sync, "borrows_weights") and not sync.uses_servers and not on_device
+        overlaps = waits and averages_weights and self._may_overlap(section)
+        background: BackgroundRunner = InlineRunner()
+        if overlaps:
+            background = self.runtime.section_thread("mixing")
+        elif not waits:
+            background = self.runtime.background("mixing in the background")
         make: Callable[..., Mixer] = ReceivingMixer if self._receives else Mixer
         if waits and declares(sync, "borrows_weights"):
             make = DirectMixer
@@ -307,4 +317,11 @@ class ReplicaBuilder:
             now=self.runtime.now,
             settle=self.transport.settle if on_device else lambda: None,
             health=health,
+            overlaps=overlaps,
+            prefetches=averages_weights and section.weights.device.type == "cuda",
         )
+
+    def _may_overlap(self, section: SectionParts) -> bool:
+        """Whether a blocking round may run beside the actions that do not need its result."""
+        is_large = section.vector.weights * torch.float32.itemsize >= self.options.min_overlapped_bytes
+        return is_large and len(self.sections) == 1 and "gradients" not in section.sync.acts_on

@@ -13,6 +13,7 @@ from typing import Protocol
 from torch import Tensor
 
 from pipeline.core.peers import Peer
+from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.protocol import BaseSynchroniser
 
@@ -35,9 +36,21 @@ class Carrier(Protocol):
     ) -> Tensor:
         """Return the mean of the members' x, (n,), as a new tensor on x's device.
 
-        It is summed in the order of `members`, in at least float32, divided, and rounded to x's dtype once, so all
-        members and all carriers get the same bits. `part` tells apart several tensors of one round.
+        It is summed in at least float32, divided, and rounded to x's dtype once, and all members get the same bits. TCP
+        and shared memory sum within each host first; NCCL sums in the order of `members`. `part` tells apart several
+        tensors of one round.
         """
+
+    def average_slices(
+        self,
+        vector: SlicedVector,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> None:
+        """Write what `average` returns to `vector`, with buffers for only a few slices; for two or more members."""
 
     def broadcast_from(
         self,

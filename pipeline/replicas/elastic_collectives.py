@@ -207,6 +207,8 @@ class ElasticCollectives:
         self.welcome = client.hello()
         event_log.note("welcome", late=self.welcome.late)
         self.joined_late = self.welcome.late
+        if world.placement.is_rectangle:  # else the replicas of a section are not known yet
+            self._locate_replicas()
         if make_synchroniser(self.settings).uses_servers:
             self._find_servers(key)
         self._leader = world.rank_of(min(client.live, default=0), 0)  # pipeline 0 may have been lost before
@@ -219,7 +221,12 @@ class ElasticCollectives:
     def hold(self, sections: Sections) -> None:
         """Open an endpoint for each of this worker's sections, in a job whose pipelines are unequal."""
         self.elastic_group.hold(sections, self._make_p2p)
+        self._locate_replicas()
         self._share_out_servers()
+
+    def _locate_replicas(self) -> None:
+        for endpoint in self.elastic_group.endpoints:
+            endpoint.p2p.hosts = self._hosts_of(endpoint)
 
     @property
     def is_leader(self) -> bool:

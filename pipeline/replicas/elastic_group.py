@@ -22,10 +22,11 @@ from pipeline.core.agreement import Record, decode_record, encode_record
 from pipeline.core.peers import Group, Peer, endpoint_in, returning_server, server
 from pipeline.core.sections import Sections
 from pipeline.replicas.p2p.frames import SentBytes
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
-from pipeline.replicas.sync_driver import MIN_SLICE_BYTES, CommContext, Groups, MixStats
+from pipeline.replicas.sync_driver import CommContext, Groups, MixStats
 from pipeline.report.event_log import EventLog
 from pipeline.sync.protocol import Slice
 

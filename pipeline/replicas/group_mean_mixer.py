@@ -1,6 +1,6 @@
 """The mixer of plain partial reduce and matched AD-PSGD on CPUs, whose round is one blocking average of the weights.
 
-It averages small weights in place, and large ones slice by slice, writing them only once all means have arrived. Under
+It averages small weights in place; large ones are written only once the means of all slices have arrived. Under
 partial reduce it also hides the coordinator's round trip behind a backward pass that is about as short:
 
     short backward    F  J B  U W X        the reply arrives during B; partners wait for B, which costs them little
@@ -77,7 +77,7 @@ class GroupMeanMixer(DirectMixer):
     @override
     def _start(self) -> None:
         context = self._comm_context
-        if not self._weights.is_one_buffer:
+        if self.overlaps or not self._weights.is_one_buffer:
             super()._start()
             return
         asked = self._asked
@@ -103,11 +103,9 @@ class GroupMeanMixer(DirectMixer):
         """Replace x with the group's mean; if that raises, x is unchanged."""
         context = self._comm_context
         carrier = context.carrier
-        slices = context.slices_of(x)
-        if isinstance(carrier, SharedMemoryCarrier) and len(slices) == 1:
+        if isinstance(carrier, SharedMemoryCarrier) and x.nbytes <= context.min_slice_bytes:
             carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
             return
-        means = list(context.slice_means(group, x))
+        mean = context.average(group, x)
         with self._guard:
-            for each, mean in zip(slices, means, strict=True):
-                each.copy_(mean)
+            x.copy_(mean)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from contextlib import suppress
 from math import isfinite
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,7 +23,8 @@ from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 logger = get_logger(__name__)
 
 COORDINATES = 1024  # about as many weights are sampled for distances
-HISTORY_SIZE, MIN_HISTORY = 32, 2  # rounds that a distance is compared with
+HISTORY_SIZE = 32  # rounds that a distance is compared with
+MIN_HISTORY = 2
 JUMP = 100.0  # times the largest of their distances
 NEGLIGIBLE = 0.1  # of the norm of the weights
 
@@ -30,6 +32,13 @@ NEGLIGIBLE = 0.1  # of the norm of the weights
 def all_finite(x: Tensor) -> bool:
     """Return whether `x` has no NaN or infinity. The sum is the cheaper test, but it may overflow."""
     return isfinite(x.sum()) or bool(x.isfinite().all())
+
+
+class Measures(NamedTuple):
+    """A sample of the weights, and (3,) `values`: their sum, the distance from the last sample, and its norm."""
+
+    sample: Tensor
+    values: Tensor
 
 
 class ReplicaHealth:
@@ -77,20 +86,32 @@ class ReplicaHealth:
         """
         return x if self.may_share(x) or not self.stay_out() else torch.zeros_like(x)
 
-    def before_round(self, x: Tensor, step: int) -> Tensor:
-        """Return `screen(x)` for the weights after update `step`, and warn if they have jumped."""
+    def measure(self, x: Tensor) -> Measures | None:
+        """Compute what `before_round` judges, without waiting for a GPU; None if the checks are off."""
         if self._client is None:
-            return x
+            return None
         sample = self._sample(x)
-        updates = max(1, step - self._step)
         last = sample if self._last is None else self._last
-        measures = x[: self._weights].sum().float(), torch.dist(sample, last), torch.linalg.vector_norm(last)
-        total, distance, norm = torch.stack(measures).tolist()  # one wait for a GPU
+        values = [x[: self._weights].sum().float(), torch.dist(sample, last), torch.linalg.vector_norm(last)]
+        return Measures(sample, torch.stack(values))
+
+    def before_round(self, x: Tensor, step: int, measures: Measures | None = None) -> Tensor:
+        """Return `screen(x)` for the weights after update `step`, and warn if they have jumped.
+
+        Args:
+            measures: those of `x`, if they have been taken.
+        """
+        measures = measures or self.measure(x)
+        if self._client is None or measures is None:
+            return x
+        total, distance, norm = measures.values.tolist()  # one wait, if they are on a GPU
         if not isfinite(total) and not self.may_share(x):
             return self.screen(x)
-        self._last = sample
+        is_first = self._last is None
+        updates = max(1, step - self._step)
+        self._last = measures.sample
         self._step = step
-        if last is not sample and not self._client.fenced:
+        if not is_first and not self._client.fenced:
             usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
             if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
                 logger.warning(

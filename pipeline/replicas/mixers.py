@@ -3,6 +3,9 @@
 A blocking round replaces the weights x by its result. If training went on during the round, the correction (result - x)
 is added to the current weights instead. The corrections of a group cancel, so the mean over replicas is preserved. A
 round that fails because a group broke or this pipeline was declared lost leaves the weights unchanged.
+
+On a GPU, the weights start for the host right behind the update. One wait then tells a round that the update is
+complete, that the weights are finite, and that their first slices can be sent.
 """
 
 from __future__ import annotations
@@ -10,9 +13,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from functools import partial
+from math import inf
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -24,13 +28,13 @@ from pipeline.core.peers import Group, Peer
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
+from pipeline.replicas.health import NO_CHECKS, Measures, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, UNGUARDED, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import BaseSynchroniser
-from pipeline.sync.timing import TIMINGS, MixOp, MixPoint
+from pipeline.sync.timing import TIMINGS, MixOp, MixPoint, until_needed
 
 
 class FlatWeights(Protocol):
@@ -44,6 +48,25 @@ class FlatWeights(Protocol):
     def add(self, delta: Tensor) -> None: ...
 
 
+class _Prefetch:
+    """The copies to the host with which a round on a GPU begins: the health's measures, then the weights."""
+
+    def __init__(self, x: Tensor, context: CommContext, health: ReplicaHealth) -> None:
+        self._measures = health.measure(x)
+        if self._measures is not None:
+            self._download = context.communicator.copier.download([self._measures.values])
+        self.vector = context.sliced(x)
+        self.vector.prefetch()
+
+    def wait(self) -> Measures | None:
+        """Wait for the update and the first slices, and return the measures in host memory."""
+        self.vector.wait_for_head()
+        if self._measures is None:
+            return None
+        (values,) = self._download.wait()
+        return self._measures._replace(values=values)
+
+
 class Mixer:
     """Mixes the weights of one stage with those of its replicas.
 
@@ -54,6 +77,9 @@ class Mixer:
         early: creates the sender that pushes gradients to parameter servers during the backward pass.
         settle: waits until the pipeline's launched transfers are complete; called before a group is requested.
         health: checks the weights before other replicas get them.
+        overlaps: a blocking round runs in `background` until `wait_for_staleness`, which the executor calls before the
+            new weights are needed.
+        prefetches: the weights are on a GPU, and rounds average them as they are, through the host.
 
     Attributes:
         step: the number of updates so far; a synchroniser's steps count from 1.
@@ -72,7 +98,11 @@ class Mixer:
         now: Callable[[], float] = perf_counter,
         settle: Callable[[], object] = lambda: None,
         health: ReplicaHealth = NO_CHECKS,
+        overlaps: bool = False,
+        prefetches: bool = False,
     ) -> None:
+        self.overlaps = overlaps
+        self._prefetches = prefetches
         self._settle = settle
         self._health = health
         self._weights = weights
@@ -82,7 +112,7 @@ class Mixer:
         self._background = background
         self._momentum = momentum or KeepMomentum()
         self._now = now
-        self._policy = TIMINGS[sync.timing]
+        self._policy = until_needed if overlaps else TIMINGS[sync.timing]
         self.step = 0
         self._rate = 0.0  # of the last update
         self._early = None if early is None else early(self._send_early)
@@ -91,10 +121,10 @@ class Mixer:
         self._x = weights.read()  # the input of a round
         self._result: Tensor | None = None
         self._round: Future[None] | None = None
+        self._ready_at = -inf  # when a blocking round last found its update complete
+        self._grouped_at = -inf  # and when it had its group
         self._lock = threading.Lock()
-        self._published: Tensor | None = (
-            None  # published to peers: the last mix action's weights plus later corrections
-        )
+        self._published: Tensor | None = None  # for peers: the last mix action's weights plus later corrections
         self._correction: Tensor | None = None  # not yet applied to the weights
         self._since = 0  # the step of the oldest pending correction
         self._handlers: dict[MixOp, Callable[[], object]] = {
@@ -113,7 +143,9 @@ class Mixer:
     # --- called by the executor
 
     def wait_for_staleness(self, microbatch: int) -> None:
-        if self._sync.needs_refresh(microbatch):
+        if self.overlaps:
+            self._carry_out_timed(MixPoint.DRAIN)
+        elif self._sync.needs_refresh(microbatch):
             started = self._now()
             self._carry_out(MixPoint.DRAIN)
             if self._sync.needs_refresh(microbatch):  # otherwise the drained round was enough
@@ -148,9 +180,7 @@ class Mixer:
             self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
     def mix(self) -> None:
-        started = self._now()
-        self._carry_out(MixPoint.MIX)
-        self._comm_context.stats.add_time(mixing_s=self._now() - started)
+        self._carry_out_timed(MixPoint.MIX)
 
     def drain(self) -> None:
         """Wait until no round is running and all corrections are applied."""
@@ -166,6 +196,14 @@ class Mixer:
         for move in self._policy(moment, self._round is not None and not self._round.done()):
             self._handlers[move]()
 
+    def _carry_out_timed(self, moment: MixPoint) -> None:
+        """Count the time as waiting until a blocking round has its group, and as mixing from then on."""
+        started = self._now()
+        self._carry_out(moment)
+        started = max(started, self._ready_at)  # until then a GPU was computing
+        grouped = max(started, self._grouped_at)
+        self._comm_context.stats.add_time(waiting_s=grouped - started, mixing_s=self._now() - grouped)
+
     def _run_inline(self, generator: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
         """Run a communication generator inline and adopt its result."""
         x = self._health.screen(self._read_weights())
@@ -178,15 +216,17 @@ class Mixer:
 
     def _ask(self) -> None:
         """Request the group for the next update."""
+        self._asked = None
         scope = self._sync.scope(self.step + 1)
-        grouped = scope is not None and self._sync.partners != "none"
-        if grouped:
-            self._settle()
-        if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # the host runs ahead of the GPU
-            self._comm_context.communicator.waiter.wait_stream(
-                torch.cuda.current_stream(self._x.device), "a backward pass"
-            )
-        self._asked = self._comm_context.groups.ready(self.step + 1, scope or "") if grouped else None
+        if scope is None or self._sync.partners == "none":
+            return
+        self._settle()
+        if self._sync.partners == "partial" and self._x.is_cuda:  # the host runs ahead of the GPU
+            if self._prefetches:
+                return  # the round asks, once it has waited for the update
+            stream = torch.cuda.current_stream(self._x.device)
+            self._comm_context.communicator.waiter.wait_stream(stream, "a backward pass")
+        self._asked = self._comm_context.groups.ready(self.step + 1, scope)
 
     def _meet(self) -> None:
         if self._asked is not None:
@@ -203,7 +243,21 @@ class Mixer:
         if scope is None:
             return
         x = self._read_weights()
-        self._round = self._background.start(lambda: self._run_round(x, step, rate, scope, asked))
+        context = self._round_context()
+        run = partial(self._run_round, x, step, rate, scope, asked)
+        if not self._prefetches:
+            self._round = self._background.start(partial(run, context))
+            return
+        prefetch = _Prefetch(x, context, self._health)
+
+        def run_prefetched() -> None:
+            with closing(prefetch.vector):
+                run(replace(context, prefetched=prefetch.vector), prefetch.wait())
+
+        self._round = self._background.start(run_prefetched)
+
+    def _round_context(self) -> CommContext:
+        return self._comm_context
 
     def _read_weights(self) -> Tensor:
         """Return a copy of the weights, in a reused buffer unless peers may be reading it."""
@@ -215,27 +269,38 @@ class Mixer:
             self._weights.read_into(self._x)
         return self._x
 
-    def _run_round(self, x: Tensor, step: int, rate: float, scope: str, asked: Future[Group] | None) -> None:
+    def _run_round(
+        self,
+        x: Tensor,
+        step: int,
+        rate: float,
+        scope: str,
+        asked: Future[Group] | None,
+        context: CommContext,
+        measures: Measures | None = None,
+    ) -> None:
+        blocks = self._sync.timing == "blocking"
+        if blocks and self._prefetches:
+            self._ready_at = self._now()
+        x = self._health.before_round(x, step, measures)
         group = None
-        x = self._health.before_round(x, step)
         if self._sync.partners != "none":
             try:
-                group = self._comm_context.record_group(asked or self._comm_context.groups.ready(step, scope))
+                group = context.record_group(asked or context.groups.ready(step, scope))
             except DEFERRED_ERRORS:
                 return
-        result = self._drive_round(self._sync.mix(x, step, group, learning_rate=rate))
+        if blocks and (self.overlaps or self._prefetches):
+            self._grouped_at = self._now()
+        # A blocking round may change the synchroniser's state in place; a joining replica must not copy half of it.
+        guard = self._guard if blocks else UNGUARDED
+        result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), context, guard=guard)
         if result is None or result is x:
             return
         self._health.after_round(result)
-        if self._sync.timing == "blocking":
+        if blocks:
             self._result = result
         else:
             self._add(result.sub_(x), step)
-
-    def _drive_round(self, generator: CommGenerator[Tensor]) -> Tensor | None:
-        """A blocking round may change the synchroniser's state in place; a joining replica must not copy half of it."""
-        guard = self._guard if self._sync.timing == "blocking" else UNGUARDED
-        return drive_generator(generator, self._comm_context, guard=guard)
 
     def _finish(self) -> None:
         if self._round is not None:
@@ -266,9 +331,9 @@ class Mixer:
     def _raise_error(self) -> None:
         """Raise the error of the last round, if it has ended with one."""
         if self._round is not None and self._round.done():
-            generator = self._round
+            ended = self._round
             self._round = None
-            generator.result()
+            ended.result()
 
     def _add(self, delta: Tensor, step: int) -> None:
         """Record a correction: peers see it at once, and the weights get it at the next mix action."""
@@ -301,10 +366,10 @@ class Mixer:
         with self._lock:
             if self._published is None or not self._health.may_share(self._published):
                 return None
-            given, delta = self._sync.answer(self._published, payload, stream)
+            reply, delta = self._sync.answer(self._published, payload, stream)
             self._add_locked(delta, self.step)
         self._comm_context.stats.record_group(2, (self._comm_context.pipeline, peer))
-        return given
+        return reply
 
 
 class ReceivingMixer(Mixer):
@@ -344,15 +409,14 @@ class DirectMixer(Mixer):
         self._x = self._x.new_empty(0)
 
     @override
-    def mix(self) -> None:
-        super().mix()
+    def _adopt(self) -> None:
+        super()._adopt()
         if not self._sync.uses_servers and self._sync.scope(self.step + 1) is None:  # rare rounds keep no buffers
             self._comm_context.communicator.memory.clear()
 
     @override
-    def _drive_round(self, generator: CommGenerator[Tensor]) -> Tensor | None:
-        context = self._comm_context if self._weights.is_one_buffer else replace(self._comm_context, overwrites=True)
-        return drive_generator(generator, context, guard=self._guard)
+    def _round_context(self) -> CommContext:
+        return self._comm_context if self._weights.is_one_buffer else replace(self._comm_context, overwrites=True)
 
     @override
     def _read_weights(self) -> Tensor:

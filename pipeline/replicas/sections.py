@@ -116,6 +116,8 @@ class SectionMixer:
         in_turn: mix on the calling thread, last section first.
     """
 
+    overlaps = False
+
     def __init__(
         self,
         mixers: Sequence[Mixer | NullMixer],

@@ -3,21 +3,19 @@
 generator  ── request (average, exchange, ask servers ...) ──►  CommContext: coordinator and peer-to-peer I/O
            ◄── reply, or a recoverable error ─────────────────
 
-A large vector is averaged one slice after another, so that the buffers of every carrier stay small. Each slice costs a
-network latency, which is why there are few. A mean does not depend on how its vector is sliced.
+A large vector is averaged in slices (`p2p/slices.py`), so that the buffers of every carrier stay small, and copying,
+sending and summing can overlap. A mean does not depend on how its vector is sliced.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
-from math import ceil
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
@@ -30,6 +28,7 @@ from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
 from pipeline.replicas.comm_overlap import IncomingVector
 from pipeline.replicas.p2p.communicator import Communicator
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES, SlicedGpuVector, SlicedVector, count_slices
 from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.sync.comm_ops import (
     AskServers,
@@ -51,10 +50,6 @@ T = TypeVar("T")
 DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
 
 UNGUARDED = nullcontext()
-NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
-MIN_SLICE_BYTES = 4 << 20
-MAX_SLICE_BYTES = 64 << 20
-PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
 
 
 class MixTotals(NamedTuple):
@@ -163,6 +158,7 @@ class CommContext:
         local_servers: if set, reaches the servers of this host through shared memory.
         min_slice_bytes: a vector up to this size is averaged whole; the same on all replicas.
         overwrites: an average may put the mean into its input's memory, and leaves garbage there if it fails.
+        prefetched: a vector that this round may average, and that is on its way to the host already.
     """
 
     groups: Groups
@@ -178,6 +174,7 @@ class CommContext:
     min_slice_bytes: int = MIN_SLICE_BYTES
     overwrites: bool = False
     workers: tuple[tuple[int, ...], ...] = ()
+    prefetched: SlicedVector | None = None
 
     @property
     def replica_context(self) -> ReplicaContext:
@@ -205,7 +202,7 @@ class CommContext:
         match request:
             case Average(group, x, part):
                 self._check_live()
-                return self._average(group, x, part)
+                return self.average(group, x, part)
             case Locate():
                 return self.replica_context
             case Join(step):
@@ -234,27 +231,25 @@ class CommContext:
                 self.stats.record_group(1 + len(partners), [self.pipeline, *partners])
         return received
 
-    def slices_of(self, x: Tensor) -> Sequence[Tensor]:
-        """Return the views in which x, (n,), is averaged."""
-        if x.nbytes <= self.min_slice_bytes or x.dim() != 1:
-            return (x,)
-        number = max(min(ceil(x.nbytes / self.min_slice_bytes), NUM_SLICES), ceil(x.nbytes / MAX_SLICE_BYTES))
-        return torch.split(x.detach(), ceil(len(x) / number))
-
-    def slice_means(self, group: Group, x: Tensor, part: int = 0) -> Iterator[Tensor]:
-        """Yield the group's mean of each of `slices_of(x)`, as a new tensor; raises as `Carrier.average`."""
+    def average(self, group: Group, x: Tensor, part: int = 0) -> Tensor:
+        """Return the group's mean of x, (n,); raises as `Carrier.average`."""
         carrier: Carrier = self.carrier or self.communicator
-        for number, each in zip(count(part, PARTS_PER_SLICE), self.slices_of(x), strict=False):
-            yield carrier.average(each, group.members, group.round, part=number, generations=group.generations)
+        vector = self.prefetched
+        if vector is None or vector.x is not x:
+            if x.nbytes <= self.min_slice_bytes or x.dim() != 1 or len(group.members) == 1:
+                return carrier.average(x, group.members, group.round, part=part, generations=group.generations)
+            vector = self.sliced(x)
+        with closing(vector):
+            carrier.average_slices(vector, group.members, group.round, part=part, generations=group.generations)
+        return vector.result
 
-    def _average(self, group: Group, x: Tensor, part: int) -> Tensor:
-        means = self.slice_means(group, x, part)
-        if len(self.slices_of(x)) == 1:
-            return next(means)
-        result = x.detach() if self.overwrites else self._vector_like(x)
-        for target in self.slices_of(result):
-            target.copy_(next(means))
-        return result
+    def sliced(self, x: Tensor) -> SlicedVector:
+        """Return x, (n,), in the slices in which it is averaged. The caller must close it."""
+        p2p = self.communicator
+        count = count_slices(x.nbytes, self.min_slice_bytes)
+        if x.is_cpu:
+            return SlicedVector(x, p2p.memory, count=count, overwrites=self.overwrites)
+        return SlicedGpuVector(x, p2p.memory, p2p.copier, count=count, overwrites=self.overwrites)
 
     def _vector_like(self, x: Tensor) -> Tensor:
         return self.communicator.memory.like(x) if x.is_cpu else torch.empty_like(x)

@@ -21,6 +21,10 @@ from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 ALWAYS = repeat(True)
+_BESIDE_A_ROUND = frozenset(
+    {Op.LOAD, Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS, Op.RECV_TIED_WEIGHT, Op.RECV_NORM}
+    | {op for op in Op if op.traits.hop or op.traits.is_exchange}
+)
 
 
 def with_updates(order: Iterable[Action], ends_update: Callable[[int], bool], *, stages: int = 1) -> Program:
@@ -70,6 +74,30 @@ def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first
     if first_come:
         return _around_updates(order, before=(Op.JOIN,), after=(Op.WAIT, Op.MIX), due=due())
     return _before_last_backward(_around_updates(order, after=(Op.WAIT, Op.MIX), due=due()), Op.JOIN, due=due())
+
+
+def with_late_rounds(order: Iterable[Action]) -> Program:
+    """Wait for each round of mixing only before the first action that needs the newest weights.
+
+    Transfers, loads and backwards do not need them, nor do forwards that use a kept version, as under 2BW:
+
+        U5 W5 X5 RA9 L9 F9           ->  U5 W5 X5 RA9 L9 C9 F9
+        K5 U5 W5 X5 F6 B6 K7 U7      ->  K5 U5 W5 X5 F6 B6 C7 K7 U7
+    """
+    unfinished: Action | None = None
+    keeps_version = False
+    for action in order:
+        op = action.op
+        if unfinished is not None and op not in _BESIDE_A_ROUND and not (op is Op.FORWARD and keeps_version):
+            yield Action(Op.PACE, action.microbatch)
+            unfinished = None
+        yield action
+        if op is Op.MIX:
+            unfinished = action
+        elif op in (Op.KEEP_WEIGHTS, Op.DROP_WEIGHTS):
+            keeps_version = op is Op.KEEP_WEIGHTS
+    if unfinished is not None:
+        yield Action(Op.PACE, unfinished.microbatch)
 
 
 def with_pacing(order: Iterable[Action]) -> Program:

@@ -23,6 +23,7 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.schedules.orders import Program
+from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.cuda_timer import CudaTimer
@@ -103,12 +104,14 @@ class WeightMixer(Protocol):
 
     Attributes:
         step: the number of updates so far.
+        overlaps: whether `mix` only starts a blocking round, which `wait_for_staleness` completes.
     """
 
     step: int
+    overlaps: bool
 
     def wait_for_staleness(self, microbatch: int) -> None:
-        """Before a forward: block until the weights are fresh enough for it."""
+        """Before the newest weights are used: block until they are fresh enough."""
 
     def before_last_backward(self) -> None:
         """On a pipeline's only worker: note that one backward pass is all that remains before `request`."""
@@ -128,6 +131,8 @@ class WeightMixer(Protocol):
 
 class NoMixer:
     """The mixer of a stage that has no replicas, or shares only gradients with them."""
+
+    overlaps = False
 
     def __init__(self) -> None:
         self.step = 0
@@ -249,6 +254,8 @@ class Executor:
         """
         if self._clock is not None:
             self._clock.begin()
+        if self.mixer.overlaps:
+            program = with_late_rounds(program)
         self._run(program, self._training)
 
     @property

@@ -1,6 +1,8 @@
 """Timing policies: when a mixing round runs relative to the updates of its replica, as pure functions.
 
     blocking        B5 J5 U5 W5 X5              J: request a group    W: wait for it    X: start, finish, adopt
+    until needed    U5 X5  RA6 L6 C6 F6         the same round on a thread; C finishes and adopts it, right before
+                       '----------^             the first action that needs the new weights
     in background   U5 X5  F6 B6 U6 X6          X5 starts a round on a copy of the weights. The first X after its end
                        '------------^           adds (result - copy), which preserves the mean, and starts the next
     alongside       the same, but X6 waits for the round to end, so that every update has its own round
@@ -56,11 +58,24 @@ _BLOCKING: Mapping[MixPoint, tuple[MixOp, ...]] = MappingProxyType(
         MixPoint.DRAIN: (),
     }
 )
+_UNTIL_NEEDED: Mapping[MixPoint, tuple[MixOp, ...]] = MappingProxyType(
+    {
+        MixPoint.JOIN: (MixOp.ASK,),
+        MixPoint.WAIT: (),
+        MixPoint.MIX: (MixOp.START,),
+        MixPoint.DRAIN: (MixOp.FINISH, MixOp.ADOPT),
+    }
+)
 
 
 def blocking(point: MixPoint, running: bool) -> tuple[MixOp, ...]:
     """Make the next update wait for the round."""
     return _BLOCKING[point]
+
+
+def until_needed(point: MixPoint, running: bool) -> tuple[MixOp, ...]:
+    """Like `blocking`, but leave the round running; the mixer is drained before the new weights are used."""
+    return _UNTIL_NEEDED[point]
 
 
 def in_background(point: MixPoint, running: bool) -> tuple[MixOp, ...]:

@@ -1,6 +1,8 @@
 """Single components on the simulated GPU: RNN training, host copies for TCP, decoding, and waits with a deadline."""
 
 import threading
+from collections import Counter
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -16,15 +18,20 @@ from pipeline.hetero.throttled_transport import throttled
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.placement import Place
-from pipeline.replicas.background import ThreadRunner
+from pipeline.replicas.background import InlineRunner, ThreadRunner
+from pipeline.replicas.health import ReplicaHealth
+from pipeline.replicas.mixers import Mixer
 from pipeline.replicas.p2p import host_copies
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.tcp import TcpCommunicator
+from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.protocol import Part
+from pipeline.sync.timing import MixPoint
 from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
@@ -32,6 +39,7 @@ from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, classification_batch, run_threads
 from tests.simulated_gpu import counters, streams
+from tests.unit.replicas.test_mixer import Room, VirtualNetwork, Weights, step
 
 pytestmark = pytest.mark.xdist_group("simulated_gpu")
 GPU = torch.device("cuda", 0)
@@ -125,6 +133,65 @@ def test_tcp_copies_a_tensor_once_with_pinned_memory_on_a_side_stream(operation,
 def test_large_vectors_do_not_lock_host_memory():
     pcie, _ = simulated_gpu.run(_round_over_tcp, "average", 100_000)
     assert pcie == {"D2H pageable side": 200_000, "H2D pageable side": 200_000}
+
+
+def _mix_four_slices(timing, overlaps):
+    """Return the waits of a round between a GPU and a CPU, by thread, and the PCIe bytes."""
+    size = 70_000
+    p2ps = [TcpCommunicator(rank, b"0123456789abcdef", timeout_s=30, pin_memory=rank == 0) for rank in range(2)]
+    for p2p in p2ps:
+        p2p.set_peers({peer.pipeline: peer.address for peer in p2ps}, {}, 0)
+    replicas = [Weights(torch.arange(size, dtype=torch.float32).to(GPU)), Weights(torch.full((size,), 2.0))]
+    mixers = []
+    for rank, weights in enumerate(replicas):
+        groups = VirtualNetwork(Room(2), rank)
+        context = CommContext(groups, p2ps[rank], MixStats(), 0, rank, min_slice_bytes=size)
+        inline = timing == "blocking" and not overlaps
+        mixer = Mixer(
+            weights,
+            PartialReduce(timing=timing),
+            context,
+            guard=nullcontext(),
+            background=InlineRunner() if inline else ThreadRunner("mixing", longest_s=30),
+            health=ReplicaHealth(groups, weights=size),
+            overlaps=overlaps,
+            prefetches=rank == 0,
+        )
+        mixers.append(mixer)
+
+    def update_and_mix(rank):
+        step(mixers[rank], replicas[rank], 1.0)
+        mixers[rank].wait_for_staleness(0)
+        mixers[rank]._carry_out(MixPoint.DRAIN)
+
+    waiting = Counter()
+    host_wait = streams.host_wait
+
+    def note_thread(*arguments):
+        waiting[threading.current_thread().name] += 1
+        host_wait(*arguments)
+
+    streams.host_wait = note_thread
+    counters.pcie.clear()
+    threading.Thread(target=update_and_mix, args=(1,), daemon=True).start()
+    update_and_mix(0)
+    pcie = Counter()
+    for key, nbytes in counters.pcie.items():
+        pcie[key.split(" ", 1)[1]] += nbytes
+    waits = dict(waiting)
+    assert torch.equal(replicas[0].x.cpu(), torch.arange(size) / 2 + 2)
+    return waits, dict(pcie)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "timing, overlaps, thread",
+    [("blocking", False, "MainThread"), ("blocking", True, "mixing"), ("background", False, "mixing")],
+)
+def test_a_sliced_round_waits_twice_for_the_gpu_and_copies_on_side_streams(timing, overlaps, thread):
+    waits, pcie = simulated_gpu.run(_mix_four_slices, timing, overlaps)
+    assert waits == {thread: 2}
+    assert pcie == {"D2H pinned side": 280_000 + 12, "H2D pinned side": 280_000}
 
 
 def _copy_in_the_background():

@@ -16,6 +16,7 @@ from pipeline.core.peers import Peer
 from pipeline.replicas.nccl.handshake import MakePair, NcclRound, PairKey, PairTable
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import ALIGNED, stream_id
+from pipeline.replicas.p2p.slices import SlicedVector, part_of_slice
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.protocol import Layout, bytes_of, decode_layouts, dense, encode_layouts, layout_of
 
@@ -68,6 +69,19 @@ class NcclCarrier:
                         return mean
             self._note(problem)
         return self._p2p.average(x, members, round, part=part, generations=generations)
+
+    def average_slices(
+        self,
+        vector: SlicedVector,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> None:
+        """Average one slice after another, so that the receive buffers on the device stay small."""
+        for number, (x, result) in enumerate(zip(vector.inputs, vector.outputs, strict=True)):
+            result.copy_(self.average(x, members, round, part=part_of_slice(part, number), generations=generations))
 
     def _mean(self, nccl: NcclRound, x: Tensor, members: Sequence[int]) -> Tensor:
         """The mean in a scratch buffer, which holds garbage unless the verdicts are good.
@@ -160,7 +174,7 @@ class NcclCarrier:
 
 
 def _mean_into(parts: Sequence[Tensor], result: Tensor) -> None:
-    """Compute the same bits as TCP's `mean_of`. The divisor is a tensor: CUDA multiplies by a scalar's inverse."""
+    """Compute the same bits as `allreduce.mean_of`. The divisor is a tensor: CUDA multiplies by a scalar's inverse."""
     wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
     total = result if result.dtype == wide else torch.empty_like(result, dtype=wide)
     total.copy_(parts[0])

@@ -20,9 +20,9 @@ from torch import Tensor
 
 from pipeline.cluster.devices import gpu_vendor
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
-from pipeline.replicas.p2p.allreduce import Round
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of
+from pipeline.replicas.p2p.round import Round
 
 # Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
 FIRST_PART = 1 << 20

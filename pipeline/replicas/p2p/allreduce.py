@@ -1,13 +1,22 @@
-"""One round of averaging, from the view of one member.
+"""The average of a vector over a group, from the view of one member.
 
-two members, or small tensors    all send their whole tensor to all, and sum in member order
-otherwise                        reduce-scatter (member i sums chunk i), then all-gather
+    combine   the members of a host swap shares of a slice; each sums its share, and sends it to the other hosts
+    reduce    it adds the other hosts' sums in the order of the hosts, and divides by the number of members
+    spread    the members of a host swap the means of their shares
+
+    this thread      combine 0 | combine 1, reduce 0, spread 0 | combine 2, reduce 1, spread 1 | ...
+    sender threads             | encrypt and send 0            | encrypt and send 1            | ...
+    reader threads             | receive and decrypt 0         | receive and decrypt 1         | ...
+
+`routes.py` says who sends what. Every element is summed in the same order on all members, whatever slice or share it
+is in, so all get the same bits.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from concurrent import futures
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
@@ -15,138 +24,184 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from pipeline.errors import PeerLost
-from pipeline.replicas.p2p.frames import FrameKind, Header, View, view_of
-from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
-from pipeline.transport.buffer_pool import BufferPool
-from pipeline.transport.protocol import bytes_of
+from pipeline.replicas.p2p.frames import view_of
+from pipeline.replicas.p2p.round import Payloads, Round
+from pipeline.replicas.p2p.routes import Hosts, Routes, in_two_phases, plan_routes
+from pipeline.replicas.p2p.slices import SlicedVector, part_of_slice
 
-SMALL_BYTES = 1 << 16  # up to this size, one all-to-all exchange is faster than two phases
 BLOCK = 1 << 17  # elements
 NUMPY_BLOCK = 1 << 16
 
-
-class RoundSender(Protocol):
-    """The part of a `Communicator` that a round uses."""
-
-    pipeline: int
-    memory: BufferPool  # for results
-
-    def send(self, peer: int, header: Header, *payload: View | bytes) -> None: ...
-    def send_all(self, header: Header, payloads: Mapping[int, Sequence[View | bytes]]) -> None: ...
-    def is_disconnected(self, peer: int) -> bool: ...
+Spans = Mapping[int, Sequence[slice]]  # by peer
 
 
-class Round:
-    """The sends and receives of one member during one round.
+class HostRound(Protocol):
+    """How the members of one host reach each other: a `Round`, or a `SharedRound` in shared memory."""
+
+    def swap(self, payloads: Payloads, part: int) -> dict[int, Tensor]:
+        """Give each peer its payload, and return theirs as (bytes,) uint8."""
+
+    def confirm(self) -> None:
+        """Raise `GroupBroken` unless what the last `swap` returned has been valid until now."""
+
+
+@dataclass
+class _Slice:
+    """A slice under way. Sums travel as part `part` of the round, and means as the next one.
 
     Attributes:
-        generations: the members, in order, with their generations when the group was formed.
+        mean: of the whole slice; `share_mean` is the view of this member's share.
+        host_sum: of this member's share.
     """
 
-    def __init__(
-        self,
-        p2p: RoundSender,
-        mailbox: Mailbox,
-        number: int,
-        members: Mapping[int, int],
-        deadline: float,
-        *,
-        stream: int = 0,
-    ) -> None:
-        self._p2p = p2p
-        self._mailbox = mailbox
-        self.number = number
-        self.deadline = deadline
-        self.stream = stream
-        self.generations = members
-        self._members = tuple(members)
-        self._place = self._members.index(p2p.pipeline)
-        self._others = self._members[self._place + 1 :] + self._members[: self._place]  # staggers the first receiver
-
-    def mean(self, x: Tensor, part: int) -> Tensor:
-        """Return the mean of the members' x, (n,) in host memory."""
-        direct = len(self._members) == 2 or x.nbytes <= SMALL_BYTES
-        return self.exchange(x, part) if direct else self.scatter_gather(x, part)
-
-    def exchange(self, x: Tensor, part: int) -> Tensor:
-        """Average by sending the whole of x to every member."""
-        self.send_to_others(x, 2 * part)
-        theirs = dict(zip(self._others, self.collect(self._others, 2 * part, x), strict=True))
-        return mean_of([theirs.get(member, x) for member in self._members], self._p2p.memory.like(x))
-
-    def scatter_gather(self, x: Tensor, part: int) -> Tensor:
-        """Average by a reduce-scatter and an all-gather."""
-        result = self._p2p.memory.like(x)
-        chunks = dict(
-            zip(self._members, zip(split(x, self._members), split(result, self._members), strict=True), strict=True)
-        )
-        for member in self._others:
-            self.post(member, 2 * part + 1, chunks[member][1])
-        self.send_pieces({member: [view_of(chunks[member][0])] for member in self._others}, 2 * part)
-        mine, mean = chunks[self._p2p.pipeline]
-        theirs = dict(zip(self._others, self.collect(self._others, 2 * part, mine), strict=True))
-        mean_of([theirs.get(member, mine) for member in self._members], mean)
-        self.send_to_others(mean, 2 * part + 1)
-        targets = [chunks[member][1] for member in self._others]
-        for target, received in zip(targets, self.collect(self._others, 2 * part + 1, *targets), strict=True):
-            if received.data_ptr() != target.data_ptr():
-                target.copy_(received)
-        return result
-
-    def post(self, sender: int, part: int, target: Tensor) -> None:
-        """Have a sender's part received straight into `target`, unless it has arrived already."""
-        self._mailbox.post(PartKey(sender, self.number, part, self.stream), bytes_of(target))
-
-    def send_to_others(self, x: Tensor, part: int) -> None:
-        self.send_pieces(dict.fromkeys(self._others, (view_of(x),)), part)
-
-    def send_pieces(self, payloads: Mapping[int, Sequence[View | bytes]], part: int) -> None:
-        """Send each of these members its payload as part `part` of the round."""
-        self._p2p.send_all(self._header(FrameKind.PART, part), payloads)
-
-    def _header(self, kind: FrameKind, part: int) -> Header:
-        generation = self._mailbox.generation
-        return Header(kind, self._p2p.pipeline, generation, self.number, part, stream=self.stream)
-
-    def collect(self, senders: Sequence[int], part: int, *like: Tensor) -> list[Tensor]:
-        """Wait for a part from each sender, viewed with the dtype of `like` (one per sender, or one for all)."""
-        return [
-            shaped_like(memory, like[at % len(like)], f"pipeline {sender} sent in round {self.number}")
-            for at, (sender, memory) in enumerate(zip(senders, self.collect_bytes(senders, part), strict=True))
-        ]
-
-    def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
-        """Wait for a part from each sender, as (bytes,) uint8."""
-        keys = [PartKey(sender, self.number, part, self.stream) for sender in senders]
-        return self._mailbox.collect(keys, self.generations, deadline=self.deadline, probe=self._p2p.is_disconnected)
-
-    def peek(self, sender: int, part: int) -> Tensor | None:
-        """Return a sender's part if it has arrived, leaving it for `collect_bytes`."""
-        return self._mailbox.peek(PartKey(sender, self.number, part, self.stream))
-
-    def check(self, senders: Iterable[int]) -> None:
-        """Raise `GroupBroken` if one of these members is lost, or if a member has given the round up."""
-        self._mailbox.check([PartKey(sender, self.number, 0, self.stream) for sender in senders], self.generations)
-
-    def abort_round(self, lost: int) -> None:
-        """Tell the other members that pipeline `lost` broke the round, so that they stop waiting."""
-        header = self._header(FrameKind.ABORT, lost)
-        for member in self._others:
-            if member != lost:
-                with contextlib.suppress(PeerLost):
-                    self._p2p.send(member, header)
+    routes: Routes
+    part: int
+    mean: Tensor
+    share_mean: Tensor
+    host_sum: Tensor
+    sends: list[futures.Future[None]] = field(default_factory=list)
 
 
-def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
+class GroupAverage:
+    """One member's work in one average.
+
+    Args:
+        tcp: reaches the members on other hosts.
+        on_host: reaches those on this host.
+        part: tells apart several vectors of one round.
+    """
+
+    def __init__(self, vector: SlicedVector, hosts: Hosts, tcp: Round, on_host: HostRound, part: int) -> None:
+        self._vector = vector
+        self._hosts = hosts
+        self._tcp = tcp
+        self._on_host = on_host
+        self._part = part
+        self._num_members = len(tcp.generations)
+        self._under_way: dict[int, _Slice] = {}
+
+    def run(self) -> None:
+        """Write the mean of every slice to the vector. Afterwards nothing reads the vector, even after an error.
+
+        Raises:
+            GroupBroken: a member was lost.
+            PeerLost: a member did not answer before the deadline.
+        """
+        numbers = range(len(self._vector))
+        spread_lag = min(len(self._hosts) - 1, 2)  # one step for each phase between hosts
+        try:
+            for step in range(len(numbers) + spread_lag):
+                self._tcp.restart_clock()
+                if step in numbers:
+                    self._combine(step)
+                if step - 1 in numbers and len(self._hosts) > 1:
+                    self._reduce(self._under_way[step - 1])
+                if step - spread_lag in numbers:
+                    self._spread(step - spread_lag)
+        finally:
+            sends = [send for unfinished in self._under_way.values() for send in unfinished.sends]
+            running = [send for send in sends if not send.cancel()]
+            if running:
+                futures.wait(running)  # their sockets have the deadline
+
+    def _combine(self, number: int) -> None:
+        tcp = self._tcp
+        x = self._vector.read(number)
+        two_phases = in_two_phases(len(self._hosts), x.nbytes)
+        routes = plan_routes(self._hosts, tcp.pipeline, len(x), two_phases=two_phases)
+        part = 2 * part_of_slice(self._part, number)
+        mean = self._vector.buffer(number)
+        share_mean = mean[routes.shares[tcp.pipeline]]
+        host_sum = self._sum_over_host(x, routes, part, share_mean)
+        self._under_way[number] = current = _Slice(routes, part, mean, share_mean, host_sum)
+        if routes.returns_means:
+            for peer, spans in routes.sent.items():
+                if len(spans) == 1:
+                    tcp.post(peer, part + 1, share_mean[spans[0]])
+        self._send(current, host_sum, routes.sent, part)
+
+    def _sum_over_host(self, x: Tensor, routes: Routes, part: int, share_mean: Tensor) -> Tensor:
+        """Return the host's sum of this member's share. If there is no other host, put its mean in `share_mean`."""
+        me = self._tcp.pipeline
+        if len(self._hosts) == self._num_members:
+            return x
+        wide = torch.promote_types(x.dtype, torch.float32)
+        if len(routes.shares) == 1:
+            return x.to(wide)
+        share = x[routes.shares[me]]
+        payloads = {peer: (view_of(x[span]),) for peer, span in routes.shares.items() if peer != me}
+        received = self._on_host.swap(payloads, part)
+        terms = [share if peer == me else self._tcp.as_values(received[peer], peer, share) for peer in routes.shares]
+        if len(self._hosts) == 1:
+            total = mean_of(terms, share_mean)
+        else:
+            total = mean_of(terms, self._tcp.memory.take(len(share) * wide.itemsize).view(wide), divisor=1)
+        self._on_host.confirm()
+        return total
+
+    def _reduce(self, current: _Slice) -> None:
+        routes = current.routes
+        received = self._receive(routes.received, current.part, like=current.host_sum)
+        remaining = {peer: iter(sums) for peer, sums in received.items()}
+        for span, senders in routes.reduced:
+            sums = [next(remaining[sender]) if sender in remaining else current.host_sum[span] for sender in senders]
+            mean_of(sums, current.share_mean[span], divisor=self._num_members)
+        if routes.returns_means:
+            self._send(current, current.share_mean, routes.received, current.part + 1)
+
+    def _spread(self, number: int) -> None:
+        current = self._under_way[number]
+        routes = current.routes
+        if routes.returns_means:
+            for peer, means in self._receive(routes.sent, current.part + 1, like=current.mean).items():
+                for span, mean in zip(routes.sent[peer], means, strict=True):
+                    _copy(mean, current.share_mean[span])
+        if len(routes.shares) > 1:
+            peers = [peer for peer in routes.shares if peer != self._tcp.pipeline]
+            payloads = dict.fromkeys(peers, (view_of(current.share_mean),))
+            for peer, memory in self._on_host.swap(payloads, current.part + 1).items():
+                target = current.mean[routes.shares[peer]]
+                _copy(self._tcp.as_values(memory, peer, target), target)
+            self._on_host.confirm()
+        for send in current.sends:  # they may read the slice that the mean replaces
+            send.result()
+        self._vector.write(number, current.mean)
+        del self._under_way[number]
+
+    def _send(self, current: _Slice, values: Tensor, spans: Spans, part: int) -> None:
+        payloads = {peer: [view_of(values[span]) for span in spans[peer]] for peer in spans}
+        if len(self._vector) == 1:  # there is nothing to do meanwhile
+            self._tcp.send_pieces(payloads, part)
+        else:
+            current.sends += self._tcp.start_sending(payloads, part)
+
+    def _receive(self, spans: Spans, part: int, *, like: Tensor) -> dict[int, Sequence[Tensor]]:
+        """Wait for a frame from each of these peers, and return the values of its spans."""
+        peers = list(spans)
+        received: dict[int, Sequence[Tensor]] = {}
+        for peer, memory in zip(peers, self._tcp.collect_bytes(peers, part), strict=True):
+            lengths = [span.stop - span.start for span in spans[peer]]
+            values = self._tcp.as_values(memory, peer, like, sum(lengths))
+            received[peer] = (values,) if len(lengths) == 1 else torch.split(values, lengths)
+        return received
+
+
+def _copy(source: Tensor, target: Tensor) -> None:
+    """Copy unless it was received in place. NumPy's large copies are faster than torch's."""
+    if source.data_ptr() != target.data_ptr():
+        np.copyto(np.asarray(view_of(target)), np.asarray(view_of(source)))
+
+
+def mean_of(parts: Sequence[Tensor], result: Tensor, *, divisor: int | None = None) -> Tensor:
     """Write the mean of (n,) tensors to `result`: summed in order in at least float32, and rounded once.
 
-    `result` may be the first or the second part.
+    `result` may be the first or the second part. `divisor` replaces the number of parts, if these are sums themselves.
     """
-    if result.dtype in (torch.float32, torch.float64) and torch.get_num_threads() == 1:
-        _mean_in_numpy([part.numpy() for part in parts], result.numpy())
+    divisor = divisor or len(parts)
+    wide = torch.promote_types(result.dtype, torch.float32)
+    if result.dtype == parts[0].dtype == wide and torch.get_num_threads() == 1:
+        _mean_in_numpy([part.numpy() for part in parts], result.numpy(), divisor)
         return result
-    wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
     for start in range(0, result.numel(), BLOCK):  # in blocks, so that the division finds the sum in the cache
         first, *rest = (part[start : start + BLOCK].to(wide) for part in parts)
         block = result[start : start + BLOCK]
@@ -154,33 +209,23 @@ def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
         torch.add(first, rest[0], out=total)
         for part in rest[1:]:
             total += part
-        total /= len(parts)
+        if divisor > 1:
+            total /= divisor
         if total is not block:
             block.copy_(total)
     return result
 
 
-def _mean_in_numpy(parts: Sequence[NDArray[Any]], result: NDArray[Any]) -> None:
+def _mean_in_numpy(parts: Sequence[NDArray[Any]], result: NDArray[Any], divisor: int) -> None:
     """Compute `mean_of` on one thread, where NumPy's cheaper calls allow blocks that fit the L2 cache."""
     first, second, *rest = parts
-    exact_inverse = len(parts).bit_count() == 1  # then a multiplication gives the bits of the slower division
-    scale, by = (np.multiply, 1 / len(parts)) if exact_inverse else (np.divide, len(parts))
     with np.errstate(all="ignore"):  # overflowed gradients are averaged too
         for start in range(0, len(result), NUMPY_BLOCK):
             block = slice(start, start + NUMPY_BLOCK)
             total = np.add(first[block], second[block], out=result[block])
             for part in rest:
                 total += part[block]
-            scale(total, by, out=total)
-
-
-def split(x: Tensor, members: Sequence[int]) -> list[Tensor]:
-    """Split x into one chunk per member, of nearly equal sizes."""
-    count = len(members)
-    return [x[x.numel() * at // count : x.numel() * (at + 1) // count] for at in range(count)]
-
-
-def shaped_like(memory: Tensor, like: Tensor, what: str) -> Tensor:
-    if memory.nbytes != like.nbytes:
-        raise ValueError(f"{what} {memory.nbytes} bytes, expected {like.nbytes}: the replicas' models differ")
-    return memory.view(like.dtype)
+            if divisor.bit_count() > 1:
+                total /= divisor
+            elif divisor > 1:  # a power of two: the faster multiplication gives the same bits
+                total *= 1 / divisor

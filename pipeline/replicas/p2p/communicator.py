@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from itertools import islice
 from time import monotonic
@@ -22,11 +23,14 @@ from torch import Tensor
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
-from pipeline.replicas.p2p.allreduce import Round
+from pipeline.replicas.p2p.allreduce import GroupAverage
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes, stream_id
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.mailbox import Mailbox
 from pipeline.replicas.p2p.packing import pack, unpack
+from pipeline.replicas.p2p.round import Payloads, Round
+from pipeline.replicas.p2p.routes import Hosts, by_host
+from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
@@ -66,6 +70,9 @@ class Communicator(ABC):
         pipeline: this replica's peer number.
         timeout_s: the deadline of every operation, measured by `now`.
         waiter: waits for copies from and to a GPU.
+
+    Attributes:
+        hosts: the host of each pipeline's replica, the same on all replicas; empty if each has its own.
     """
 
     def __init__(
@@ -85,9 +92,10 @@ class Communicator(ABC):
         self._handlers: dict[int, Handler] = {}  # by stream
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
-        self._open_rounds: dict[Round, tuple[Sequence[int], float]] = {}  # their members and start, oldest first
+        self.hosts: Sequence[str] = ()
+        self._open_rounds: list[Round] = []  # oldest first
         self.waiter = waiter
-        self._copier = HostCopier(waiter)
+        self.copier = HostCopier(waiter)
 
     # implemented by the network layer
 
@@ -99,10 +107,15 @@ class Communicator(ABC):
             PeerLost: the peer accepted no data before the deadline.
         """
 
-    def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
+    def send_all(self, header: Header, payloads: Payloads) -> None:
         """Send each peer one frame, and return when all have left; raises as `send`."""
         for peer, payload in payloads.items():
             self.send(peer, header, *payload)
+
+    def start_sending(self, header: Header, payloads: Payloads) -> list[Future[None]]:
+        """Like `send_all`, but it may return earlier, with the futures of the frames that have yet to leave."""
+        self.send_all(header, payloads)
+        return []
 
     @abstractmethod
     def is_disconnected(self, peer: Peer) -> bool:
@@ -151,7 +164,8 @@ class Communicator(ABC):
     ) -> Tensor:
         """Return the mean of the members' x as a new tensor, bit-identical on all members.
 
-        It is summed in the order of `members` in at least float32, divided, and rounded to x's dtype once.
+        It is summed in at least float32, first within each host and then over the hosts, both in the order of
+        `members`. Then it is divided by their number, and rounded to x's dtype once.
 
         Args:
             x: (n,) of a floating dtype, on any device; not modified.
@@ -165,10 +179,28 @@ class Communicator(ABC):
         """
         if tuple(members) == (self.pipeline,):
             return x.clone()
-        host = self._flat_on_host(x)
+        vector = SlicedVector(self._flat_on_host(x), self.memory)
+        self.average_slices(vector, members, round, part=part, generations=generations)
+        return self.copier.to_device(vector.result, x.device)
+
+    def average_slices(
+        self,
+        vector: SlicedVector,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> None:
+        """Write what `average` returns to the vector, working on several slices at a time; for two or more members."""
         with self.open_round(round, members, generations) as active:
-            mean = active.mean(host, part)
-        return self._copier.to_device(mean, x.device)
+            GroupAverage(vector, self.hosts_of(members), active, active, part).run()
+
+    def hosts_of(self, members: Sequence[int]) -> Hosts:
+        """Return the members that combine before they send. On a single host that would save no traffic."""
+        if self.hosts and len(hosts := by_host(members, self.hosts)) > 1:
+            return hosts
+        return tuple((member,) for member in members)
 
     def broadcast_from(
         self,
@@ -187,14 +219,14 @@ class Communicator(ABC):
                 active.send_to_others(host, 2 * part)
             return x.clone()
         with self.open_round(round, members, generations) as active:
-            (theirs,) = active.collect([root], 2 * part, x)
-        return self._copier.to_device(theirs, x.device)
+            (memory,) = active.collect_bytes([root], 2 * part)
+        return self.copier.to_device(active.as_values(memory, root, x), x.device)
 
     def _flat_on_host(self, x: Tensor) -> Tensor:
         """Return x as a contiguous (n,) tensor in host memory; raises ValueError if it is not flat."""
         if x.dim() != 1:
             raise ValueError(f"a tensor of shape {tuple(x.shape)} cannot be averaged: flatten it to (n,)")
-        (host,) = self._copier.to_host([x.detach() if x.requires_grad else x])
+        (host,) = self.copier.to_host([x.detach() if x.requires_grad else x])
         return host.contiguous()
 
     @contextlib.contextmanager
@@ -205,21 +237,21 @@ class Communicator(ABC):
         known = {member: self._mailbox.generation_of(member) for member in members}
         known[self.pipeline] = self._mailbox.generation
         expected = {member: (generations or known).get(member, known[member]) for member in members}
-        active = Round(self, self._mailbox, number, expected, self.now() + self.timeout_s, stream=stream)
+        active = Round(self, self._mailbox, number, expected, stream=stream)
         with self._mailbox.round(number, stream):
-            self._open_rounds[active] = members, self.now()
+            self._open_rounds.append(active)
             try:
                 yield active
             except GroupBroken as broken:
                 active.abort_round(broken.pipeline)
                 raise
             finally:
-                del self._open_rounds[active]
+                self._open_rounds.remove(active)
 
     def current_round(self) -> tuple[tuple[int, ...], float]:
-        """Return the members of the oldest open round, if any, and its age in seconds; safe to call from any thread."""
-        for members, began in self._open_rounds.copy().values():
-            return tuple(members), self.now() - began
+        """Return the members of the oldest open round, if any, and the seconds since its last progress; thread-safe."""
+        for active in self._open_rounds.copy():
+            return tuple(active.generations), self.now() - active.began
         return (), 0.0
 
     # exchanges and requests
@@ -245,16 +277,16 @@ class Communicator(ABC):
             return dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
         peers = list(payloads)
         with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as active:
-            active.send_pieces(self._pack_all(payloads), 0)
-            return dict(zip(peers, map(unpack, active.collect_bytes(peers, 0)), strict=True))
+            received = active.swap(self.pack_all(payloads), 0)
+        return {peer: unpack(memory) for peer, memory in received.items()}
 
     def _pack(self, payload: Payload) -> Pieces:
-        return pack(tuple(self._copier.to_host(payload)))
+        return pack(tuple(self.copier.to_host(payload)))
 
-    def _pack_all(self, payloads: Mapping[Peer, Payload]) -> dict[Peer, Pieces]:
+    def pack_all(self, payloads: Mapping[Peer, Payload]) -> dict[Peer, Pieces]:
         """Serialise each peer's payload; what several peers get is copied from the GPU and packed only once."""
         distinct = {id(payload): payload for payload in payloads.values()}
-        host = iter(self._copier.to_host([tensor for payload in distinct.values() for tensor in payload]))
+        host = iter(self.copier.to_host([tensor for payload in distinct.values() for tensor in payload]))
         packed = {key: pack(tuple(islice(host, len(payload)))) for key, payload in distinct.items()}
         return {peer: packed[id(payload)] for peer, payload in payloads.items()}
 

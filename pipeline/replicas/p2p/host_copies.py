@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -37,6 +37,24 @@ class PinnedPool(BufferPool):
         return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
 
 
+class Download(NamedTuple):
+    """Copies of GPU tensors in host memory, which are complete once the GPU has reached `event`."""
+
+    copies: Sequence[Tensor]
+    event: Any
+    waiter: DeviceWaiter
+
+    def wait(self) -> Sequence[Tensor]:
+        """Return the complete copies.
+
+        Raises:
+            PeerOverdue: the GPU did not finish before the deadline.
+        """
+        if not self.event.query():
+            self.waiter.wait_event(self.event, "computing and copying what is sent to other replicas")
+        return self.copies
+
+
 class HostCopier:
     """Moves one replica's tensors to and from the host; CPU tensors pass through. Any thread may call it."""
 
@@ -53,26 +71,36 @@ class HostCopier:
         on_gpu = {id(tensor): tensor for tensor in tensors if not tensor.is_cpu}
         if not on_gpu:
             return tensors
-        streams = {device: self._stream(device, "out") for device in {tensor.device for tensor in on_gpu.values()}}
-        for device, stream in streams.items():
-            stream.wait_stream(torch.cuda.current_stream(device))
-        copies = {}
-        for key, tensor in on_gpu.items():
+        copies: dict[int, Tensor] = {}
+        for device in {tensor.device for tensor in on_gpu.values()}:
+            on_device = [tensor for tensor in on_gpu.values() if tensor.device == device]
+            copies.update(zip(map(id, on_device), self.download(on_device).wait(), strict=True))
+        return [copies.get(id(tensor), tensor) for tensor in tensors]
+
+    def download(self, tensors: Sequence[Tensor], stream: Any = None) -> Download:
+        """Start copying tensors of one GPU to the host.
+
+        Args:
+            stream: a side stream that has waited for their values; by default they follow the current stream.
+        """
+        if stream is None:
+            stream = self.stream(tensors[0].device, "out")
+            stream.wait_stream(torch.cuda.current_stream(tensors[0].device))
+        copies = []
+        for tensor in tensors:
             pins = tensor.nbytes <= MAX_PINNED_BYTES
             if not pins:  # a copy to pageable memory blocks, without a deadline
-                self._waiter.wait_stream(streams[tensor.device], "computing what is sent to other replicas")
-            with torch.cuda.stream(streams[tensor.device]):
+                self._waiter.wait_stream(stream, "computing what is sent to other replicas")
+            with torch.cuda.stream(stream):
                 host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=pins)
-                copies[key] = host.copy_(tensor.detach(), non_blocking=True)
-        for stream in streams.values():
-            self._waiter.wait_stream(stream, "computing and copying what is sent to other replicas")
-        return [copies.get(id(tensor), tensor) for tensor in tensors]
+                copies.append(host.copy_(tensor.detach(), non_blocking=True))
+        return Download(copies, stream.record_event(), self._waiter)
 
     def to_device(self, host: Tensor, device: torch.device) -> Tensor:
         """Return `host` on `device`, ready for the current stream; raises as `to_host`."""
         if device.type == "cpu":
             return host
-        stream = self._stream(device, "in")
+        stream = self.stream(device, "in")
         current = torch.cuda.current_stream(device)
         with torch.cuda.stream(stream):
             result = host.to(device, non_blocking=True)
@@ -83,7 +111,8 @@ class HostCopier:
             self._waiter.wait_stream(stream, "copying what other replicas sent")
         return result
 
-    def _stream(self, device: torch.device, direction: str) -> Any:
+    def stream(self, device: torch.device, direction: str) -> Any:
+        """Return the side stream for copies "out" of this GPU, or "in" to it."""
         if (device, direction) not in self._streams:
             self._streams.setdefault((device, direction), torch.cuda.Stream(device))  # type: ignore[no-untyped-call]
         return self._streams[device, direction]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from functools import partial
 
@@ -28,6 +28,7 @@ from pipeline.replicas.p2p.connections import IncomingConnection, OutgoingConnec
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes
 from pipeline.replicas.p2p.host_copies import PinnedPool
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
+from pipeline.replicas.p2p.round import Payloads
 from pipeline.replicas.p2p.rpc_connection import SocketRpcConnection
 from pipeline.replicas.p2p.wire import Hello, RecordRejected, Wire, server_wire
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
@@ -48,7 +49,7 @@ class TcpCommunicator(Communicator):
         encrypt: encrypt the connections that this endpoint opens to other hosts.
         on_broken: called on a reader thread with a pipeline whose connection broke.
         pin_memory: receive into pinned buffers, for a replica on a GPU.
-        parallel_sends: use a sender thread per peer. It needs idle cores, which a replica that trains on CPUs lacks.
+        parallel_sends: `send_all` uses a thread per peer. That needs idle cores, which a replica on CPUs lacks.
         waiter: waits for copies from and to a GPU.
     """
 
@@ -193,28 +194,33 @@ class TcpCommunicator(Communicator):
             self._mailbox.cut(peer, link.generation, own)
 
     @override
-    def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
+    def send_all(self, header: Header, payloads: Payloads) -> None:
         """With `parallel_sends`, send large frames from a thread per peer, so that a slow link delays no other peer."""
         large = [peer for peer, payload in payloads.items() if sum(map(len, payload)) >= MIN_PARALLEL_BYTES]
         if len(large) < 2 or not self._parallel_sends:
             super().send_all(header, payloads)
             return
-        with self._lock:
-            if self._closed:
-                return
-            for peer in set(large[1:]) - self._senders.keys():
-                self._senders[peer] = SenderThread("p2p-sender")
-            sends = {
-                peer: self._senders[peer].submit(partial(self.send, peer, header, *payloads[peer]))
-                for peer in large[1:]
-            }
+        sends = self.start_sending(header, {peer: payloads[peer] for peer in large[1:]})
         try:
             for peer in [*(peer for peer in payloads if peer not in large), large[0]]:
                 self.send(peer, header, *payloads[peer])
         finally:
-            futures.wait(sends.values())  # they read the caller's memory; their sockets have the deadline
-        for send in sends.values():
+            futures.wait(sends)  # they read the caller's memory; their sockets have the deadline
+        for send in sends:
             send.result()
+
+    @override
+    def start_sending(self, header: Header, payloads: Payloads) -> list[futures.Future[None]]:
+        """Queue each frame for its peer's sender thread, which also encrypts it."""
+        sends: list[futures.Future[None]] = []
+        with self._lock:
+            if self._closed:
+                return sends
+            for peer, payload in payloads.items():
+                if peer not in self._senders:
+                    self._senders[peer] = SenderThread("p2p-sender")
+                sends.append(self._senders[peer].submit(partial(self.send, peer, header, *payload)))
+        return sends
 
     @override
     def is_disconnected(self, peer: int) -> bool:

@@ -1,7 +1,8 @@
 """The carrier between the elastic replicas of one host: shared memory where it can be used, and otherwise TCP.
 
-    average     two members, or small tensors    each posts its tensor, and sums all of them in member order
-                otherwise                        reduce-scatter, then all-gather, as over TCP
+    average     on one host, by two members      each posts its tensor, and sums all of them in member order
+                or of a small tensor
+                otherwise                        as over TCP (`p2p/allreduce.py`), with this host's swaps in memory
     exchange    payloads pass through the outbox a window at a time, so that it holds no further copy of the weights
 
 A group may mix members of this host with others, which need not use this carrier. See `round.py` for the protocol.
@@ -12,17 +13,18 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from itertools import count, islice
+from itertools import count
 from typing import Any
 
 from torch import Tensor
 
 from pipeline.core.peers import Peer
-from pipeline.replicas.p2p.allreduce import SMALL_BYTES, mean_of, shaped_like, split
+from pipeline.replicas.p2p.allreduce import GroupAverage, mean_of
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import LOOPBACK_BUFFER_BYTES, View, stream_id, view_of
-from pipeline.replicas.p2p.host_copies import HostCopier
-from pipeline.replicas.p2p.packing import pack, unpack
+from pipeline.replicas.p2p.packing import unpack
+from pipeline.replicas.p2p.routes import SMALL_BYTES
+from pipeline.replicas.p2p.slices import SlicedVector, part_of_slice
 from pipeline.replicas.shm.outbox import Pieces, copy_pieces
 from pipeline.replicas.shm.peers import LocalPeers
 from pipeline.replicas.shm.round import Reader, SharedRound, wait_for_readers
@@ -47,7 +49,6 @@ class SharedMemoryCarrier:
         self, p2p: Communicator, name: str, local: Collection[int], *, report: Callable[[str], object]
     ) -> None:
         self._p2p = p2p
-        self._copier = HostCopier(p2p.waiter)
         self._report = report
         self._reported = False
         self._peers = LocalPeers(p2p, f"outbox of {name}", local, self._note)
@@ -67,14 +68,32 @@ class SharedMemoryCarrier:
         """Return the mean of the members' x as a new tensor, with the same bits as over TCP."""
         if x.dim() != 1 or not x.numel() or self._peers.local.isdisjoint(members):
             return self._p2p.average(x, members, round, part=part, generations=generations)
-        host = self._copier.to_host([x.detach()])[0].contiguous()
+        (host,) = self._p2p.copier.to_host([x.detach()])
+        vector = SlicedVector(host, self._p2p.memory)
+        self.average_slices(vector, members, round, part=part, generations=generations)
+        return self._p2p.copier.to_device(vector.result, x.device)
+
+    def average_slices(
+        self,
+        vector: SlicedVector,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> None:
+        """Write what `average` returns to the vector."""
         with self._round(round, members, generations) as active:
-            if self._in_one_phase(host, members):
-                mean = mean_of(self._swap_whole(active, host, part), self._p2p.memory.like(host))
+            if not self._in_one_phase(vector.inputs[0], members):
+                hosts = (tuple(members),) if self._are_local(members) else self._p2p.hosts_of(members)
+                GroupAverage(vector, hosts, active.tcp, active, part).run()
+                return
+            for number in range(len(vector)):
+                active.tcp.restart_clock()
+                terms = self._swap_whole(active, vector.read(number), part_of_slice(part, number))
+                mean = mean_of(terms, vector.buffer(number))
                 active.confirm()
-            else:
-                mean = self._scatter_gather(active, host, part)
-        return self._copier.to_device(mean, x.device)
+                vector.write(number, mean)
 
     def average_in_place(
         self,
@@ -89,7 +108,7 @@ class SharedMemoryCarrier:
 
         The copy of x in the outbox serves to undo an unconfirmed mean. `guard` is held while x is being changed.
         """
-        if self._peers.local.isdisjoint(members) or not self._in_one_phase(x, members):
+        if not self._in_one_phase(x, members):
             mean = self.average(x, members, round, generations=generations)
             with guard:
                 x.copy_(mean)
@@ -98,7 +117,7 @@ class SharedMemoryCarrier:
             parts = self._swap_whole(active, x, 0)
             posted = active.posted()
             before = self._p2p.memory.like(x).copy_(x) if posted is None else posted.view(x.dtype)
-            parts[2:] = [before if each is x else each for each in parts[2:]]  # by then x holds a partial sum
+            parts[2:] = [before if part is x else part for part in parts[2:]]  # by then x holds a partial sum
             with guard:
                 try:
                     mean_of(parts, x)
@@ -107,41 +126,21 @@ class SharedMemoryCarrier:
                     x.copy_(before)
                     raise
 
+    def _are_local(self, members: Sequence[int]) -> bool:
+        """Whether all members are on this host, and so use a carrier like this one."""
+        return len(self._peers.local.intersection(members)) == len(members) - 1
+
     def _in_one_phase(self, x: Tensor, members: Sequence[int]) -> bool:
-        """Whether every member reads all of x. All members decide alike, also those that use TCP alone."""
-        if len(members) == 2 or x.nbytes <= SMALL_BYTES:
-            return True
-        return x.nbytes <= SMALL_ON_HOST_BYTES and len(self._peers.local.intersection(members)) == len(members) - 1
+        """Whether every member reads all of x; all members decide alike."""
+        return self._are_local(members) and (len(members) == 2 or x.nbytes <= SMALL_ON_HOST_BYTES)
 
     def _swap_whole(self, active: SharedRound, x: Tensor, part: int) -> list[Tensor]:
         """Give x to all members, and return all their tensors in member order."""
         members = list(active.tcp.generations)
         others = [member for member in members if member != self._p2p.pipeline]
         counted = 1.0 if x.nbytes <= SMALL_BYTES else 2 / len(members)  # as much as a network would carry
-        return self._in_order(active, active.swap(dict.fromkeys(others, (view_of(x),)), 2 * part, counted=counted), x)
-
-    def _scatter_gather(self, active: SharedRound, x: Tensor, part: int) -> Tensor:
-        members = list(active.tcp.generations)
-        result = self._p2p.memory.like(x)
-        chunks = dict(zip(members, split(x, members), strict=True))
-        means = dict(zip(members, split(result, members), strict=True))
-        mine = chunks.pop(self._p2p.pipeline)
-        mean = means.pop(self._p2p.pipeline)
-        for peer in means.keys() - active.linked.keys():
-            active.tcp.post(peer, 2 * part + 1, means[peer])
-        scattered = {peer: (view_of(chunk),) for peer, chunk in chunks.items()}
-        mean_of(self._in_order(active, active.swap(scattered, 2 * part), mine), mean)
-        active.confirm()
-        for peer, memory in active.swap(dict.fromkeys(means, (view_of(mean),)), 2 * part + 1).items():
-            if memory.data_ptr() != means[peer].data_ptr():
-                copy_pieces([view_of(_as_part(memory, means[peer], active, peer))], view_of(means[peer]))
-        active.confirm()
-        return result
-
-    @staticmethod
-    def _in_order(active: SharedRound, theirs: Mapping[int, Tensor], mine: Tensor) -> list[Tensor]:
-        members = active.tcp.generations
-        return [_as_part(theirs[member], mine, active, member) if member in theirs else mine for member in members]
+        received = active.swap(dict.fromkeys(others, (view_of(x),)), 2 * part, counted=counted)
+        return [active.tcp.as_values(received[member], member, x) if member in received else x for member in members]
 
     # --- broadcasts and exchanges
 
@@ -169,20 +168,13 @@ class SharedMemoryCarrier:
         """Each pair chooses for itself. Requests, which have no `number`, go over TCP."""
         if number is None or self._peers.local.isdisjoint(payloads):
             return self._p2p.exchange(payloads, stream, number, generations=generations)
-        packed = self._pack(payloads)
+        packed = self._p2p.pack_all(payloads)
         with self._round(number, sorted((self._p2p.pipeline, *payloads)), generations, stream_id(stream)) as active:
             remote = [peer for peer in payloads if peer not in active.linked]
             active.tcp.send_pieces({peer: packed[peer] for peer in remote}, 0)
             received = self._swap_in_windows(active, {peer: packed[peer] for peer in active.linked})
             received.update(zip(remote, active.tcp.collect_bytes(remote, 0), strict=True))
         return {peer: unpack(received[peer]) for peer in payloads}
-
-    def _pack(self, payloads: Mapping[Peer, Payload]) -> dict[Peer, Pieces]:
-        """Serialise each peer's payload; peers with the same payload get the same pieces."""
-        distinct = {id(payload): payload for payload in payloads.values()}
-        host = iter(self._copier.to_host([tensor for payload in distinct.values() for tensor in payload]))
-        packed = {key: pack(tuple(islice(host, len(payload)))) for key, payload in distinct.items()}
-        return {peer: packed[id(payload)] for peer, payload in payloads.items()}
 
     def _swap_in_windows(self, active: SharedRound, payloads: Mapping[Peer, Pieces]) -> dict[Peer, Tensor]:
         """Swap payloads of any lengths with linked peers, and return theirs in new memory."""
@@ -246,10 +238,6 @@ class SharedMemoryCarrier:
         if not self._reported:
             self._reported = True
             self._report(problem)
-
-
-def _as_part(memory: Tensor, like: Tensor, active: SharedRound, sender: int) -> Tensor:
-    return shaped_like(memory, like, f"pipeline {sender} sent in round {active.tcp.number}")
 
 
 def _window(pieces: Pieces, start: int, total: int) -> Pieces:

@@ -16,9 +16,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 from pipeline.errors import GroupBroken, PeerOverdue
-from pipeline.replicas.p2p.allreduce import Round
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import tensor_bytes
+from pipeline.replicas.p2p.round import Round
 from pipeline.replicas.shm.outbox import PHASES, POSTED, Label, Notice, Outbox, PeerOutbox, Pieces, Posting
 from pipeline.transport.shared_memory import SharedMemoryUnavailable
 

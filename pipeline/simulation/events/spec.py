@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import cycle, islice
 from typing import Any, Literal, NamedTuple
 
 from pipeline.core.sections import Partitions, Sections
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.replicas.sync_driver import MIN_SLICE_BYTES
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -46,6 +47,7 @@ class VirtualJob:
     Attributes:
         stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
         partitions: the blocks per worker of each pipeline, if the pipelines are unequal; `stages` is then the most.
+        host_pattern: the hosts of the pipelines, a letter each; it repeats if there are more pipelines.
         team: the number of pipelines that split every batch between them.
         interruptible: whether it follows the protocol of jobs with --checkpoint, whose segments may end early.
         ordered: whether transfers between stages follow NCCL's rules.
@@ -57,6 +59,7 @@ class VirtualJob:
     stages_per_worker: int = 1
     pipelines: int = 2
     partitions: Partitions = ()
+    host_pattern: str = "a"
     team: int = 1
     servers: int = 1
     server_replicas: int = 1
@@ -95,6 +98,11 @@ class VirtualJob:
     def sections(self) -> Sections:
         """The sections of unequal pipelines; empty if each stage is one."""
         return Sections.of(self.partitions)
+
+    @cached_property
+    def pipeline_hosts(self) -> tuple[str, ...]:
+        """The host of each pipeline, according to `host_pattern`."""
+        return tuple(islice(cycle(self.host_pattern), self.pipelines))
 
     def has_fault(self, kind: str) -> bool:
         return any(fault.kind == kind for fault in self.faults)

@@ -372,8 +372,13 @@ class VirtualWorker:
                 asks_early=self.run.rules.wait != "reference",
                 checks_finite=job.has_fault("diverged"),
                 norm=job.norm,
+                min_overlapped_bytes=self._min_overlapped_bytes(),
             ),
         )
+
+    def _min_overlapped_bytes(self) -> float:
+        """The stand-in weights count as large if they are sliced, or if whole batches can run beside a round."""
+        return 0 if schedule_of(self.job.schedule).delayed else self.job.min_slice_bytes
 
     def _make_nccl_carrier(self, endpoint: Endpoint) -> NcclCarrier:
         """Return the real carrier over virtual communicators, which fail only when a peer is lost."""

@@ -3,8 +3,12 @@
     w0 ══► w1    [ 3 MB of pipeline 0 ][ 3 MB of pipeline 1 ]      bytes / rate each, one after another
     w0 ──► w0    concurrent: memory bandwidth is not shared
 
-An average over n replicas is one event in which each member sends 2 (n - 1) / n of its bytes: to its neighbour in a
-ring, otherwise in equal parts to all members.
+An average is one event. In a ring of n replicas each sends 2 (n - 1) / n of its bytes to its neighbour. Elastic
+replicas combine within each host first (`replicas/p2p/routes.py`), so n counts hosts there, and each sends equal parts
+to all others. Their bytes also take the path through the host, which works on one slice while the link carries another:
+
+    path    [ 0 ][ 1 ][ 2 ][ 3 ]                     at the rates of `core/host_path.py`
+    link         [  0  ][  1  ][  2  ][  3  ]        the slower of the two, and one slice of the faster
 """
 
 from __future__ import annotations
@@ -12,9 +16,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
-from itertools import pairwise, product
+from itertools import pairwise, permutations, product
 from typing import NamedTuple
 
+from pipeline.core.host_path import MEASURED_HOST_PATH
+from pipeline.replicas.p2p.routes import in_two_phases
+from pipeline.replicas.p2p.slices import count_slices
 from pipeline.simulation.events.engine import Engine
 
 SMALL_BYTES = 1 << 14  # smaller messages do not queue
@@ -36,7 +43,7 @@ class HostLinks:
     """The links between hosts.
 
     Args:
-        pace: (from, to) -> the link's speed, also for a host to itself.
+        speed_between: (from, to) -> the link's speed, also for a host to itself.
 
     Attributes:
         sent: (from, to) -> bytes so far.
@@ -59,20 +66,35 @@ class HostLinks:
         if source == to or nbytes < SMALL_BYTES:
             return now + latency_s + nbytes / rate
         self._engine.catch_up()  # other workers may have earlier messages
-        self._free_at[link] = sent = max(now, self._free_at.get(link, 0.0)) + nbytes / rate
-        return sent + latency_s
+        self._free_at[link] = max(now, self._free_at.get(link, 0.0)) + nbytes / rate
+        return self._free_at[link] + latency_s
 
     def _way(self, source: str, to: str, nbytes: float) -> Callable[[], float]:
         return partial(self.due, source, to, nbytes)
 
     def mean_due(self, hosts: Sequence[str], nbytes: float) -> float:
-        """Return when an all-to-all reduce-scatter and all-gather of `nbytes` among these hosts ends."""
-        return self.gather_due(hosts, 2 * nbytes / len(hosts))
+        """Return when an average of `nbytes` among elastic replicas on these hosts ends."""
+        now = self._engine.now
+        members = Counter(hosts)
+        if len(members) == 1:
+            combined = now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=0, members=len(hosts))
+            return max(combined, self.gather_due(hosts, 2 * nbytes / len(hosts)))
+        slices = count_slices(nbytes)
+        link_bytes = 2 * nbytes / len(members) if in_two_phases(len(members), nbytes / slices) else nbytes
+        routes = list(permutations(members, 2))
+        carried = self._all_due(dict.fromkeys(routes, 1), link_bytes)
+        link_s = max(link_bytes / self._speed_between(*route).bytes_per_s for route in routes)
+        sent_bytes = link_bytes * (len(members) - 1)
+        path_s = max(MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=n) for n in members.values())
+        for host, count in members.items():
+            if count > 1:
+                self.sent[host, host] += count * ring_bytes(nbytes, count)
+        return max(carried, now + path_s) + min(link_s, path_s) / slices
 
     def gather_due(self, hosts: Sequence[str], nbytes: float) -> float:
         """Return when an all-gather of `nbytes` per replica among these hosts ends."""
-        on = Counter(hosts)
-        counts = {(a, b): on[a] * (on[b] - (a == b)) for a, b in product(on, repeat=2)}
+        members = Counter(hosts)
+        counts = {(a, b): members[a] * (members[b] - (a == b)) for a, b in product(members, repeat=2)}
         return self._all_due(counts, nbytes)
 
     def ring_due(self, hosts: Sequence[str], nbytes: float) -> float:
@@ -82,5 +104,5 @@ class HostLinks:
 
     def _all_due(self, counts: Mapping[tuple[str, str], int], nbytes: float) -> float:
         """Return when each link has carried its count of messages of `nbytes`."""
-        found = [self.due(*route, nbytes * times) for route, times in counts.items() if times]
-        return max(found, default=self._engine.now)
+        arrivals = [self.due(*route, nbytes * times) for route, times in counts.items() if times]
+        return max(arrivals, default=self._engine.now)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from time import perf_counter, sleep
 from typing import Any, cast
 
@@ -32,10 +33,10 @@ from pipeline.replicas.momentum import (
     QuasiGlobalMomentum,
     ResetMomentum,
 )
+from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES, NUM_SLICES
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
-from pipeline.replicas.sync_driver import NUM_SLICES
 from pipeline.stage.executor import Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
@@ -205,6 +206,7 @@ def _make_builder(
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
             replans=current_attempt(os.environ) is not None,
+            min_overlapped_bytes=inf if settings.sync_buffers else MIN_SLICE_BYTES,  # forwards change the statistics
             consensus_every=settings.consensus_every,
             first_logs=plan.spec.last_worker == 0,
         ),

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import GroupBroken, PeerOverdue
+from pipeline.replicas.p2p import allreduce
 from pipeline.replicas.p2p.allreduce import mean_of
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.shm import carrier as carrier_module
@@ -61,6 +62,7 @@ class Members:
         self.reports = list[str]()
         self.carriers: list[Any] = []
         for p2p, host in zip(p2ps, hosts, strict=True):
+            p2p.hosts = hosts
             local = {other for other, theirs in enumerate(hosts) if theirs == host} - {p2p.pipeline}
             self.carriers.append(SharedMemoryCarrier(p2p, "x", local, report=self.reports.append) if local else p2p)
 
@@ -94,14 +96,16 @@ def members_on(hosts: str, **options: Any) -> Iterator[Members]:
             carrier.close()
 
 
-def exact_mean(xs: dict[int, Tensor]) -> Tensor:
-    """The mean in NumPy: summed in member order in at least float32, divided, and rounded once."""
+def exact_mean(xs: dict[int, Tensor], hosts: str = "") -> Tensor:
+    """The mean in NumPy: summed in at least float32 within each host and then over them, divided, and rounded once."""
     dtype = next(iter(xs.values())).dtype
-    arrays = [xs[member].to(torch.promote_types(dtype, torch.float32)).numpy() for member in sorted(xs)]
-    total = arrays[0].copy()
-    for array in arrays[1:]:
-        total += array
-    return torch.from_numpy(np.divide(total, total.dtype.type(len(arrays)))).to(dtype)
+    sums = {}
+    for member in sorted(xs):
+        array = xs[member].to(torch.promote_types(dtype, torch.float32)).numpy()
+        host = hosts[member] if hosts else ""
+        sums[host] = sums[host] + array if host in sums else array
+    total = reduce(np.add, sums.values())
+    return torch.from_numpy(np.divide(total, total.dtype.type(len(xs)))).to(dtype)
 
 
 def all_equal(results: Results, expected: Tensor) -> bool:
@@ -142,12 +146,13 @@ def test_means_equal_those_of_tcp_and_only_remote_members_use_it(
         for size in (1, ONE_PHASE, TWO_PHASES):
             for group in [(0, 1), (0, 4), (0, 2, 4), (0, 1, 2, 3), (0, 1, 2, 3, 4)]:
                 xs = random_models(group, size, dtype)
-                expected = exact_mean(xs)
+                expected = exact_mean(xs, hosts)
                 assert all_equal(averages(members.p2ps, xs, next(rounds)), expected)
                 pairs.clear()
                 assert all_equal(averages(members.carriers, xs, next(rounds)), expected)
                 assert all_equal(members.all_in_place(xs, next(rounds)), expected)
-                assert pairs == {(a, b) for a in group for b in group if hosts[a] != hosts[b]}
+                assert all(hosts[a] != hosts[b] for a, b in pairs)
+                assert {hosts[a] for a, _ in pairs} in (set(), {hosts[member] for member in group})
         assert not members.reports
 
 
@@ -286,9 +291,9 @@ class Freezer:
         """Stop a thread before its first call of a module's function."""
         original = getattr(module, name)
 
-        def stopping(*values: Any) -> Any:
+        def stopping(*values: Any, **options: Any) -> Any:
             with self if threading.current_thread() in thread else nullcontext():
-                return original(*values)
+                return original(*values, **options)
 
         monkeypatch.setattr(module, name, stopping)
 
@@ -305,7 +310,7 @@ def test_reader_that_thaws_after_its_peers_have_moved_on_keeps_its_weights(
     others = [p for p in xs if p != place]
     weights = xs[place].clone()
     later = {p: torch.full((size // 2,), float(p)) for p in others}
-    freezer.stop_in(monkeypatch, carrier_module, "mean_of", thread)
+    freezer.stop_in(monkeypatch, carrier_module if size == ONE_PHASE else allreduce, "mean_of", thread)
 
     def frozen() -> Tensor:
         thread.append(threading.current_thread())

@@ -1,0 +1,108 @@
+"""Who sums and sends which elements in an average over several hosts.
+
+Each host divides a slice into one share per member. That member sums its share over the host, and is the host's sender
+for it. With three members on host a and one on host b:
+
+    host a    |    0    |    1    |    2    |
+    host b    |              3              |
+    pieces    |  0, 3   |  1, 3   |  2, 3   |      the members that have the hosts' sums of these elements
+
+Two hosts swap their sums, and both compute the mean. More hosts divide each piece again, so that one of them reduces a
+part and returns its mean. Either way, 2 (hosts - 1) / hosts of the vector leaves a host, however many members it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
+
+from pipeline.replicas.p2p.round import others_in_turn
+
+SMALL_BYTES = 1 << 16  # up to this size, one all-to-all exchange is faster than two phases
+CACHED_ROUTES = 256
+
+Hosts = tuple[tuple[int, ...], ...]  # the members of a group by host, in ascending order
+
+
+class Piece(NamedTuple):
+    """Elements of a member's share, and the member of each host that has its host's sum of them."""
+
+    span: slice
+    senders: tuple[int, ...]
+
+
+class Routes(NamedTuple):
+    """One member's part in the average of one slice. All spans but those of `shares` count from its share's start.
+
+    Attributes:
+        shares: the members of its host, in order, with the elements that each of them sums.
+        sent: a member of another host -> the spans of the host's sum that it gets.
+        received: such a member -> the spans of its host's sum that it sends.
+        reduced: the pieces whose mean this member computes.
+        returns_means: whether means travel back the way that the sums came.
+    """
+
+    shares: Mapping[int, slice]
+    sent: Mapping[int, Sequence[slice]]
+    received: Mapping[int, Sequence[slice]]
+    reduced: Sequence[Piece]
+    returns_means: bool
+
+
+def by_host(members: Sequence[int], host_of: Sequence[str]) -> Hosts:
+    """Group the members by host; `host_of` is indexed by pipeline.
+
+    >>> by_host((0, 1, 3), "abba")
+    ((0, 3), (1,))
+    """
+    hosts: dict[str, list[int]] = {}
+    for member in members:
+        hosts.setdefault(host_of[member], []).append(member)
+    return tuple(map(tuple, hosts.values()))
+
+
+def in_two_phases(num_hosts: int, nbytes: float) -> bool:
+    """Whether these hosts average a slice by a reduce-scatter and an all-gather, and not by swapping their sums."""
+    return num_hosts > 2 and nbytes > SMALL_BYTES
+
+
+@lru_cache(CACHED_ROUTES)
+def plan_routes(hosts: Hosts, pipeline: int, numel: int, *, two_phases: bool) -> Routes:
+    """Return the routes of member `pipeline` for a slice of `numel` elements."""
+    shares_by_host = [dict(zip(host, _divide(0, numel, len(host)), strict=True)) for host in hosts]
+    (shares,) = (shares for shares in shares_by_host if pipeline in shares)
+    sent: dict[int, list[slice]] = {}
+    received: dict[int, list[slice]] = {}
+    reduced = []
+    for span, senders in _pieces(shares[pipeline], shares_by_host):
+        spans = dict.fromkeys(senders, span)  # what each of them reduces
+        if two_phases:
+            spans = dict(zip(senders, _divide(span.start, span.stop, len(senders)), strict=True))
+        reduced.append(Piece(spans[pipeline], senders))
+        for peer in others_in_turn(senders, pipeline):
+            sent.setdefault(peer, []).append(spans[peer])
+            received.setdefault(peer, []).append(spans[pipeline])
+    return Routes(shares, sent, received, reduced, two_phases)
+
+
+def _pieces(share: slice, shares_by_host: Sequence[Mapping[int, slice]]) -> list[Piece]:
+    """Cut a share wherever another host's shares meet."""
+    starts = {span.start for shares in shares_by_host for span in shares.values()}
+    cuts = sorted({share.stop, *(start for start in starts if share.start <= start < share.stop)})
+    pieces = []
+    for start, stop in pairwise(cuts):
+        senders = tuple(_member_at(start, shares) for shares in shares_by_host)
+        pieces.append(Piece(slice(start - share.start, stop - share.start), senders))
+    return pieces
+
+
+def _member_at(element: int, shares: Mapping[int, slice]) -> int:
+    return next(member for member, span in shares.items() if element < span.stop)
+
+
+def _divide(start: int, stop: int, count: int) -> list[slice]:
+    """Divide a range into `count` spans of nearly equal lengths."""
+    cuts = [start + (stop - start) * number // count for number in range(count + 1)]
+    return [slice(*ends) for ends in pairwise(cuts)]

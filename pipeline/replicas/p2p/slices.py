@@ -1,0 +1,159 @@
+"""A vector that is averaged slice by slice, and the place where its mean is assembled.
+
+    GPU      x  | 0 | 1 | 2 | 3 | 4 | ...            result  | 0 | 1 | ...
+                  head ─┐ └─ next batch ─┐                     ▲   ▲          one side stream per direction
+    host          read(0), read(1), ...  ▼           write(0, mean), write(1, mean), ...
+
+The slices of a GPU's vector are copied to pinned memory in batches, one batch ahead of the round. The host waits once
+per batch: for a short head, so that sending starts early, and for the rest, which has usually arrived by then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import ceil
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from pipeline.replicas.p2p.host_copies import MAX_PINNED_BYTES, Download, HostCopier
+from pipeline.transport.buffer_pool import BufferPool
+
+NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
+MIN_SLICE_BYTES = 4 << 20
+MAX_SLICE_BYTES = 64 << 20
+PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
+HEAD_SHARE = 1 / 4  # of the slices; sending them takes longer than copying the others
+
+
+def count_slices(nbytes: float, min_slice_bytes: int = MIN_SLICE_BYTES) -> int:
+    """Return the number of slices in which a vector of this size is averaged.
+
+    >>> count_slices(1000), count_slices(9e6), count_slices(73e6), count_slices(4e9)
+    (1, 3, 16, 60)
+    """
+    preferred = min(ceil(nbytes / min_slice_bytes), NUM_SLICES)
+    return max(1, preferred, ceil(nbytes / MAX_SLICE_BYTES))
+
+
+def part_of_slice(part: int, number: int) -> int:
+    """Return the `part` under which slice `number` of a vector is averaged."""
+    return part + PARTS_PER_SLICE * number
+
+
+class SlicedVector:
+    """A vector x, (n,), in host memory. A round reads and writes its slices in ascending order.
+
+    Args:
+        memory: supplies host buffers.
+        overwrites: the mean replaces x, which holds garbage if the round fails.
+
+    Attributes:
+        result: the mean, once every slice has been written and the vector is closed.
+        inputs, outputs: the slices of x and of `result`.
+    """
+
+    def __init__(self, x: Tensor, memory: BufferPool, *, count: int = 1, overwrites: bool = False) -> None:
+        self.x = x
+        self._memory = memory
+        self.overwrites = overwrites
+        self.result = x.detach() if overwrites else self._new_result()
+        self.inputs = _split(x.detach(), count)
+        self.outputs = _split(self.result, count)
+
+    def _new_result(self) -> Tensor:
+        return self._memory.like(self.x)
+
+    def __len__(self) -> int:
+        return len(self.inputs)
+
+    def prefetch(self) -> None:
+        """Start copying the first slices to the host."""
+
+    def wait_for_head(self) -> None:
+        """Wait until the first slices can be read; the GPU has then completed what was queued before them."""
+
+    def read(self, number: int) -> Tensor:
+        """Return a slice of x, contiguous in host memory."""
+        return self.inputs[number].contiguous()
+
+    def buffer(self, number: int) -> Tensor:
+        """Return host memory for a slice's mean. It is no part of x, since a broken round may write to it late."""
+        if self.overwrites:
+            return self._memory.like(self.outputs[number])
+        return self.outputs[number]
+
+    def write(self, number: int, mean: Tensor) -> None:
+        """Put a slice's mean, which is in its `buffer`, into `result`. Nothing may be reading that slice of x."""
+        if self.overwrites:
+            self.outputs[number].copy_(mean)
+
+    def close(self) -> None:
+        """End the round, whether it has succeeded or not."""
+
+
+class SlicedGpuVector(SlicedVector):
+    """A vector on a GPU. Its copies wait only for the work that was queued when it was created."""
+
+    def __init__(
+        self, x: Tensor, memory: BufferPool, copier: HostCopier, *, count: int = 1, overwrites: bool = False
+    ) -> None:
+        super().__init__(x, memory, count=count, overwrites=overwrites)
+        self._copier = copier
+        self._compute = torch.cuda.current_stream(x.device)
+        self._to_host = copier.stream(x.device, "out")
+        self._to_gpu = copier.stream(x.device, "in")
+        self._to_host.wait_stream(self._compute)
+        self._to_gpu.wait_stream(self._compute)  # the memory of `result` may be in use until then
+        self._batches = deque(_batches(self.inputs))
+        self._downloads: deque[Download] = deque()
+        self._arrived: deque[Tensor] = deque()
+
+    @override
+    def _new_result(self) -> Tensor:
+        return torch.empty_like(self.x)
+
+    @override
+    def prefetch(self) -> None:
+        while self._batches and len(self._downloads) < 2:
+            self._downloads.append(self._copier.download(self._batches.popleft(), self._to_host))
+
+    @override
+    def wait_for_head(self) -> None:
+        self._downloads[0].wait()
+
+    @override
+    def read(self, number: int) -> Tensor:
+        if not self._arrived:
+            self.prefetch()
+            self._arrived.extend(self._downloads.popleft().wait())
+        return self._arrived.popleft()
+
+    @override
+    def buffer(self, number: int) -> Tensor:
+        return self._memory.like(self.outputs[number])
+
+    @override
+    def write(self, number: int, mean: Tensor) -> None:
+        with torch.cuda.stream(self._to_gpu):
+            self.outputs[number].copy_(mean, non_blocking=True)
+
+    @override
+    def close(self) -> None:
+        """Make the computation wait for the last copies; the host does not."""
+        self._compute.wait_stream(self._to_host)
+        self._compute.wait_stream(self._to_gpu)
+
+
+def _split(x: Tensor, count: int) -> Sequence[Tensor]:
+    return (x,) if count == 1 else torch.split(x, ceil(len(x) / count))
+
+
+def _batches(slices: Sequence[Tensor]) -> list[Sequence[Tensor]]:
+    """Group the slices into a head and further batches, each of which may be pinned at once."""
+    per_batch = max(1, MAX_PINNED_BYTES // max(1, slices[0].nbytes))
+    head = min(per_batch, ceil(HEAD_SHARE * len(slices)))
+    rest = [slices[start : start + per_batch] for start in range(head, len(slices), per_batch)]
+    return [slices[:head], *rest]
