@@ -11,11 +11,13 @@ PyTorch. Every run leaves a folder RELEASE/NAME beside this script:
     checkpoint/           written after `STOP` updates
     result.safetensors    the weights that the release reached when it resumed from there, after `END` updates
     out/, metrics.jsonl, trace/, profile.json, results.json      of the runs that ask for them
+    shards/               of the run `wiki`: what `heturun prepare-wiki` made of a generated text, and the run trains on
 
 The runs of lora_script.py leave other files:
 
     checkpoint-4/, result.safetensors, trainer_state.json      a Trainer's checkpoint, and how that run ended
     job.key, tmp/         the key and the TMPDIR of a job with --replan whose launcher has received SIGTERM
+    job.key.unfinished    that job's record beside its key, since 7ddd3acf, whose jobs also have --relay
 
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
@@ -26,6 +28,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -61,6 +64,14 @@ LORA_SCRIPT = "lora_script.py"
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
+SHARDS = "tests/releases/7ddd3acf/wiki/shards"  # the stored command finds them from the root of any checkout
+PREPARE_WIKI = "prepare-wiki --train-vocab 32 --seq-length 8 --max-predictions 2 --shards 2 --test-shards 1"
+WIKI = (
+    "train_bert.py",
+    "--bert-config",
+    json.dumps(SHAPE),
+    *f"--data {SHARDS} --vocab {SHARDS}/vocab.txt --sequence-length 8 {COMMON}".split(),
+)
 
 
 @dataclass(frozen=True)
@@ -98,11 +109,18 @@ TRAININGS = {
         },
     },
     "7a7ab9a0": {"lora": Run("--placement local_2x1", script=(USER_SCRIPT, "lora"))},
+    "7ddd3acf": {"wiki": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", f"{OUTPUTS} --trace trace", script=WIKI)},
 }
-LORA_RUNS = {"7a7ab9a0": ("trainer_with_dropout", "stopped_fit", "stopped_trainer")}
+LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
+STOPPED_FLAGS = {"7a7ab9a0": "", "7ddd3acf": "--relay"}
 LORA_FLAGS = "--placement 2x1 --microbatches 2"
 PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")
 COMPARED = "python3 train_resnet.py --placement 1x2 --emulate 1,2 --batch-size 8"
+COMPARED_TO_A_TARGET = (
+    "compare -w 2 --launcher threads --run allreduce --run preduce --target acc=40% --warmup 2 --out compared -- "
+    "python3 train_resnet.py --placement 1x2 --model examples/own.py:net --dataset examples/own.py:spirals "
+    "--batch-size 32 --learning-rate 0.05 --epochs 2"
+)
 # Name -> (the one file that is kept, the words behind `heturun` that write it).
 OTHERS = {
     "caf1492": {"profile": ("profile.json", ["-w", "2", *PROFILED, "--max-steps", "1", "--profile", "profile.json"])},
@@ -116,6 +134,7 @@ OTHERS = {
     },
     "3f12d12": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
     "7a7ab9a0": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
+    "7ddd3acf": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -168,7 +187,7 @@ class Release:
         (target / f"checkpoint-{STOP}/README.md").unlink(missing_ok=True)  # peft's empty model card
         shutil.rmtree(self.checkout / "out")
 
-    def stop_job(self, kind: str, target: Path) -> None:
+    def stop_job(self, kind: str, flags: str, target: Path) -> None:
         """Stop a job with --replan by SIGTERM to its launcher, and keep its key and its host's state."""
         steps = self.checkout / "steps.txt"
         steps.write_text("")
@@ -176,7 +195,7 @@ class Release:
         hold.touch()
         with socket.create_server(("127.0.0.1", 0)) as unused:
             port = unused.getsockname()[1]
-        words = f"-w 2 --replan --listen {port} --key-file job.key python3 {LORA_SCRIPT} {kind}"
+        words = f"-w 2 --replan {flags} --listen {port} --key-file job.key python3 {LORA_SCRIPT} {kind}"
         with tempfile.TemporaryDirectory() as temporary:
             launcher = self.start(*words.split(), TMPDIR=temporary, HETURUN_ARGS=LORA_FLAGS)
             while launcher.poll() is None and str(STOP) not in steps.read_text().split():
@@ -187,9 +206,23 @@ class Release:
             if launcher.wait() != 128 + signal.SIGTERM:
                 sys.exit(f"heturun {words} exited with status {launcher.returncode}")
             (stored_job,) = Path(temporary).glob("*/job.json")
-            shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name)
-        shutil.move(self.checkout / "job.key", target)
+            link_to_the_key = shutil.ignore_patterns("key-file")  # its path is gone with the checkout
+            shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name, ignore=link_to_the_key)
+        for file in self.checkout.glob("job.key*"):
+            shutil.move(file, target)
         shutil.rmtree(self.checkout / "out", ignore_errors=True)
+
+    def prepare_wiki(self, target: Path) -> None:
+        """Make shards of twelve articles of random words, and keep a copy."""
+        draw = random.Random(0)
+        words = ["a", "bad", "bed", "cab", "dad", "ace"]
+        articles = []
+        for number in range(12):
+            sentences = [" ".join(draw.choices(words, k=2)).capitalize() + "." for _ in range(4)]
+            articles.append(f" = Article {number} = \n\n{' '.join(sentences)}\n")
+        (self.checkout / "wiki.txt").write_text("\n".join(articles), encoding="utf-8")
+        self.heturun(*PREPARE_WIKI.split(), "--input", "wiki.txt", "--output", SHARDS)
+        shutil.copytree(self.checkout / SHARDS, target / "shards")
 
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
@@ -229,10 +262,12 @@ def main() -> None:
             target = HERE / arguments.release / name
             shutil.rmtree(target, ignore_errors=True)
             target.mkdir(parents=True)
+            if name == "wiki":
+                release.prepare_wiki(target)
             if name in trainings:
                 release.train(trainings[name], target)
             elif name.startswith("stopped_"):
-                release.stop_job(name.removeprefix("stopped_"), target)
+                release.stop_job(name.removeprefix("stopped_"), STOPPED_FLAGS[arguments.release], target)
             elif name in lora_runs:
                 release.save_trainer(name, target)
             else:
