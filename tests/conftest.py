@@ -15,6 +15,7 @@ import pytest
 pytest_plugins = ("tests.helpers.integration_marker", "tests.helpers.thorough_marker", "tests.helpers.forking.plugin")
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ["HETURUN_NO_PLOTS"] = "1"  # a test that looks at a job's plots deletes it
 # A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -113,6 +113,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         # Absent from release 7a7ab9a0 as well.
         "stay_split": True,
         # Absent from release 7ddd3acf as well.
+        "no_plots": False,
         "shuffle": "rows",
     }
 )

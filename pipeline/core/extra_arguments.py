@@ -14,6 +14,7 @@ ADDED_ARGS = "HETURUN_ADDED_ARGS"  # the launcher's flags, such as --dry-run; th
 COLUMNS = "HETURUN_COLUMNS"  # the width of the launcher's terminal
 STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
 NO_ENCRYPTION = "HETURUN_NO_ENCRYPTION"
+NO_PLOTS = "HETURUN_NO_PLOTS"
 REQUIRE_ENCRYPTION = "HETURUN_REQUIRE_ENCRYPTION"
 HOST_DIRECTORY = "HETURUN_HOST_DIRECTORY"  # under --replan: where this host keeps its state of the job
 ATTEMPT = "HETURUN_ATTEMPT"  # under --replan: the number of the attempt

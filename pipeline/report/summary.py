@@ -220,6 +220,7 @@ def write_reports(
     curve: Curve,
     validations: Curve,
     reached: Curve = (),
+    plots: bool = True,
 ) -> list[Path]:
     """Write summary.txt, summary.json, trace.json and the plots into `out`, then log the table.
 
@@ -228,6 +229,7 @@ def write_reports(
 
     Args:
         reached: (bytes exchanged between replicas, accuracy) at each validation.
+        plots: whether to draw any.
 
     Raises:
         UserError: a file cannot be written.
@@ -236,7 +238,10 @@ def write_reports(
     lines = (mixing_text(reports), staleness_text(reports), relaunches_text(current_attempt(os.environ)))
     notes = [line for line in lines if line]
     text = summary_text(reports) + "".join(f"{line}\n" for line in notes)
-    written, failed = _write_files(out, _files(reports, text, curve, validations, reached))
+    writers = _files(reports, text, curve, validations, reached)
+    if not plots:
+        writers = {name: write for name, write in writers.items() if not name.endswith(".png")}
+    written, failed = _write_files(out, writers)
     notes += ["written: " + ", ".join(map(str, written))] if written else []
     width = terminal_width(reports)
     logger.info(summary_text(reports, width or FILE_WIDTH).rstrip("\n"))

@@ -229,17 +229,18 @@ def write_summary(trainer: FitLoop) -> str:
             )
         elif gathered is not None:
             try:
-                _write_gathered(gathered, out)
+                _write_gathered(gathered, out, plots=trainer.settings.draws_plots)
             except UserError as error:
                 failure = str(error)
         written = collectives.agree(Done(gathered is not None), patient=True).is_done
     return failure
 
 
-def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str) -> None:
+def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: bool) -> None:
     reports = [RankReport.from_values(results["report"]) for results in gathered]
     last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
-    write_reports(out, reports, **{name: last_stage[name] for name in ("curve", "validations", "reached")})
+    curves = {name: last_stage[name] for name in ("curve", "validations", "reached")}
+    write_reports(out, reports, plots=plots, **curves)
 
 
 def log_on_rank_zero(world: World) -> Callable[[str], None]:

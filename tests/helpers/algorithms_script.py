@@ -180,26 +180,24 @@ def assert_equals_reference(directory: Path, name: str) -> None:
 
 def main():
     import heturun
-    from tests.helpers.tiny_task import without_plots
 
     data = rows()
     for name in sys.argv[1].split(","):
         scenario = SCENARIOS[name]
-        with without_plots():
-            result = heturun.fit(
-                scenario.model_class(),
-                data,
-                sampler=range(len(data)),
-                epochs=1,
-                batch_size=BATCH_SIZE,
-                optimizer="sgd",
-                learning_rate=LEARNING_RATE,
-                momentum=0,
-                weight_decay=0,
-                device="cpu",
-                heartbeat_timeout=60,
-                argv=[*scenario.flags.split(), *sys.argv[2:]],
-            )
+        result = heturun.fit(
+            scenario.model_class(),
+            data,
+            sampler=range(len(data)),
+            epochs=1,
+            batch_size=BATCH_SIZE,
+            optimizer="sgd",
+            learning_rate=LEARNING_RATE,
+            momentum=0,
+            weight_decay=0,
+            device="cpu",
+            heartbeat_timeout=60,
+            argv=[*scenario.flags.split(), *sys.argv[2:]],
+        )
         result.export(f"{name}.safetensors")
 
 

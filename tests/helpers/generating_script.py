@@ -21,7 +21,6 @@ from heturun.commands.export import main as export
 from pipeline.api import generation
 from pipeline.errors import PeerLost, UserError
 from tests.helpers.model_families import FAMILIES
-from tests.helpers.tiny_task import without_plots
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
 
 FLAGS = sys.argv[2:]
@@ -191,9 +190,8 @@ def idle_peer():
 if __name__ == "__main__":
     scenarios = {"idle": idle_peer, "misuse": misuse, "meta": before_any_step, "fit": after_fit, "loop": sampled_loop}
     for name in sys.argv[1].split(","):
-        with without_plots():
-            if name in scenarios:
-                scenarios[name]()
-            else:
-                compare(name)
+        if name in scenarios:
+            scenarios[name]()
+        else:
+            compare(name)
         print(f"passed {name}", flush=True)

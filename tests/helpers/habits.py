@@ -24,7 +24,6 @@ from torch.utils.checkpoint import checkpoint
 
 import heturun
 from pipeline.errors import UserError
-from tests.helpers.tiny_task import without_plots
 
 STEPS = 4
 X = torch.randn(8, 6, generator=torch.Generator().manual_seed(1))
@@ -685,5 +684,4 @@ def main():
 
 
 if __name__ == "__main__":
-    with without_plots():
-        main()
+    main()

@@ -16,7 +16,7 @@ from pipeline.cluster.world import join_world, report_failures
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
 from tests.helpers.plain_loop import RECIPE, samples, task_of
-from tests.helpers.tiny_task import ROOT, count_gloo_groups, tiny_settings, without_plots
+from tests.helpers.tiny_task import ROOT, count_gloo_groups, tiny_settings
 
 
 class Record(RunHooks):
@@ -29,7 +29,7 @@ class Record(RunHooks):
 
 
 def main():
-    with report_failures(), without_plots():
+    with report_failures():
         settings = tiny_settings(Path(sys.argv[1]), **{**RECIPE, **json.loads(sys.argv[2])})
         world = join_world(settings.placement, timeout_s=60, directory=ROOT)
         world.connect()

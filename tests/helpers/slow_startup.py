@@ -17,7 +17,6 @@ from pipeline.api import fit, loop_rank
 from pipeline.core.startup import report_progress, startup_phase
 from pipeline.train.choices import partitioning
 from pipeline.train.loop import worker
-from tests.helpers.tiny_task import without_plots
 
 TIMEOUT_S = 3
 STEPS = {  # name -> the rank that is slow in it, and the functions before which it is
@@ -72,5 +71,4 @@ def main(how: str, steps: list[str], flags: list[str]) -> None:
 
 if __name__ == "__main__":
     split = sys.argv.index("--")
-    with without_plots():  # on a busy machine, drawing them takes longer than the timeout
-        main(sys.argv[1], sys.argv[2:split], sys.argv[split + 1 :])
+    main(sys.argv[1], sys.argv[2:split], sys.argv[split + 1 :])

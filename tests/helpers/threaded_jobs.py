@@ -21,7 +21,7 @@ from pipeline.replicas.parameter_server.shared_slots import serve_slots
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import train
-from tests.helpers.tiny_task import tiny_settings, tiny_task, without_plots
+from tests.helpers.tiny_task import tiny_settings, tiny_task
 from tests.unit.coordination.test_coordinator import KEY, coordinator
 
 WAIT_S = 60.0
@@ -70,7 +70,6 @@ def train_in_threads(
     with (
         coordinator() as serving,
         mock.patch.dict("os.environ", HETURUN_KEY=KEY.hex()),
-        without_plots(),
     ):
         launcher = FakeLauncher({"coordinator": serving.address, SERVER: server_transport.address})
         train(settings, task, World(rank_info, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, launcher)))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -115,11 +115,10 @@ def without_plots() -> AbstractContextManager[Any]:
     return mock.patch.multiple(summary, **dict.fromkeys(names, lambda path, *_: path.touch()))
 
 
-def run_here(folder: Path, *, task: dict[str, Any] | None = None, plots: bool = False, **values: Any) -> Settings:
+def run_here(folder: Path, *, task: dict[str, Any] | None = None, **values: Any) -> Settings:
     """Train the tiny task in this process, as the only rank."""
     settings = tiny_settings(folder, **values)
-    with nullcontext() if plots else without_plots():
-        train(settings, tiny_task(**(task or {})), join_world(None, timeout_s=60, directory=ROOT))
+    train(settings, tiny_task(**(task or {})), join_world(None, timeout_s=60, directory=ROOT))
     return settings
 
 
@@ -134,7 +133,7 @@ def main() -> None:
     values = json.loads(sys.argv[2])
     task = json.loads(sys.argv[3])
     torch.set_num_threads(1)
-    with report_failures(), without_plots():
+    with report_failures():
         settings = tiny_settings(folder, **values)
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=ROOT)
         train(settings, tiny_task(**task), world)

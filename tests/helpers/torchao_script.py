@@ -12,7 +12,6 @@ from torchao.quantization import Int8WeightOnlyConfig, quantize_
 
 import heturun
 from tests.helpers.tiny_llama import BATCH, llama, plain_training
-from tests.helpers.tiny_task import without_plots
 
 OPTIONS = {"optimizer": "sgd", "momentum": 0, "learning_rate": 0.1, "epochs": 4, "batch_size": 8, "microbatches": 2}
 
@@ -25,11 +24,10 @@ def quantised(other: bool = False):
 
 def train():
     """Return a whole and a resumed run's results, and the latter's model. Other ranks start from other weights."""
-    with without_plots():
-        first = quantised(other=os.environ.get("RANK", "0") != "0")
-        whole = heturun.fit(first, BATCH, checkpoint="saved", checkpoint_every=2, **OPTIONS)
-        model = quantised(other=True)
-        return whole, heturun.fit(model, BATCH, resume="saved/step-00000002", **OPTIONS), model
+    first = quantised(other=os.environ.get("RANK", "0") != "0")
+    whole = heturun.fit(first, BATCH, checkpoint="saved", checkpoint_every=2, **OPTIONS)
+    model = quantised(other=True)
+    return whole, heturun.fit(model, BATCH, resume="saved/step-00000002", **OPTIONS), model
 
 
 def assert_as_plain_loop(*results):
@@ -52,8 +50,7 @@ def lora():
 
 if __name__ == "__main__":
     *results, _ = train()
-    with without_plots():
-        adapted = heturun.fit(lora(), BATCH, chunked_loss=True, **OPTIONS)
+    adapted = heturun.fit(lora(), BATCH, chunked_loss=True, **OPTIONS)
     if adapted.is_main:
         assert_as_plain_loop(*results)
         plain = lora()

@@ -82,14 +82,12 @@ def plain_training(steps: int, **options: bool) -> tuple[dict[str, torch.Tensor]
 def train(name: str, argv: list[str], *, model: dict[str, bool] | None = None, **options: Any) -> None:
     """Train, export to NAME.safetensors, and save what this rank holds."""
     import heturun
-    from tests.helpers.tiny_task import without_plots
 
     module = Tied(**(model or {}))
     if (frozen := options.pop("frozen_on_rank_0", None)) and os.environ["RANK"] == "0":
         module.get_parameter(frozen).requires_grad_(False)
     options = {"batch_size": SAMPLES // 2, "clip_grad_norm": MAX_NORM, **options}
-    with without_plots():
-        result = heturun.fit(module, rows(), val=rows(), optimizer=sgd(module), argv=argv, **options)
+    result = heturun.fit(module, rows(), val=rows(), optimizer=sgd(module), argv=argv, **options)
     result.export(f"{name}.safetensors")
     own = {key: each.cpu() for key, each in module.state_dict().items() if not each.is_meta}
     torch.save({"state": own, "losses": result.val_losses}, f"{name}-{os.environ['RANK']}.pt")

@@ -24,7 +24,6 @@ pytestmark = [pytest.mark.forkable, pytest.mark.xdist_group("global batch")]
 @pytest.fixture(autouse=True)
 def in_a_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 @pytest.fixture(scope="module")

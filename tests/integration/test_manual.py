@@ -63,7 +63,8 @@ def test_the_readme_script_trains_and_exports(tmp_path):
 
 
 @thorough
-def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path):
+def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path, monkeypatch):
+    monkeypatch.delenv("HETURUN_NO_PLOTS")
     (init,) = [each for each in commands("docs/getting-started/installation.md") if each.startswith("heturun")]
     run(init, tmp_path)
     project = tmp_path / init.split()[-1]

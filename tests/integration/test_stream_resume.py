@@ -12,7 +12,6 @@ from tests.helpers.heturun_jobs import heturun
 pytestmark = pytest.mark.forkable
 SCRIPT = """
 import os, time, torch, heturun
-from tests.helpers.tiny_task import without_plots
 
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, delay_s):
@@ -28,8 +27,7 @@ def train(delay_s=0.0, **options):
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 3))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with without_plots():
-        return heturun.fit(model, Stream(delay_s), optimizer=optimizer, batch_size=20, **options).weights
+    return heturun.fit(model, Stream(delay_s), optimizer=optimizer, batch_size=20, **options).weights
 
 whole = train(max_steps=12)
 train(max_steps=10, checkpoint="ck")

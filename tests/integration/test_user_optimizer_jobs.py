@@ -14,18 +14,16 @@ from tests.unit.train.test_user_optimizer import RECIPES, assert_close, expected
 pytestmark = pytest.mark.forkable
 SCRIPT = """
 import heturun
-from tests.helpers.tiny_task import without_plots
 from tests.unit.train.test_user_optimizer import DATA, RECIPES, UPDATES, Net
 
 for recipe in RECIPES:
     for options in ({"partition": "1,3", "max_steps": 3}, {"partition": "3,1", "resume": recipe.__name__}):
         model = Net()
         optimizer, scheduler = recipe(model)
-        with without_plots():
-            result = heturun.fit(
-                model, DATA, val=DATA, optimizer=optimizer, scheduler=scheduler, epochs=UPDATES,
-                checkpoint=recipe.__name__, **options
-            )
+        result = heturun.fit(
+            model, DATA, val=DATA, optimizer=optimizer, scheduler=scheduler, epochs=UPDATES,
+            checkpoint=recipe.__name__, **options
+        )
     result.export(f"{recipe.__name__}.safetensors")
 """
 

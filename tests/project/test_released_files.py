@@ -27,7 +27,6 @@ from pipeline.report.summary import write_reports
 from pipeline.train.saving.stateful import States
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import without_plots
 from tests.releases import user_script
 
 FIXTURES = Path(__file__).parents[1] / "releases"
@@ -105,8 +104,7 @@ def test_a_checkpoint_of_a_user_s_script_resumes_on_one_stage_to_the_result_of_i
     reports = []
     load_report = States.load_report
     monkeypatch.setattr(States, "load_report", lambda *given: reports.append(load_report(*given)) or reports[-1])
-    with without_plots():
-        user_script.main(kind, "--max-steps", "8", "--resume", "checkpoint", "--export", "result.safetensors")
+    user_script.main(kind, "--max-steps", "8", "--resume", "checkpoint", "--export", "result.safetensors")
     assert [(set(each.left_out) - {"loop"}, each.reinitialised) for each in reports] == [(set(), ())]
     expected = load_file(FIXTURES / run / "result.safetensors")
     torch.testing.assert_close(load_file("result.safetensors"), expected, rtol=0, atol=1e-5)
@@ -175,8 +173,7 @@ def test_today_s_files_have_a_format_number(tmp_path):
     assert read(write_recording(tmp_path, recording))["format"] == 1
     write_chrome_trace(tmp_path / "trace.json", recording.report.spans)
     assert read(tmp_path / "trace.json")["format"] == 1
-    with mock.patch("pipeline.report.summary.draw_timeline"):
-        write_reports(tmp_path, [recording.report], curve=(), validations=())
+    write_reports(tmp_path, [recording.report], curve=(), validations=(), plots=False)
     assert read(tmp_path / "summary.json")["format"] == 2
     assert read_run(tmp_path, warmup=1).samples_per_s == recording.report.samples_per_s
 

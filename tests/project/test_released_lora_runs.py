@@ -13,7 +13,6 @@ from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.replan.snapshot_migration import migrate
 from tests.helpers.snapshot_hosts import Hosts
-from tests.helpers.tiny_task import without_plots
 from tests.helpers.without_unpickling import without_unpickling
 from tests.releases import lora_script
 from tests.releases.stopped_jobs import RELEASE, copy_part, stopped_job
@@ -49,7 +48,7 @@ def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_releas
 
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
 def test_a_stopped_job_s_snapshot_on_two_hosts_resumes_to_the_adapter_of_a_plain_loop(kind, tmp_path, monkeypatch):
-    with stopped_job(kind, tmp_path) as job, closing(Hosts(tmp_path, "ab")) as hosts, without_plots():
+    with stopped_job(kind, tmp_path) as job, closing(Hosts(tmp_path, "ab")) as hosts:
         for part, host in enumerate(hosts.values()):
             copy_part(job.state, part, host.directory)
             migrate(host.store)

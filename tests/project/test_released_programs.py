@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from pipeline.cli import parse_resnet
 from tests.conftest import ROOT, thorough
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import losses, tiny_settings, tiny_task, without_plots
+from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
 from tests.integration.test_api_examples import (
     assert_classifies_colours,
     assert_export_confirmed,
@@ -129,8 +129,7 @@ def run_example(programs, tmp_path, monkeypatch, capsys):
     def run(name, flags):
         script = str(programs["7a7ab9a0"] / "examples" / f"{name}.py")
         monkeypatch.setattr("sys.argv", [script, "--device", "cpu", *flags.split()])
-        with without_plots():
-            runpy.run_path(script, run_name="__main__")
+        runpy.run_path(script, run_name="__main__")
         return capsys.readouterr().out
 
     return run

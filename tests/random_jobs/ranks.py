@@ -16,7 +16,6 @@ import time
 import traceback
 from multiprocessing.connection import wait
 from pathlib import Path
-from unittest import mock
 
 import torch
 
@@ -109,8 +108,7 @@ def _run_rank(name, function, environment):
     faulthandler.dump_traceback_later(TIME_LIMIT_S - 5)
     os.environ.update(environment)
     atexit._clear()  # the parent's
-    for plot in ("draw_losses", "draw_timeline", "draw_accuracy_over_bytes"):  # they would take a third of the time
-        mock.patch(f"pipeline.report.summary.{plot}").start()
+    os.environ["HETURUN_NO_PLOTS"] = "1"  # they would take a third of the time
     try:
         report = {"result": function()}
         atexit._run_exitfuncs()

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from pipeline.core.config.base import Config
+from pipeline.core.extra_arguments import NO_PLOTS, is_switched_on
 from pipeline.core.options.flags import flag
 from pipeline.core.options.value_parsers import duration_s, parse_interval, parse_trackers
 from pipeline.errors import UserError
@@ -104,9 +105,15 @@ class LoggingConfig(Config):
         None, "also send metrics to wandb, mlflow or both", convert=parse_trackers, metavar="NAME,NAME"
     )
     out: str = flag("out", "directory for the summary, timeline, loss curve and Chrome trace", metavar="DIR")
+    no_plots: bool = flag(False, "write the summary without the timeline and the curves, which take seconds to draw")
     trace_steps: int = flag(4, "number of final steps shown in the timeline", ge=1)
     trace: str | None = flag(None, "record every rank's actions in DIR, for analysis by heturun trace", metavar="DIR")
     disp_batches: int = flag(20, "batches between progress lines", ge=1)
     log_level: str | None = flag(
         None, "least severe messages to print (default: info)", choices=("debug", "info", "warning", "error")
     )
+
+    @property
+    def draws_plots(self) -> bool:
+        """Whether the summary has plots: unless --no-plots or its variable is set."""
+        return not (self.no_plots or is_switched_on(os.environ, NO_PLOTS))

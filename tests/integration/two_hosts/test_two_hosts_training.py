@@ -73,7 +73,10 @@ def duplicate_images(images: Path, folder: Path) -> Path:
 
 @thorough
 @pytest.mark.timeout(900)
-def test_sdpipe_resnet_command_trains_across_two_hosts(hosts: TwoHosts, tmp_path: Path) -> None:
+def test_sdpipe_resnet_command_trains_across_two_hosts(
+    hosts: TwoHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("HETURUN_NO_PLOTS")
     data = duplicate_images(shared_data("imagenet") / "train", tmp_path / "data")
     places = ["--data", str(data), "--out", str(tmp_path / "out"), "--runs", str(tmp_path / "runs")]
     job = start(hosts, [*SDPIPE_COMMAND, *SMALLER, *places])

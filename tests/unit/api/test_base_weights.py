@@ -49,7 +49,6 @@ def net(device="meta", decay=1.0):
 @pytest.fixture(autouse=True)
 def base(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     save_file(Net().state_dict(), BASE)
 
 

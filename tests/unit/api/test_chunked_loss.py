@@ -17,7 +17,6 @@ from pipeline.models.chunked_loss import token_losses
 from pipeline.models.replay.deferred_logits import deferring_logits
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import IDS, VOCABULARY, llama, plain_training, train_threads
-from tests.helpers.tiny_task import without_plots
 
 LABELS = IDS.masked_fill(IDS % 3 == 0, -100).index_fill(0, torch.tensor([2, 3]), -100)  # one micro-batch has none
 BATCH = {"input_ids": IDS, "labels": LABELS}
@@ -37,8 +36,7 @@ def tokens_with_logits(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(F, "linear", spy)
-    with without_plots():
-        yield found
+    yield found
 
 
 def trained_plainly(build, **more):

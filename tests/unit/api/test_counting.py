@@ -54,7 +54,6 @@ def bart():
 @pytest.fixture(autouse=True)
 def in_a_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 @pytest.mark.parametrize("api", ["fit", "batches", "own batches"])

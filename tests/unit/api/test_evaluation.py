@@ -30,7 +30,6 @@ Y = torch.tensor([-100, -100, 0, 1, 2, 1, 0])
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *args, **kwargs: None)  # the plots take seconds
 
 
 def saved_steps():

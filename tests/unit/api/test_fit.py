@@ -27,9 +27,8 @@ SGD = {"optimizer": "sgd", "learning_rate": 0.5, "momentum": 0, "batch_size": 16
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots(tmp_path, monkeypatch):
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 def gpt2():

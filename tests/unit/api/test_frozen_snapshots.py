@@ -21,7 +21,6 @@ from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.errors import PeerLost, Preempted, UserError
 from tests.helpers import qlora_script
 from tests.helpers.snapshot_hosts import Hosts
-from tests.helpers.tiny_task import without_plots
 from tests.helpers.without_unpickling import without_unpickling
 from tests.unit.api.test_snapshots import drain
 
@@ -137,7 +136,7 @@ def job(request, tmp_path, monkeypatch):
     if request.param == "trainer":
         pytest.importorskip("transformers", minversion="5.27")
     monkeypatch.chdir(tmp_path)
-    with closing(Hosts(tmp_path, "abc")) as hosts, without_plots():
+    with closing(Hosts(tmp_path, "abc")) as hosts:
         yield Job(request.param, hosts, monkeypatch)
 
 

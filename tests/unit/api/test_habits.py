@@ -23,9 +23,8 @@ QUIET = {"log_level": "warning"}
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots(tmp_path, monkeypatch):
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     level = logging.getLogger("pipeline").level
     yield
     logging.getLogger("pipeline").setLevel(level)

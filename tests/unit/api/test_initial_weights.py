@@ -39,7 +39,6 @@ DEVICES = ["cpu", "meta"]
 @pytest.fixture(autouse=True)
 def in_a_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 @thorough(except_cases=["llama-dora-*", "llama-lora-cpu", "mixtral-full-*", "vit-full-*"])

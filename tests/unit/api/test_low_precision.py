@@ -24,7 +24,6 @@ from tests.helpers import torchao_script
 from tests.helpers.heturun_jobs import heturun as run_heturun
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
-from tests.helpers.tiny_task import without_plots
 from tests.unit.stage.test_copy_state import stage_of
 
 WHOLE_BATCH = {"batch_size": 8, "microbatches": 1}
@@ -33,11 +32,10 @@ DATA = {"x": X}
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots_or_compiler(tmp_path, monkeypatch):
+def in_empty_directory_without_compiler(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(torch, "compile", lambda function, **options: function)  # torchao compiles its step
-    with without_plots():
-        yield
+    yield
 
 
 class Slope(nn.Module):

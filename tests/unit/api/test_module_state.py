@@ -37,9 +37,8 @@ SGD = {"optimizer": "sgd", "momentum": 0, "lr_schedule": "constant", "batch_size
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots(tmp_path, monkeypatch):
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 class Root(Memory):

@@ -41,7 +41,6 @@ BATCH = {"input_ids": TOKENS, "labels": TOKENS}
 @pytest.fixture(autouse=True)
 def base(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     return save_base()
 
 

@@ -55,7 +55,6 @@ TEXT = f"--dataset synthetic --bert-config {TINY} --sequence-length 8 --batch-si
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     Path("mine.py").write_text(MINE)
 
     def run_script(flags, script=train_resnet):

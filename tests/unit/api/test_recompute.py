@@ -17,9 +17,8 @@ SGD = {"optimizer": "sgd", "learning_rate": 0.1, "momentum": 0}
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots(tmp_path, monkeypatch):
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 def test_the_last_stage_keeps_the_activations_of_one_layer_at_a_time():

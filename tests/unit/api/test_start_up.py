@@ -35,9 +35,8 @@ IN_PLACE = CutOptions(in_place=True)
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory_without_plots(tmp_path, monkeypatch):
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
 def profile(model):

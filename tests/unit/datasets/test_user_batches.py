@@ -25,7 +25,7 @@ from pipeline.train.checks.data import fingerprint, same_labels
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from tests.helpers.model_families import FAMILIES, SEQ2SEQ, TOKENS, built
-from tests.helpers.tiny_task import ROOT, tiny_settings, without_plots
+from tests.helpers.tiny_task import ROOT, tiny_settings
 
 X = torch.randn(24, 6, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(24) % 3
@@ -66,8 +66,7 @@ def trained(folder, model, data, *, given=None, **options):
     splits = splits_of(prepared)
     blocks = cut(copy.deepcopy(model), prepared.example, loss=given.get("loss"))
     task = Task(model=blocks, criterion=WeightedMean(uneven=prepared.uneven), train=splits.train, val=splits.val)
-    with without_plots():
-        train(settings, task, join_world(None, timeout_s=60, directory=ROOT))
+    train(settings, task, join_world(None, timeout_s=60, directory=ROOT))
     return load_file(file)
 
 

@@ -20,7 +20,6 @@ BLOCK, HEADER = 32768, 7  # of the LevelDB log in which W&B stores an offline ru
 @pytest.fixture(autouse=True)
 def offline(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *args, **kwargs: None)  # the plots take seconds
     variables = {
         "WANDB_MODE": "offline",
         "WANDB_ERROR_REPORTING": "false",

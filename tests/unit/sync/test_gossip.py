@@ -296,7 +296,8 @@ def test_non_contractive_compressor_is_rejected(compressor: str) -> None:
 
 @pytest.mark.integration
 @thorough
-def test_jobs_gossip_on_a_ring_and_report_bytes_sent(tmp_path: Path) -> None:
+def test_jobs_gossip_on_a_ring_and_report_bytes_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HETURUN_NO_PLOTS")
     options: dict[str, Any] = {"task": {"train_size": 48}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
     options |= {"epochs": 1, "consensus_every": 1}
     output = heturun(tmp_path / "ring", "local_1x4", launcher="threads", sync="d_psgd", topology="ring", **options)

@@ -24,7 +24,7 @@ from tests.helpers.fit_script import Tied, rows
 from tests.helpers.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
 from tests.helpers.stale_loop import StaleLoop
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task, without_plots
+from tests.helpers.tiny_task import tiny_settings, tiny_task
 from tests.integration.test_jobs import assert_close, final
 from tests.unit.train.test_migrations import FIRST_RELEASE
 
@@ -118,8 +118,7 @@ def test_fit_runs_2bw_with_the_users_optimiser_and_a_loop_of_their_own_refuses_i
     loop = StaleLoop(plain, [[plain]], torch.optim.SGD(plain.parameters(), 0.5, 0.9), "2bw")
     loop.train_until_drained([lambda stale: [F.cross_entropy(stale(inputs), labels)]] * 4)
     optimizer = torch.optim.SGD(model.parameters(), 0.5, 0.9)
-    with without_plots():
-        heturun.fit(model, data, epochs=4, optimizer=optimizer, pipeline="2bw")
+    heturun.fit(model, data, epochs=4, optimizer=optimizer, pipeline="2bw")
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-5, rtol=0)
     with pytest.raises(UserError, match="--pipeline 2bw does not flush"):
         heturun.Pipeline(model, optimizer, pipeline="2bw")

@@ -46,7 +46,7 @@ def finished(world: Survivor, out: Path) -> None:
         was_already_complete=False,
         report=lambda steps: REPORT,
         transport=SimpleNamespace(close=lambda: None),
-        settings=SimpleNamespace(out=str(out), trace_steps=2),
+        settings=SimpleNamespace(out=str(out), trace_steps=2, draws_plots=False),
     )
     assert not write_summary(trainer)
 

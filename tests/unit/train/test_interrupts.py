@@ -25,7 +25,7 @@ from pipeline.replicas.early_stop import BatchGate
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from tests.conftest import thorough
-from tests.helpers.tiny_task import run_here, without_plots
+from tests.helpers.tiny_task import run_here
 
 WAIT_S = 30.0
 
@@ -101,7 +101,7 @@ def test_fit_saves_on_a_signal_and_restores_the_handler(
     data = torch.utils.data.TensorDataset(torch.randn(800, 4), torch.arange(800) % 3)
     folders: dict[str, Any] = {name: str(tmp_path / name) for name in ("checkpoint", "out", "runs")}
     before_call(monkeypatch, Stage, "update", signal_at(3))
-    with without_plots(), pytest.raises(SystemExit) as stop:
+    with pytest.raises(SystemExit) as stop:
         heturun.fit(model, data, batch_size=4, epochs=1, **folders)
     assert stop.value.code == 128 + signal.SIGUSR1 and signal.getsignal(signal.SIGUSR1) is users_handler
     assert 3 <= dcp.read_values(dcp.latest(folders["checkpoint"]))["updates"] < 200

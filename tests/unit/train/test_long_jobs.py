@@ -25,7 +25,6 @@ from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checks import data as data_check
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
-from tests.helpers.tiny_task import without_plots
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(32) % 3
@@ -48,8 +47,7 @@ def fit(model=None, data=(X, Y), **options):
     options = {"batch_size": 8, "epochs": 3, "device": "cpu", "pipeline": "dp", **options}
     if "optimizer" not in options:
         options["optimizer"] = optim.SGD([each for each in model.parameters() if each.requires_grad], 0.1, momentum=0.9)
-    with without_plots():
-        heturun.fit(model, data, **options)
+    heturun.fit(model, data, **options)
     return model.state_dict()
 
 

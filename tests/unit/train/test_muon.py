@@ -29,7 +29,7 @@ from tests.conftest import thorough
 from tests.helpers import pipeline_harness as harness
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
-from tests.helpers.tiny_task import tiny_task, without_plots
+from tests.helpers.tiny_task import tiny_task
 
 UPDATES = 6
 RATE = 0.02
@@ -97,8 +97,7 @@ def plain_loop():
 
 
 def fit(folder, model, **options):
-    with without_plots():
-        return heturun.fit(model, DATA, out=folder / "out", **OPTIONS | options)
+    return heturun.fit(model, DATA, out=folder / "out", **OPTIONS | options)
 
 
 def fit_in_threads(folder, monkeypatch, *, partition, pipelines=1, **options):

@@ -12,7 +12,6 @@ from pipeline.errors import UserError
 from pipeline.train.checks import precision
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import BATCH, IDS, llama
-from tests.helpers.tiny_task import without_plots
 
 ROWS = [{"input_ids": row, "labels": row} for row in IDS]
 RATE = 1e-3
@@ -24,8 +23,7 @@ def in_empty_directory_on_an_old_cpu(tmp_path, monkeypatch):
     monkeypatch.setattr(precision, "CPUINFO", tmp_path / "cpuinfo")
     precision.CPUINFO.write_text("flags\t\t: fpu avx2 avx512f\n")
     precision._warn_once.cache_clear()
-    with without_plots():
-        yield
+    yield
 
 
 def fit(model, optimizer=None, **options):

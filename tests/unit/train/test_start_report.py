@@ -16,7 +16,6 @@ from pipeline.api.options import resolve_options
 from pipeline.train.start_report import describe_layers
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
-from tests.helpers.tiny_task import without_plots
 
 INPUTS = torch.linspace(-1, 1, 8 * 16).reshape(8, 16)
 LABELS = torch.arange(8)
@@ -107,7 +106,7 @@ def test_the_first_loss_is_printed_before_the_second_step_and_covers_all_its_bat
     model = layers(1)
     expected = F.cross_entropy(model(INPUTS), LABELS).item()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
-    with logged_lines() as lines, without_plots():
+    with logged_lines() as lines:
         optimizer.register_step_pre_hook(lambda *_: lines.append("update"))
         heturun.fit(
             model, (INPUTS, LABELS), optimizer=optimizer, batch_size=4, accumulate=2, epochs=2, log_level="info"

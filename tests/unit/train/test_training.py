@@ -137,11 +137,21 @@ def test_metrics_are_json_lines_with_one_event_each(tmp_path: Path) -> None:
     ).keys()
 
 
-def test_last_checkpoints_are_kept_and_plots_are_written(tmp_path: Path) -> None:
-    run_here(tmp_path, checkpoint=str(tmp_path / "kept"), checkpoint_every=1, keep=2, plots=True)
+def test_last_checkpoints_are_kept_and_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HETURUN_NO_PLOTS")
+    run_here(tmp_path, checkpoint=str(tmp_path / "kept"), checkpoint_every=1, keep=2)
     assert sorted(path.name for path in (tmp_path / "kept").glob("step-*")) == ["step-00000011", "step-00000012"]
     for name in ("timeline.png", "loss.png", "summary.txt", "trace.json"):
         assert (tmp_path / "out" / name).stat().st_size > 100
+
+
+@pytest.mark.parametrize(("flag", "variable"), [(True, "0"), (False, "1")])
+def test_no_plots_leaves_out_only_the_plots(
+    flag: bool, variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HETURUN_NO_PLOTS", variable)
+    run_here(tmp_path, max_steps=2, no_plots=flag)
+    assert {path.name for path in (tmp_path / "out").iterdir()} == {"summary.txt", "summary.json", "trace.json"}
 
 
 def test_max_steps_counts_updates_and_validates_at_the_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -19,7 +19,6 @@ from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.loop.fit_loop import FitLoop
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
-from tests.helpers.tiny_task import without_plots
 
 pytestmark = pytest.mark.filterwarnings("error:.*lr_scheduler.step.*", "error:.*has been overridden.*")
 
@@ -151,8 +150,7 @@ def expected(recipe):
 
 def fit(folder, model, optimizer=None, scheduler=None, **options):
     options = {"epochs": UPDATES, "val": DATA, "out": folder / "out", "device": "cpu", **options}
-    with without_plots():
-        return heturun.fit(model, DATA, optimizer=optimizer, scheduler=scheduler, **options)
+    return heturun.fit(model, DATA, optimizer=optimizer, scheduler=scheduler, **options)
 
 
 def fit_in_threads(folder, monkeypatch, model, optimizer, scheduler, *, pipelines=1, **options):

@@ -13,7 +13,6 @@ from torch.nn import functional as F
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
-from pipeline.report import summary
 from pipeline.train.plan import Task
 from pipeline.train.profiling import measure
 from pipeline.train.run import train
@@ -32,9 +31,7 @@ SOURCES = ("safetensors", "torch", "mxnet", "folder", "hub", "export", "checkpoi
 
 
 @pytest.fixture(autouse=True)
-def no_pictures_and_one_pass(monkeypatch):
-    for name in ("draw_timeline", "draw_losses", "draw_accuracy_over_bytes"):
-        monkeypatch.setattr(summary, name, lambda path, *_: path.touch())
+def one_pass(monkeypatch):
     monkeypatch.setattr(measure, "PASSES", 1)
 
 

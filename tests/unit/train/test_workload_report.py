@@ -80,7 +80,6 @@ def test_a_model_that_trains_as_one_block_is_described_with_its_cuts_and_ties_an
         found.append(Workload.from_json(workload_of(plan, memory, profile=profile, speed=1e9).to_json()))
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     plain = trained()
     found = []
     monkeypatch.setattr("pipeline.train.startup.report_workload", report)
