@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from pipeline.checkpointing.directory import find_latest
+from pipeline.checkpointing.torch_files import Foreign, load_torch_file
 from pipeline.cluster.snapshots.store import may_be_fetched
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.safe_parse import parse_json
@@ -248,24 +249,37 @@ def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
     if may_be_fetched(path):  # a snapshot names the files of its frozen weights, and could name one of its own
         raise UserError(f"{path} may have come from another host, so it is not unpickled; give a safetensors file")
     try:
-        with path.open("rb") as file:  # given a path, torch.load goes by the suffix
-            loaded: Any = torch.load(file, map_location="cpu", weights_only=True)
+        with path.open("rb") as file:
+            loaded = load_torch_file(file)
     except OSError:
         raise
     except Exception as error:  # unpickling arbitrary bytes can raise anything
-        message = str(error).strip()
-        reason = message.splitlines()[0] if message else type(error).__name__
-        raise UserError(
-            f"--init {path}: is no state dict that can be read without running code ({reason[:160]}); save "
-            "model.state_dict(), or safetensors"
-        ) from None
+        raise _no_state_dict(path, _reason(error)) from None
     for wrapper in WRAPPERS * 2:  # nested in either order
         if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
             loaded = loaded[wrapper]
+    if isinstance(loaded, Foreign):
+        raise _no_state_dict(path, "it holds an object of another class, such as a whole model")
     items = loaded.items() if isinstance(loaded, Mapping) else ()
     tensors = {}
     for name, value in items:
+        if isinstance(value, Foreign):
+            raise _no_state_dict(path, f"{name!r:.60} is an object of another class")
         if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
             with suppress(TypeError):  # the module then keeps its own
                 tensors[str(name)] = packed(value)
     return _in_memory(path, tensors, "torch")
+
+
+def _no_state_dict(path: Path, reason: str) -> UserError:
+    return UserError(
+        f"--init {path}: is no state dict that can be read without running code ({reason}); save "
+        "model.state_dict(), or safetensors"
+    )
+
+
+def _reason(error: Exception) -> str:
+    """Return what an error says of the file, without torch's advice to let it run code."""
+    message = str(error).rpartition("WeightsUnpickler error:")[2]
+    message = message.rpartition(torch.serialization.UNSAFE_MESSAGE)[2].strip()
+    return message.splitlines()[0][:160] if message else type(error).__name__

@@ -19,6 +19,7 @@ EXEMPT_FILES = {
     "pipeline/datasets/vision/cifar.py",
     "pipeline/checkpointing/dcp.py",
     "pipeline/checkpointing/dcp_metadata.py",
+    "pipeline/checkpointing/torch_files.py",
 }  # these read files, through their own restricted unpickler
 
 
