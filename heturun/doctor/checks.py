@@ -14,6 +14,7 @@ from typing_extensions import override
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
+from pipeline.cluster import nvidia
 
 SKEW_S = 0.1  # traces of different hosts are aligned by their clocks
 PORTS_PER_WORKER = 64  # connections to the launcher, the coordinator, its neighbours and replicas, and MPI's own
@@ -24,16 +25,21 @@ SLOW_BYTES_PER_S = 125e6
 
 
 class Finding(NamedTuple):
-    """The result of one check; it has passed if `remedy` is empty."""
+    """The result of one check; it has failed if it has a `remedy`, and has not been decided if it has a `doubt`."""
 
     about: str
     text: str
     remedy: str = ""
+    doubt: str = ""
 
     @override
     def __str__(self) -> str:
-        end = f"; {self.remedy}" if self.remedy else ""
-        return f"{'WRONG' if self.remedy else 'ok   '}  {self.about:<12}  {self.text}{end}"
+        line = f"{self.about:<12}  {self.text}"
+        if self.remedy:
+            return f"WRONG  {line}; {self.remedy}"
+        if self.doubt:
+            return f"?      {line}; {self.doubt}"
+        return f"ok     {line}"
 
 
 class ReachedHost(NamedTuple):
@@ -165,7 +171,13 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
         return f"driver {driver}, compute capability {capabilities}, torch for CUDA {cuda}"
 
     with_gpus = [each for each in reached_hosts if each.facts.gpus]
-    return _each("CUDA", describe, lambda each: each.facts.wheel_problem())(with_gpus) if with_gpus else []
+    if not with_gpus:
+        return []
+    results = _each("CUDA", describe, lambda each: each.facts.wheel_problem())(with_gpus)
+    if all(host.facts.rocm is not None or nvidia.is_known_wheel(host.facts.cuda) for host in with_gpus):
+        return results
+    doubt = "heturun does not know which GPUs that build supports; heturun doctor --train tries them"
+    return [result._replace(doubt=doubt) for result in results]
 
 
 def _nccl(result: NcclResult) -> Finding:

@@ -16,6 +16,7 @@ Capability = tuple[int, int]  # compute capability, such as (7, 0) for a V100
 NVIDIA_SMI_TIMEOUT_S = 3.0  # it is slow where the persistence daemon does not run
 WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # not on the PATH of an ssh session
 MIN_DRIVER = {12: 525, 13: 580}  # CUDA major version -> the oldest driver that runs it
+OLDEST_FOR_CUDA_13 = (7, 5)  # no later CUDA compiles for an older GPU either
 WHEEL_INDEX = "https://download.pytorch.org/whl"
 
 
@@ -31,7 +32,11 @@ class Wheel(NamedTuple):
         return self.oldest <= capability <= self.newest
 
 
-WHEELS = (Wheel("cu130", (13, 0), (7, 5)), Wheel("cu126", (12, 6), (5, 0), (9, 0)))  # in order of preference
+WHEELS = (  # in order of preference
+    Wheel("cu130", (13, 0), OLDEST_FOR_CUDA_13),
+    Wheel("cu132", (13, 2), OLDEST_FOR_CUDA_13),
+    Wheel("cu126", (12, 6), (5, 0), (9, 0)),  # its index ends with torch 2.14
+)
 
 
 class GpuInfo(NamedTuple):
@@ -128,18 +133,24 @@ def wheel_problem(
     driver_version = parse_version(driver)
     if version is None:
         return "torch was built without CUDA"
-    needed = MIN_DRIVER.get(version[0], 0)
+    needed = MIN_DRIVER.get(min(version[0], max(MIN_DRIVER)), 0)  # a later CUDA needs at least the last one
     if driver_version is not None and driver_version[0] < needed:
         return f"torch was built for CUDA {cuda}, which needs driver {needed} or newer, but the driver is {driver}"
     official = [wheel for wheel in WHEELS if wheel.cuda == version]
     for capability in capabilities:
         if architectures is None:
-            supported = all(wheel.covers(capability) for wheel in official)
+            is_too_old = version[0] >= 13 and capability < OLDEST_FOR_CUDA_13
+            supported = not is_too_old and all(wheel.covers(capability) for wheel in official)
         else:
             supported = has_kernels(architectures, capability)
         if not supported:
             return f"torch for CUDA {cuda} has no kernels for compute capability {capability[0]}.{capability[1]}"
     return ""
+
+
+def is_known_wheel(cuda: str | None) -> bool:
+    """Whether `WHEELS` says which GPUs torch for this CUDA version supports."""
+    return any(wheel.cuda == parse_version(cuda) for wheel in WHEELS)
 
 
 def wheel_remedy(driver: str | None, capabilities: Sequence[Capability]) -> str:

@@ -155,6 +155,22 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
 
 
+@pytest.mark.parametrize(
+    ("cuda", "capability", "verdict"),
+    [
+        ("13.2", "9.0", "ok"),
+        ("13.2", "7.0", "WRONG"),
+        ("14.1", "7.0", "WRONG"),
+        ("14.1", "9.0", "?"),
+        ("12.8", "7.0", "?"),
+    ],
+)
+def test_an_unknown_cuda_version_is_not_called_supported(cuda: str, capability: str, verdict: str) -> None:
+    report = host("w0", cuda=cuda, driver="600.10", capabilities=[capability] * 2)
+    (finding,) = [finding for finding in diagnose(report) if finding.about == "CUDA"]
+    assert str(finding).split()[0] == verdict
+
+
 def test_hosts_of_two_vendors_are_healthy_and_run_nccl_apart() -> None:
     amd = {"torch": "2.14.0+rocm7.1", "cuda": None, "rocm": "7.1", "driver": None, "capabilities": []}
     reports = [host("w0"), host("a0", **amd), host("w1"), host("a1", **amd)]
