@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import gc
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -21,9 +19,11 @@ from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_me
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
+from pipeline.core.fast_exit import skip_collection_at_exit
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
+from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
@@ -91,12 +91,13 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
         give_back_freed_memory()  # quantising and dequantising fragment the heap to several times the weights' size
     else:
         keep_freed_memory()
-    atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
+    skip_collection_at_exit()
     check_task(settings, task, world)
     check_layout(settings, world)
     check_synchroniser(settings, task.optimizer)
     check_installed(settings.report_to or ())
     with logging_rank(world.rank):
+        warn_if_untested("torch", str(torch.__version__))
         task = with_log_lines(task, settings)
         decisions = decisions.add(**defaults_of_ignored_options(settings))
         choose_chunked_loss(settings, task.model)

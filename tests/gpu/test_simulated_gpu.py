@@ -271,7 +271,7 @@ def test_unsupported_torch_version_skips_these_tests_but_fails_them_in_ci(monkey
 
 
 def test_ci_pins_the_supported_torch_and_requires_the_simulated_gpu():
-    assert f"\ntorch=={support.TORCH_RELEASE}." in (ROOT / ".ci/constraints.txt").read_text()
+    assert f"\ntorch=={support.TORCH_RELEASES[0]}." in (ROOT / ".ci/constraints.txt").read_text()
     script = (ROOT / ".ci/run").read_text()
     assert f"export {support.REQUIRED}=1" in script and re.search(r"export PIP_CONSTRAINT=.*constraints\.txt", script)
 

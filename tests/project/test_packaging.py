@@ -13,6 +13,7 @@ import pytest
 import yaml
 from setuptools import find_packages
 
+from pipeline.core.tested_versions import TESTED_VERSIONS
 from tests.floors import floors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -51,13 +52,22 @@ def test_the_tests_install_every_extra() -> None:
 @pytest.mark.parametrize(("extra", "included"), [("trl", "trainer"), ("finetune", "trl"), ("finetune", "peft")])
 def test_an_extra_includes_those_that_it_builds_on(extra: str, included: str) -> None:
     optional = project()["project"]["optional-dependencies"]
-    assert set(optional[included]) <= set(optional[extra])
+    bounds = {name: lower_bounds(optional[name]) for name in (extra, included)}
+    assert all(bounds[extra][library] >= bound for library, bound in bounds[included].items())
+
+
+def lower_bounds(requirements: list[str]) -> dict[str, tuple[int, ...]]:
+    pairs = (requirement.split(">=") for requirement in requirements)
+    return {library: tuple(map(int, bound.split("."))) for library, bound in pairs}
+
+
+def test_the_notebook_replaces_a_peft_that_fails_beside_an_old_torchao() -> None:
+    assert "heturun-source[finetune," in (ROOT / "examples/two_gpus.ipynb").read_text(encoding="utf-8")
+    assert lower_bounds(project()["project"]["optional-dependencies"]["finetune"])["peft"] >= (0, 22)
 
 
 @pytest.mark.parametrize(("extra", "library"), [("trainer", "transformers"), ("trl", "trl")])
 def test_an_extra_installs_a_version_that_the_trainer_accepts(extra: str, library: str) -> None:
-    from pipeline.api.hf_trainer.checks import TESTED_VERSIONS  # here, because it imports transformers
-
     first, _ = TESTED_VERSIONS[library]
     assert f"{library}>={first}" in project()["project"]["optional-dependencies"][extra]
 

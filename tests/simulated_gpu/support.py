@@ -1,4 +1,4 @@
-"""Whether the simulated GPU can run here. It relies on private functions and a C++ vtable of one torch release."""
+"""Whether the simulated GPU can run here. It relies on private functions and a C++ vtable of torch."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import platform
 import pytest
 import torch
 
-TORCH_RELEASE = "2.14"  # .ci/constraints.txt pins a version of it
+TORCH_RELEASES = ("2.14", "2.16")  # that of .ci/constraints.txt, and the newest that `make test-latest` has passed on
 REQUIRED = "HETURUN_REQUIRE_SIMULATED_GPU"
 
 
 def why_unsupported() -> str | None:
     if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
         return f"the simulated GPU needs Linux on x86-64, not {platform.system()} on {platform.machine()}"
-    if not torch.__version__.startswith(f"{TORCH_RELEASE}."):
-        return f"the simulated GPU uses private API of torch {TORCH_RELEASE}, but {torch.__version__} is installed"
+    if not torch.__version__.startswith(tuple(f"{release}." for release in TORCH_RELEASES)):
+        releases = " and ".join(TORCH_RELEASES)
+        return f"the simulated GPU uses private API of torch {releases}, but {torch.__version__} is installed"
     if torch.version.cuda is None:
         return f"the simulated GPU needs a CUDA build of torch, but {torch.__version__} has no CUDA"
     return None

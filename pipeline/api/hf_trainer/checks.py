@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, wraps
 from typing import Any, TypeVar
@@ -17,6 +16,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.core.shares import proportional_shares
+from pipeline.core.tested_versions import tested_range
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.sync.config import selecting_option
@@ -26,7 +26,6 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 T = TypeVar("T", bound=type)
 
-TESTED_VERSIONS = {"transformers": ("5.15", "5.27"), "trl": ("1.20", "1.20")}  # the first and the last
 ANY_PARAMETERS = "..."
 RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; optional ones may follow
     "compute_loss": "model inputs return_outputs num_items_in_batch",
@@ -104,28 +103,8 @@ def check_transformers() -> None:
         if method is None or name not in called or not _takes(method, parameters):
             raise UserError(
                 f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
-                f"it; install a tested version ({_tested('transformers')}), or use heturun.fit"
+                f"it; install a tested version ({tested_range('transformers')}), or use heturun.fit"
             )
-
-
-@cache
-def warn_if_untested(library: str, version: str) -> None:
-    """Warn, once in a process, of a version of transformers or TRL that lies outside `TESTED_VERSIONS`."""
-    first, last = TESTED_VERSIONS[library]
-    if not _minor_release(first) <= _minor_release(version) <= _minor_release(last):
-        logger.warning(
-            f"warning: heturun's Trainer is tested with {library} {_tested(library)}, not {version}; compare a short "
-            "run with the stock class, or install a tested version"
-        )
-
-
-def _minor_release(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
-
-
-def _tested(library: str) -> str:
-    first, last = TESTED_VERSIONS[library]
-    return first if first == last else f"{first} to {last}"
 
 
 def _takes(method: Any, expected: str) -> bool:
@@ -176,7 +155,7 @@ def _warn_of_ignored_argument(method: str, parameter: str) -> None:
     logger.warning(
         f"warning: heturun ignores the argument {parameter} of Trainer.{method}, which is new in transformers "
         f"{transformers.__version__}; compare a short run with the stock class, or install a tested version "
-        f"({_tested('transformers')})"
+        f"({tested_range('transformers')})"
     )
 
 

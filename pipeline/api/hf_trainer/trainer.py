@@ -28,6 +28,7 @@ from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.core.log import logging_rank
+from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
 from pipeline.replan.job_identity import identify_trainer
 
@@ -60,9 +61,9 @@ class Trainer(PrecomputeMixin):
         super().__init__(model, args, *more, **named)
         self._inherited = set(vars(self)) - before
         with logging_rank(self._world.rank):
-            checks.warn_if_untested("transformers", transformers.__version__)
+            warn_if_untested("transformers", transformers.__version__)
             if trl_class(self) is not None:
-                checks.warn_if_untested("trl", sys.modules["trl"].__version__)
+                warn_if_untested("trl", sys.modules["trl"].__version__)
         self._identify = identify_trainer(
             lambda: resolve_options(checks.options_of(args), []).settings,
             self,

@@ -28,6 +28,7 @@ from pipeline.cluster.authenticated_store import AuthenticatedStore, job_key
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.relay.client import GatewayClient, local_gateway
 from pipeline.core import patches
+from pipeline.core.tested_versions import tested_range
 from pipeline.errors import PeerLost, UserError
 
 BACKEND = "relayed_gloo"
@@ -157,6 +158,6 @@ def _gloo_group(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
 
 def _unsupported(problem: str) -> UserError:
     return UserError(
-        f"--relay: under torch {torch.__version__}, {problem}; install a version from 2.9 to 2.14 on every host, "
-        "or use a WireGuard tunnel in place of --relay"
+        f"--relay: under torch {torch.__version__}, {problem}; install a tested version ({tested_range('torch')}) on "
+        "every host, or use a WireGuard tunnel in place of --relay"
     )

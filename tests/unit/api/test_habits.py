@@ -89,7 +89,10 @@ def test_an_own_loop_may_replace_a_layer():
     "make",
     [
         lambda: nn.Sequential(nn.LazyLinear(5), nn.Tanh(), nn.Linear(5, 3)),
-        lambda: nn.Sequential(torch.jit.script(Layer()), nn.Linear(6, 3)),
+        pytest.param(
+            lambda: nn.Sequential(torch.jit.script(Layer()), nn.Linear(6, 3)),
+            marks=pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"),
+        ),
         lambda: nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(6, 6)), nn.Linear(6, 3)),
         lambda: nn.Sequential(nn.utils.weight_norm(nn.Linear(6, 6)), nn.Linear(6, 3)),
     ],

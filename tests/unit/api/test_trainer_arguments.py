@@ -10,6 +10,7 @@ import transformers
 from torch.testing import assert_close
 
 import heturun
+from pipeline.core import tested_versions
 from pipeline.errors import UserError
 
 pytest.importorskip("accelerate")
@@ -95,7 +96,7 @@ def test_split_batches_divides_the_batch_among_the_pipelines():
 @pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.15.0", 0), ("5.27.9", 0), ("5.100.0.dev0", 1)])
 def test_an_untested_transformers_gets_one_warning(monkeypatch, version, count):
     warnings = []
-    monkeypatch.setattr(checks.logger, "warning", warnings.append)
+    monkeypatch.setattr(tested_versions.logger, "warning", warnings.append)
     monkeypatch.setattr("pipeline.api.hf_trainer.trainer.transformers.__version__", version)
     for _ in range(2):
         heturun.Trainer(llama(), arguments("out", 8))

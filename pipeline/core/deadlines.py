@@ -1,0 +1,49 @@
+"""How long the parts of a job wait before they take silence for a fault.
+
+Tests that would sit a deadline out change it for the processes that they start, with JSON in a variable:
+
+    HETURUN_DEADLINES='{"member_silent_s": 6}'
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+
+VARIABLE = "HETURUN_DEADLINES"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Deadlines:
+    """The fault deadlines that no option sets, in seconds. The whole numbers are passed on to TCP's keep-alive."""
+
+    # hosts
+    host_lost_s: int = 5  # for an unreachable host to answer
+    outage_s: int = 120  # the same in an elastic job, which keeps training through a network outage
+    host_unresponsive_s: float = 5.0  # until such a job's launcher reports the host
+    pod_lost_s: int = 20  # for the node of a pod to answer
+
+    # --replan
+    member_silent_s: int = 15  # for a member or a launcher to acknowledge anything
+    member_answer_s: float = 15.0  # for a member to answer a question about its snapshots
+    redial_s: float = 5.0  # for the members of a lost launcher to dial, if the new one cannot call them
+    adopt_s: float = 15.0  # for the members that have answered a new launcher to dial it
+    host_retry_s: float = 15.0  # before a host of the cluster file is started again
+
+    # the coordinator
+    coordinator_silent_s: float = 10.0  # the least time that workers wait for it
+    coordinator_probe_s: float = 2.0  # for it to answer the launcher's probe
+    coordinator_start_s: float = 30.0  # for a replacement to publish its address
+
+    # the end of a job
+    root_cause_s: float = 1.5  # for secondary failures to be followed by a primary one
+    other_pipelines_s: float = 20.0  # for them to finish after the first; one may be frozen or starting
+    terminate_s: float = 2.0  # from an agent's SIGTERM to its SIGKILL
+
+    # the lock on a checkpoint directory, since its last touch
+    dead_lock_s: float = 3.0  # if its process on this host has ended
+    silent_lock_s: float = 10.0  # if it belongs to another host
+
+
+DEADLINES = Deadlines(**json.loads(os.environ.get(VARIABLE) or "{}"))
