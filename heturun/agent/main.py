@@ -40,8 +40,9 @@ from pipeline.cluster.addresses import resolve
 from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
 from pipeline.cluster.version_check import version_info
+from pipeline.core.deadlines import DEADLINES
 
-GRACE_S = 2.0  # between SIGTERM and SIGKILL
+GRACE_S = DEADLINES.terminate_s
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
 ABORT_GRACE_S = 0.3  # time for a rank that called MPI_Abort to exit with its own status
 DRAIN_S = 0.5  # time to drain output after an exit; a grandchild may keep the pipe open

@@ -45,14 +45,15 @@ from pipeline.cluster import channel as wire
 from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.version_check import VersionChecker, version_info
+from pipeline.core.deadlines import DEADLINES
 from pipeline.errors import UserError
 
 ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of them use different attempt numbers
-REDIAL_S = 5.0  # for the members of a lost launcher to dial, if this host cannot call them
-ADOPT_S = 15.0  # for the members that have answered a new launcher to dial it
+REDIAL_S = DEADLINES.redial_s
+ADOPT_S = DEADLINES.adopt_s
 HELLO_S = 60.0  # for the first message of a connection
 MAX_ABSENT = 32  # former members that stay in the stored list
-RETRY_S = 15.0  # before a host of the cluster file is started again
+RETRY_S = DEADLINES.host_retry_s
 AFTER_LEAVING_S = 300.0  # the same, if it has asked to leave
 
 

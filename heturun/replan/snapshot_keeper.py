@@ -20,11 +20,12 @@ from pipeline.cluster.snapshots.frozen import total_bytes
 from pipeline.cluster.snapshots.handlers import BEGIN, DELETE, FETCH, FROZEN_INVENTORY, INVENTORY, VERIFY
 from pipeline.cluster.snapshots.plan import Copy, Inventories, Inventory, SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, WAS_SAFE
+from pipeline.core.deadlines import DEADLINES
 
 T = TypeVar("T")
 ROUND_S = 0.3  # the least time between two looks at the inventories
 PER_HOST_S = 0.03  # the same per host, for jobs with many
-ANSWER_S = 15.0
+ANSWER_S = DEADLINES.member_answer_s
 WORK_S = 3600.0  # for a host to fetch or verify a part
 
 

@@ -22,6 +22,7 @@ from typing import Literal, NamedTuple
 
 import psutil
 
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import STDERR, get_logger
@@ -31,8 +32,8 @@ logger = get_logger(__name__)
 
 NAME = ".lock"
 TOUCH_S = 1.0
-DEAD_S = 3.0  # a lock of an ended local process is stale after this long without a touch
-SILENT_S = 10.0  # the same for a lock of another host
+DEAD_S = DEADLINES.dead_lock_s
+SILENT_S = DEADLINES.silent_lock_s
 POLL_S = 0.2
 SAME_START_S = 2.0  # tolerance for process start times, which drift with the wall clock
 

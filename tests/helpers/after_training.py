@@ -11,7 +11,6 @@ import io
 import os
 import signal
 import sys
-import time
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,6 +24,7 @@ import transformers
 from transformers import AutoModelForCausalLM
 
 from pipeline.api.hf_trainer.whole import foreign_weights
+from pipeline.api.hf_trainer.whole.call_vote import CallVote
 from pipeline.api.lockstep import Lockstep
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
@@ -72,12 +72,20 @@ class Script(trainer_scripts.Run):
         return trainer
 
     def call(self, name, function, *more):
-        """Keep the result of a call of the model, and note whether it ran through the stages, and how long it took."""
-        started = time.monotonic()
-        with patch.object(Lockstep, "__call__", autospec=True, side_effect=Lockstep.__call__) as lockstep:
+        """Keep the result of a call of the model; note whether it ran through the stages, and what ended its wait."""
+        all_post = CallVote._all_post
+
+        def noting_the_end(vote, store, *more):
+            have_posted = all_post(vote, store, *more)
+            self.notes[f"{name}, others have gone on"] = store.check([f"{vote._period}/ended"])
+            return have_posted
+
+        with (
+            patch.object(Lockstep, "__call__", autospec=True, side_effect=Lockstep.__call__) as lockstep,
+            patch.object(CallVote, "_all_post", noting_the_end),
+        ):
             self.results[name] = function(*more)
         self.notes[name] = "stages" if lockstep.called else "alone"
-        self.notes[f"{name}, seconds"] = time.monotonic() - started
 
     @contextmanager
     def noting_refusal(self, name):

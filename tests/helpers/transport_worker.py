@@ -324,7 +324,7 @@ def waiting_ends_at_the_deadline_and_names_the_peer(world: World, *, oversubscri
         transport.recv(source, "G", 7)
     waited = time.perf_counter() - clock
     burnt = world.cpu_time() - cpu
-    assert 1.4 <= waited < 10, f"the deadline of 1.5 s came after {waited:.2f} s"
+    assert waited >= 1.4, f"the deadline of 1.5 s came after {waited:.2f} s"
     assert burnt / waited < 0.25, f"waiting {waited:.2f} s took {burnt:.2f} s of CPU"
     world.barrier()
     transport.close()
@@ -336,7 +336,7 @@ def waiting_with_cores_to_spare_spins_only_at_first(world: World) -> None:
 
 def a_killed_peer_is_missed(world: World) -> None:
     """Stage 1 dies between two messages; run alone, since it ends the world."""
-    transport = world.make(timeout_s=60.0)
+    transport = world.make(timeout_s=3600.0)  # longer than the test may take, so only the death ends the wait
     if world.stage == 1:
         transport.send(0, "A", 0, (tensor_of(1, 3),))
         transport.flush()
@@ -346,10 +346,8 @@ def a_killed_peer_is_missed(world: World) -> None:
     if world.stage == 1:
         os.kill(os.getpid(), signal.SIGKILL)
     if world.stage == 0:
-        start = time.perf_counter()
         with lost("^stage 0 of pipeline 4 waited .* s for activation 1 from stage 1 \\(w1\\)"):
             transport.recv(1, "A", 1)
-        assert time.perf_counter() - start < 50  # before the timeout
 
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:

@@ -9,7 +9,6 @@ import safetensors.torch
 import torch
 from torch.testing import assert_close
 
-from pipeline.api.generation import MIN_PATIENCE_S
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.helpers.mock_hub import mock_hub
@@ -124,7 +123,7 @@ def test_a_call_runs_through_the_stages_if_all_make_it_and_else_alone(ranks):
     notes = ranks[0]["notes"]
     assert notes["generate"] == notes["forward"] == notes["generate after a lone call"] == "stages"
     assert notes["main: generate"] == notes["some: prompt 0"] == "alone"
-    assert notes["main: generate, seconds"] < MIN_PATIENCE_S, "the others' barrier ends the wait"
+    assert notes["main: generate, others have gone on"], "the others' barrier ends the wait"
 
 
 @in_jobs("lora", *QUANTISED, without=["1x2"])

@@ -16,6 +16,7 @@ import pytest
 
 from heturun.launch.backends.mpi import find_mpirun
 from tests.conftest import thorough
+from tests.helpers.deadlines import set_deadlines
 from tests.helpers.heturun_jobs import (
     HETURUN,
     LIMIT_S,
@@ -241,25 +242,17 @@ def test_process_that_ignores_sigterm_is_killed(launcher: str) -> None:
 
 
 @both_launchers
-def test_a_second_ctrl_c_kills_at_once(launcher: str) -> None:
-    times: list[float] = []
-    while (not times or min(times) >= 1.9) and len(times) < 4:  # other tests may keep the machine busy
-        times.append(seconds_to_end_by_two_signals(launcher))
-    assert min(times) < 1.9  # a single signal takes 2 s when processes ignore SIGTERM
-
-
-def seconds_to_end_by_two_signals(launcher: str) -> float:
+def test_a_second_ctrl_c_kills_at_once(launcher: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_deadlines(monkeypatch, terminate_s=1000.0)  # so the first one alone would kill nothing
     code = f"signal.signal(signal.SIGTERM, lambda *_: print('deaf', flush=True))\n{READY_AND_WAIT}"
     code = code.replace("time.sleep(100)", "[time.sleep(1) for _ in range(100)]")
     with job("--launcher", launcher, "-w", "2", code=code) as running:
         running.wait_for_lines("ready", 2)
-        start = time.monotonic()
         running.process.send_signal(signal.SIGINT)
         running.wait_for_lines("deaf", 2)
         running.process.send_signal(signal.SIGINT)
         assert running.finish(within_s=10) == 130
         assert running.left() == []
-        return time.monotonic() - start
 
 
 @thorough(except_cases=["deaf-*"])
@@ -383,12 +376,10 @@ def test_closed_stdout_ends_the_job_with_sigpipe_status() -> None:
 
 
 def test_startup_timeout_names_the_missing_host(tmp_path: Path) -> None:
-    start = time.monotonic()
-    done = run_with_fake_ssh("exec sleep 100", tmp_path)
+    done = run_with_fake_ssh("exec sleep 1000", tmp_path)  # longer than the test waits for heturun
     assert done.returncode == 1
     assert "far.invalid" in done.stderr.splitlines()[-1]
     assert "--timeout" in done.stderr.splitlines()[-1]
-    assert time.monotonic() - start < 60  # the ssh alone takes 100 s
 
 
 def test_ssh_failure_is_reported_with_a_remedy(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated
 from tests.conftest import thorough
 from tests.helpers import replan_script
+from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.netns import two_hosts
 from tests.helpers.replan_script import FAST, GLOBAL_BATCH, RAISES, plain_weights
@@ -95,7 +96,10 @@ def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: 
 
 
 @thorough
-def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_loop(tmp_path: Path) -> None:
+def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     command = script(tmp_path, 2, "--pipeline", "1f1b", "--snapshot-every", "2s")
     rows = [["w0", "w0"], ["w0", "w1"]]
     with two_hosts("w2", private=True) as net, ReplanJob(tmp_path, command, rows, net=net, more=LISTEN) as job:
@@ -112,7 +116,10 @@ def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_
 
 
 @thorough
-def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_up_in_time(tmp_path: Path) -> None:
+def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_up_in_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     command = [*emulated(microbatches=4), "--preduce", "--min-replicas", "2", "--checkpoint", str(tmp_path / "ck")]
     command += ["--checkpoint-every", "10"]
     options = {"node_options": {"w1": "servers: 1"}, "more": [*LISTEN, "--wait-for-hosts", str(WAIT_S)]}

@@ -17,9 +17,10 @@ from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.elastic_policy import HelperState
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import COORDINATOR, COORDINATOR_ALIVE, COORDINATOR_SILENT, successor_key
+from pipeline.core.deadlines import DEADLINES
 
-PROBE_S = 2.0  # for the coordinator to answer a probe
-REPLACEMENT_START_S = 30.0  # for a replacement to publish its address
+PROBE_S = DEADLINES.coordinator_probe_s
+REPLACEMENT_START_S = DEADLINES.coordinator_start_s
 
 
 class CoordinatorMonitor:

@@ -25,10 +25,11 @@ from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Pub
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import COORDINATOR_SERVING, FINISHED, SERVER_LOST, SERVER_RETURNED, STOPPED
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
-END_S = 20.0  # wait for the other pipelines after one has finished; one may be frozen or starting
+END_S = DEADLINES.other_pipelines_s
 
 
 class FaultPolicy(NamedTuple):

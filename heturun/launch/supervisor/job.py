@@ -80,9 +80,10 @@ from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import COORDINATOR, JOURNAL_VARIABLE
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
+from pipeline.core.deadlines import DEADLINES
 
 START_S = 60.0  # for all processes to start, unless --timeout is given
-STOP_S = 3.5  # from "stop" to "kill"; agents themselves send SIGKILL 2 s after SIGTERM
+STOP_S = DEADLINES.terminate_s + 1.5  # from "stop" to "kill"; the agents' own SIGKILL comes first
 KILL_S = 1.0  # from "kill" to the launcher's exit
 LEAVE_S = 0.5  # for mpirun or ssh to exit after its agents, unless their host is unreachable
 FINISH_S = 10.0  # for mpirun to end after its processes did

@@ -25,8 +25,9 @@ from heturun.launch.events import (
     Signalled,
     Started,
 )
+from pipeline.core.deadlines import DEADLINES
 
-SETTLE_S = 1.5  # how long secondary failures wait for a primary one
+SETTLE_S = DEADLINES.root_cause_s
 USER_ERROR_STATUS = 2
 SIGNALLED = 128  # statuses above this mean death by signal
 EXIT_S = 2.0  # time for a rank that reported a failure to exit with its own status

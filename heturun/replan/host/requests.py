@@ -6,11 +6,12 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
 from pipeline.cluster import channel as wire
+from pipeline.core.deadlines import DEADLINES
 from pipeline.errors import UserError
 
 Handler = Callable[[wire.ControlMessage, wire.Channel], wire.ControlMessage]
 CONNECT_S = 5.0
-SILENT_S = 15  # a host or a launcher that acknowledges nothing for this long is lost
+SILENT_S = DEADLINES.member_silent_s
 
 
 class Superseded(OSError):

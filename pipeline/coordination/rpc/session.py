@@ -50,10 +50,11 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, MalformedReply, Payload, Reply, Serializer
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.peers import Group
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 
-MIN_SILENCE_S = 10.0  # the coordinator may always be silent for this long
+MIN_SILENCE_S = DEADLINES.coordinator_silent_s
 
 Failure = Callable[[], Exception]  # makes a fresh exception for each caller
 CurrentRound = Callable[[], tuple[tuple[int, ...], float, int | None]]  # the last three fields of a `Ping`

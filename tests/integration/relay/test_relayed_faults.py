@@ -11,6 +11,7 @@ from torch.testing import assert_close
 
 from tests.conftest import thorough
 from tests.helpers import replan_script
+from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.link_delay import delayed
 from tests.helpers.local_hosts import RESUMED, wait_until
 from tests.helpers.nat_network import HOSTS
@@ -33,7 +34,8 @@ def newest_snapshot(job, host):
 
 
 @thorough
-def test_an_unplugged_host_and_a_killed_one_are_noticed_and_no_update_is_lost(tmp_path):
+def test_an_unplugged_host_and_a_killed_one_are_noticed_and_no_update_is_lost(tmp_path, monkeypatch):
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     with three_hosts(tmp_path, script_of("marked")) as job:
         job.spread("stages")
         for host, lose in (("w1", job.net.unplug), ("w2", job.net.kill)):

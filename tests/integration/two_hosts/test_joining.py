@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 from tests.conftest import thorough
 from tests.helpers import joining_script
+from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -43,7 +44,10 @@ def copied_steps(net: TwoHosts) -> list[int]:
 
 @thorough
 @pytest.mark.timeout(900)
-def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(tmp_path: Path) -> None:
+def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     (slow := tmp_path / "slow").touch()
     with two_hosts("w2", "w3", private=True) as net:
         folders = {host: net.private(host) / name for host, name in DIRECTORIES.items()}

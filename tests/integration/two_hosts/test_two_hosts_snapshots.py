@@ -18,6 +18,7 @@ from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.conftest import thorough
 from tests.helpers import replan_script
+from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.netns import TwoHosts, two_hosts
 from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
 
@@ -112,7 +113,10 @@ def test_a_script_collects_its_checkpoint_and_export_on_the_chief_and_resumes_fr
         torch.testing.assert_close(load_file(net.private("w1") / "weights.safetensors"), dcp.read_weights(last))
 
 
-def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(tmp_path: Path) -> None:
+def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     transformers = pytest.importorskip("transformers", minversion="5.27")
     from tests.helpers import snapshot_trainer
 

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -49,6 +50,10 @@ def test_another_file_at_the_same_address_gets_its_own_checksum():
         assert checksums.of({"w": host_store().map(value)}) == {"w": fast_checksum(value)}
 
 
+def without_waiting():
+    return mock.patch("time.sleep", side_effect=AssertionError("it has waited"))
+
+
 def two_stages(main_patience_s=LONG_S):
     store = dist.HashStore()
     main = CallVote(lambda: store, 0, 2, patience_s=main_patience_s, later_patience_s=0.0)
@@ -67,18 +72,16 @@ def test_stages_run_a_call_together_only_if_it_is_the_same(call, together):
 def test_a_stage_that_has_gone_on_is_not_waited_for():
     _, main, other = two_stages()
     main.end_period()
-    started = time.monotonic()
-    assert not other.all_call("a")
-    assert time.monotonic() - started < LONG_S
+    with without_waiting():
+        assert not other.all_call("a")
 
 
 def test_a_late_stage_runs_alone_at_once_and_is_found_when_it_waits_again():
     store, main, other = two_stages(main_patience_s=0.0)
-    started = time.monotonic()
-    assert not main.all_call("only on main")
-    assert not main.all_call("a")
-    assert not other.all_call("a")
-    assert time.monotonic() - started < LONG_S
+    with without_waiting():
+        assert not main.all_call("only on main")
+        assert not main.all_call("a")
+        assert not other.all_call("a")
     with ThreadPoolExecutor() as pool:
         verdict = pool.submit(other.all_call, "b")
         store.wait(["0/2/1"])

@@ -495,10 +495,8 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
         first, _ = work.start()
         waiting = first.ready(1)
         process.kill()
-        begin = time.monotonic()
-        with pytest.raises(CoordinatorLost, match="has ended"):
+        with pytest.raises(CoordinatorLost, match="has ended"):  # missing heartbeats would give "silent for"
             waiting.result(SOON_S)
-        assert time.monotonic() - begin < 30.0  # it takes milliseconds, heartbeats would take 60 s
         with pytest.raises(CoordinatorLost):
             first.ready(2).result(SOON_S)
         first.bye()

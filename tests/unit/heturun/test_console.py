@@ -106,10 +106,8 @@ def test_send_queue_never_blocks_and_drops_only_output() -> None:
     send_queue.start()
     send_queue.put({"type": "started", "rank": 0})
     send_queue.put(output(0, "x" * IN_FLIGHT_BYTES))
-    time_before = time.monotonic()
-    for i in range(50):
+    for i in range(50):  # nothing is acknowledged meanwhile, so a put that blocked would not return
         send_queue.put(output(0, f"{i}" + "x" * (MAX_QUEUED_BYTES // 10)))  # one message is in flight, unacknowledged
-    assert time.monotonic() - time_before < TIMEOUT_S
     send_queue.put({"type": "exit", "rank": 0})
     send_queue.put({"type": "closed", "rank": 0})
     ended = threading.Thread(target=send_queue.finish, args=(gone,))

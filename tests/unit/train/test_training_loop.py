@@ -25,12 +25,15 @@ class RecordingReplicas:
         self.segment = 0
         self.fenced_at = fenced_at
         self.calls: list[str] = []
+        self.sync_points: list[int] = []  # the segments whose sync point has been completed
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         def call(*args: Any) -> None:
             self.calls.append(name)
             if len(self.calls) == self.fenced_at + 1:
                 raise Fenced("declared lost")
+            if name == "on_sync_point":
+                self.sync_points.extend(args)
             self.segment += name == "next_segment"
 
         return call
@@ -59,3 +62,6 @@ def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced
         )
         loop(worker)
         assert replicas.calls == expected
+        is_repeated = WHOLE_RUN[fenced_at] == "next_segment"
+        assert replicas.sync_points == ([0, 0, 1] if is_repeated else [0, 1])
+        assert replicas.segment == 2
