@@ -210,17 +210,20 @@ def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str
 @thorough
 @pytest.mark.forkable(transformers=True)
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
-def test_two_hosts_convert_their_parts_of_that_job_and_no_worker_unpickles(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("release", "options"), [("7a7ab9a0", ()), ("7ddd3acf", ("--relay",))], ids=["0.2.0", "0.3.0"])
+def test_two_hosts_continue_a_release_s_job_from_their_parts_and_no_worker_unpickles(
+    release: str, options: tuple[str, ...], kind: str, tmp_path: Path
+) -> None:
     pytest.importorskip("transformers", minversion="5.27")
     from tests.releases import lora_script
 
     script = [without_unpickling.__file__, lora_script.__file__, kind]
     flags = "--placement 2x1 --microbatches 2"
-    with stopped_job(kind, tmp_path) as job, local_hosts(tmp_path, script, HETURUN_ARGS=flags) as hosts:
+    with stopped_job(kind, tmp_path, release) as job, local_hosts(tmp_path, script, HETURUN_ARGS=flags) as hosts:
         for part, disk in enumerate(("guest", "home")):
             copy_part(job.state, part, tmp_path / disk / "heturun" / job.state.name)
         shutil.rmtree(job.state)
-        launcher = hosts.launcher("home", "-w", "2")
+        launcher = hosts.launcher("home", "-w", "2", *options)
         launcher.wait_for("have no complete snapshot")
         hosts.join("guest")
         launcher.ends_with(0)

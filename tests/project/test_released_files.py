@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 from unittest import mock
 
+import h5py
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -16,6 +17,7 @@ import train_bert
 import train_resnet
 from heturun.__main__ import main as heturun
 from heturun.compare.storage import read_comparison, read_run, save_comparison
+from pipeline import datasets
 from pipeline.analysis.trace_replay import describe_traces
 from pipeline.api import recipe
 from pipeline.checkpointing import dcp
@@ -28,6 +30,7 @@ from pipeline.train.saving.stateful import States
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.releases import user_script
+from tests.releases.make_fixtures import COMPARED_TO_A_TARGET
 
 FIXTURES = Path(__file__).parents[1] / "releases"
 SCRIPTS = {"train_bert.py": train_bert, "train_resnet.py": train_resnet}
@@ -143,6 +146,36 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     folder = FIXTURES / "1cac1df" / "compare"
     save_comparison(tmp_path, read_comparison(folder))
     assert read(tmp_path / "results.json") == {"format": 1, **read(folder / "results.json")}
+
+
+def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(tmp_path, monkeypatch, capsys):
+    stored = read(FIXTURES / "7ddd3acf/compare/results.json")
+    (tmp_path / "compared").mkdir()
+    shutil.copy(FIXTURES / "7ddd3acf/compare/results.json", tmp_path / "compared")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "train_resnet.py").symlink_to(ROOT / "train_resnet.py")
+    monkeypatch.chdir(tmp_path)
+    assert heturun(COMPARED_TO_A_TARGET.split()) == 0
+    assert not (tmp_path / "compared/trials").exists()
+    rows = [line.split("|") for line in capsys.readouterr().out.splitlines() if "1 of 1" in line]
+    assert [[cell.strip() for cell in row[1:4]] for row in rows] == [
+        ["allreduce", "1 of 1", "1.38"],
+        ["preduce", "1 of 1", "1.37"],
+    ]
+    save_comparison(tmp_path, read_comparison(tmp_path / "compared"))
+    for old, new in zip(stored["results"], read(tmp_path / "results.json")["results"], strict=True):
+        assert {name: new["figures"][name] for name in old["figures"]} == old["figures"]
+
+
+def test_the_shards_of_prepare_wiki_give_every_row_that_they_hold():
+    folder = FIXTURES / "7ddd3acf/wiki/shards"
+    splits = datasets.load("wiki", data_dir=str(folder), kind="tokens", sequence_length=8, vocab_size=32)
+    for split, pattern in ((splits.train, "*_training_*"), (splits.val, "*_test_*")):
+        stored = []
+        for path in sorted(folder.glob(pattern)):
+            with h5py.File(path) as shard:
+                stored += shard["input_ids"][:].tolist()
+        assert [split.inputs[index][0].tolist() for index in range(split.size)] == stored != []
 
 
 @pytest.mark.parametrize("run", runs_with("trace"))

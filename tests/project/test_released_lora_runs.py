@@ -1,4 +1,4 @@
-"""A Trainer's checkpoint and the snapshots of stopped jobs, which 7a7ab9a0 wrote on two stages, resume on one."""
+"""A Trainer's checkpoint and the snapshots of stopped jobs, which releases wrote on two stages, resume on one."""
 
 import json
 import shutil
@@ -15,9 +15,10 @@ from pipeline.replan.snapshot_migration import migrate
 from tests.helpers.snapshot_hosts import Hosts
 from tests.helpers.without_unpickling import without_unpickling
 from tests.releases import lora_script
-from tests.releases.stopped_jobs import RELEASE, copy_part, stopped_job
+from tests.releases.stopped_jobs import RELEASES, copy_part, stopped_job
 
 pytest.importorskip("transformers", minversion="5.27")
+pytestmark = pytest.mark.parametrize("release", ["7a7ab9a0", "7ddd3acf"])
 
 
 @pytest.fixture(autouse=True)
@@ -35,8 +36,8 @@ def logged(directory, name):
     return {entry["step"]: entry[name] for entry in history if name in entry}
 
 
-def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_release():
-    run = RELEASE / "trainer_with_dropout"
+def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_release(release):
+    run = RELEASES / release / "trainer_with_dropout"
     shutil.copytree(run / "checkpoint-4", "out/checkpoint-4")
     lora_script.main("trainer_with_dropout", checkpoint=True)
     assert steps_made() == list(range(5, 13))
@@ -47,8 +48,10 @@ def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_releas
 
 
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
-def test_a_stopped_job_s_snapshot_on_two_hosts_resumes_to_the_adapter_of_a_plain_loop(kind, tmp_path, monkeypatch):
-    with stopped_job(kind, tmp_path) as job, closing(Hosts(tmp_path, "ab")) as hosts:
+def test_a_stopped_job_s_snapshot_on_two_hosts_resumes_to_the_adapter_of_a_plain_loop(
+    release, kind, tmp_path, monkeypatch
+):
+    with stopped_job(kind, tmp_path, release) as job, closing(Hosts(tmp_path, "ab")) as hosts:
         for part, host in enumerate(hosts.values()):
             copy_part(job.state, part, host.directory)
             migrate(host.store)

@@ -206,8 +206,8 @@ class Release:
             if launcher.wait() != 128 + signal.SIGTERM:
                 sys.exit(f"heturun {words} exited with status {launcher.returncode}")
             (stored_job,) = Path(temporary).glob("*/job.json")
-            link_to_the_key = shutil.ignore_patterns("key-file")  # its path is gone with the checkout
-            shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name, ignore=link_to_the_key)
+            needless = shutil.ignore_patterns("key-file", "*.lock")  # a link into the checkout, and empty files
+            shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name, ignore=needless)
         for file in self.checkout.glob("job.key*"):
             shutil.move(file, target)
         shutil.rmtree(self.checkout / "out", ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Put a job with --replan that release 7a7ab9a0 has stopped where that release would have left it on this host."""
+"""Put a job with --replan that a release has stopped where that release would have left it on this host."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-RELEASE = Path(__file__).parent / "7a7ab9a0"
+RELEASES = Path(__file__).parent
+RELEASE = RELEASES / "7a7ab9a0"
 
 
 class StoppedJob(NamedTuple):
     """The job `HETURUN_ARGS='--placement 2x1 --microbatches 2' heturun -w 2 --replan python3 lora_script.py KIND`.
+
+    Those of release 7ddd3acf also have --relay.
 
     Attributes:
         state: its host's state directory, whose parent is the job's TMPDIR.
@@ -28,9 +31,9 @@ class StoppedJob(NamedTuple):
 
 
 @contextmanager
-def stopped_job(kind: str, directory: Path) -> Iterator[StoppedJob]:
+def stopped_job(kind: str, directory: Path, release: str = "7a7ab9a0") -> Iterator[StoppedJob]:
     """Copy the job of `kind`, "fit" or "trainer", to `directory`, with the permissions that git does not keep."""
-    fixture = RELEASE / f"stopped_{kind}"
+    fixture = RELEASES / release / f"stopped_{kind}"
     (stored_state,) = (fixture / "tmp").iterdir()
     job_name = stored_state.name.split(".")[2]
     state = directory / "tmp" / f"heturun.{os.getuid()}.{job_name}.{socket.gethostname()}.1"
@@ -39,8 +42,12 @@ def stopped_job(kind: str, directory: Path) -> Iterator[StoppedJob]:
     (state / "job.key").chmod(0o600)
     key_file = Path(shutil.copy(fixture / "job.key", directory))
     key_file.chmod(0o600)
-    (values,) = state.glob("snapshots/attempt-*/part-0.values")
-    step = json.loads(values.read_text())["step"]
+    (snapshot,) = state.glob("snapshots/attempt-*")
+    step = int(snapshot.name.split(".")[1].removeprefix("step-"))
+    if release != "7a7ab9a0":  # a relayed member has no address that a launcher could call
+        shutil.copy(fixture / "job.key.unfinished", directory)
+        yield StoppedJob(key_file, state, step)
+        return
 
     # A launcher calls the stored members, whose addresses may be anybody's by now. This port refuses the call.
     with socket.socket() as reserved:
