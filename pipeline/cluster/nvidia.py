@@ -32,11 +32,11 @@ class Wheel(NamedTuple):
         return self.oldest <= capability <= self.newest
 
 
-WHEELS = (  # in order of preference
+WHEELS = (  # those that a remedy names, in order of preference
     Wheel("cu130", (13, 0), OLDEST_FOR_CUDA_13),
-    Wheel("cu132", (13, 2), OLDEST_FOR_CUDA_13),
     Wheel("cu126", (12, 6), (5, 0), (9, 0)),  # its index ends with torch 2.14
 )
+KNOWN_WHEELS = (*WHEELS, Wheel("cu132", (13, 2), OLDEST_FOR_CUDA_13))
 
 
 class GpuInfo(NamedTuple):
@@ -136,7 +136,7 @@ def wheel_problem(
     needed = MIN_DRIVER.get(min(version[0], max(MIN_DRIVER)), 0)  # a later CUDA needs at least the last one
     if driver_version is not None and driver_version[0] < needed:
         return f"torch was built for CUDA {cuda}, which needs driver {needed} or newer, but the driver is {driver}"
-    official = [wheel for wheel in WHEELS if wheel.cuda == version]
+    official = [wheel for wheel in KNOWN_WHEELS if wheel.cuda == version]
     for capability in capabilities:
         if architectures is None:
             is_too_old = version[0] >= 13 and capability < OLDEST_FOR_CUDA_13
@@ -149,8 +149,8 @@ def wheel_problem(
 
 
 def is_known_wheel(cuda: str | None) -> bool:
-    """Whether `WHEELS` says which GPUs torch for this CUDA version supports."""
-    return any(wheel.cuda == parse_version(cuda) for wheel in WHEELS)
+    """Whether `KNOWN_WHEELS` says which GPUs torch for this CUDA version supports."""
+    return any(wheel.cuda == parse_version(cuda) for wheel in KNOWN_WHEELS)
 
 
 def wheel_remedy(driver: str | None, capabilities: Sequence[Capability]) -> str:

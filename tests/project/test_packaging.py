@@ -46,7 +46,7 @@ def extras() -> list[str]:
 def test_the_tests_install_every_extra() -> None:
     installed = {entry.partition(";")[0] for entry in project()["project"]["optional-dependencies"]["dev"]}
     missing = set(extras()) - installed
-    assert missing == {"transformers>=5.15"}  # dev leaves this bound out, so that test-floor can install the lowest
+    assert missing == {"transformers>=5.15", "peft>=0.22"}  # left out so that test-floor can install the lowest
 
 
 @pytest.mark.parametrize(("extra", "included"), [("trl", "trainer"), ("finetune", "trl"), ("finetune", "peft")])
