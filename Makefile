@@ -6,6 +6,7 @@
 # make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
 #                   unit tests and a job of each kind there
+# make test-latest  install the newest release of every dependency in .venv-latest (LATEST_VENV), and run test-ci there
 # make test-gpu     run `heturun doctor --train` on this machine's GPUs, then bench/gpu.py; fails without a GPU
 # make check        check formatting, lint and types
 # make tables       regenerate the tables in docs/ from the code
@@ -17,7 +18,7 @@
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
 # make bench        run the main benchmarks (docs/benchmarks.md has all commands)
-# make clean        remove .venv, .venv-floor and caches; keeps runs/, out/ and checkpoints/
+# make clean        remove .venv, .venv-floor, .venv-latest and caches; keeps runs/, out/ and checkpoints/
 #
 # PYTHON=python3.12   the interpreter for .venv
 # VENV=DIR            another location for .venv
@@ -36,6 +37,7 @@ SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
 FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
+LATEST_VENV ?= .venv-latest
 FLOOR_JOBS := $(addprefix tests/integration/, \
     test_jobs.py::test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch \
     test_jobs.py::test_transports_agree_bit_for_bit \
@@ -82,6 +84,15 @@ test-floor:
 	HETURUN_THOROUGH=1 $(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) $(FLOOR_JOBS)
 	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode $$($(FLOOR_VENV)/bin/python3 tests/floors.py trainer)
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FLOOR_TRAINER_TESTS)
+
+# The stamp keeps test-ci from installing again with pip.
+.PHONY: test-latest
+test-latest:
+	@test -x $(LATEST_VENV)/bin/python3 || $(PYTHON) -m venv $(LATEST_VENV)
+	$(LATEST_VENV)/bin/python3 -m pip install --disable-pip-version-check --quiet uv
+	$(LATEST_VENV)/bin/uv pip install --python $(LATEST_VENV)/bin/python3 --compile-bytecode --upgrade -e '.[dev]'
+	@touch $(LATEST_VENV)/.installed
+	$(MAKE) test-ci VENV=$(LATEST_VENV)
 
 test-gpu: env
 	@python3 -c 'import sys, torch; sys.exit(not torch.cuda.is_available())' || \
@@ -158,5 +169,5 @@ host:
 clean:
 	@test ! -e $(VENV) || test -f $(VENV)/pyvenv.cfg || \
 	    { echo "make: VENV=$(VENV) is not a virtual environment and was not removed; remove it by hand" >&2; exit 1; }
-	rm -rf $(VENV) .venv-floor build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) .venv-floor .venv-latest build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

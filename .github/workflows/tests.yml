@@ -5,7 +5,8 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 2 * * *"
+    - cron: "17 2 * * *" # every night: all tests
+    - cron: "43 5 * * 1" # every Monday: the newest releases of the dependencies
   workflow_dispatch:
 
 permissions:
@@ -28,8 +29,13 @@ jobs:
         if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: sudo .ci/run
       - name: All tests
-        if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        if: github.event.schedule == '17 2 * * *' || github.event_name == 'workflow_dispatch'
         run: |
           sudo .ci/install-slurm
           sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_REQUIRE_SIMULATED_GPU=1 HETURUN_CHAOS_S=60 \
               make test-all docs
+      - name: Tests with the newest releases
+        if: github.event.schedule == '43 5 * * 1'
+        run: |
+          sudo .ci/install-slurm
+          sudo make test-latest
