@@ -34,12 +34,13 @@ from heturun.launch.event_queue import EventQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.core.config.output import DEFAULT_GRACE_S
+from pipeline.core.deadlines import DEADLINES
 
 JOIN_S = 1800.0  # other pods may still wait for a node, or pull their image
 REPORT_S = 30.0  # between two "waiting for" messages
 RETRY_S = 0.5
 STOP_S = 2.0  # between SIGTERM and SIGKILL after a failure, and beyond the workers' own grace
-LOST_S = 20  # a pod whose node does not answer counts as lost after about this long
+LOST_S = DEADLINES.pod_lost_s
 STORE_PORT = 29500
 FAILED = 1
 USAGE_ERROR = 2

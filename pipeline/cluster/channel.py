@@ -27,6 +27,7 @@ from typing import Any
 from pipeline.cluster import old_peers
 from pipeline.cluster.cipher import TAG_BYTES, Cipher
 from pipeline.cluster.noise import KEY_BYTES, PROTOCOL_NAME, Handshake, SessionKeys
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.log import get_logger
 
 logger = get_logger(__name__)
@@ -39,8 +40,8 @@ RANDOM_BYTES = 24  # of the greeting
 PADDING = bytes(16)  # makes the first message as long as that of older releases, so that a server reads either whole
 HANDSHAKE_S = 10.0  # deadline for the whole handshake
 RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server drops pending handshakes
-LOST_S = 5  # an unreachable host counts as lost after about this long
-OUTAGE_S = 120  # the same for elastic jobs, which keep training through a network outage
+LOST_S = DEADLINES.host_lost_s
+OUTAGE_S = DEADLINES.outage_s
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
 SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
 TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms)

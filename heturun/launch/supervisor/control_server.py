@@ -36,9 +36,10 @@ from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
 from pipeline.cluster.signals import END, HOLD, SIGNALLED
 from pipeline.cluster.version_check import VersionChecker, version_info
+from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.encoding import describe_parse_error
 
-SILENT_S = 5.0  # an agent's host is reported as unresponsive after this long
+SILENT_S = DEADLINES.host_unresponsive_s
 MONITOR_EVERY_S = 0.5
 WENT_AWAY = "the agent that ran it went away: it was killed, or its host is unreachable"
 

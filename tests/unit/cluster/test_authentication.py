@@ -208,15 +208,15 @@ def test_a_handshake_has_one_deadline_however_slowly_its_bytes_come(monkeypatch:
     monkeypatch.setattr(channel, "HANDSHAKE_S", 1.0)
     ours, theirs = socket.socketpair()
     over = threading.Event()
+    sent: list[int] = []
 
     def drip() -> None:
         while not over.wait(0.5):
-            theirs.send(b"x")
+            sent.append(theirs.send(b"x"))
 
     threading.Thread(target=drip, daemon=True).start()
-    since = time.monotonic()
     assert channel.admit(ours, KEY) is None
-    assert time.monotonic() - since < 20.0  # 64 bytes take 32 s
+    assert len(sent) < 32  # it has not waited for a whole message
     over.set()
 
 

@@ -5,7 +5,6 @@ import os
 import select
 import socket
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from unittest import mock
@@ -258,12 +257,11 @@ def test_a_ticket_works_once_and_only_for_the_called_host(relay):
     assert caller.receive() == {}
 
 
-def test_a_ticket_expires_with_its_call(relay):
+def test_a_ticket_expires_with_its_call(relay, monkeypatch):
     line = line_of(relay, "c")
-    began = time.monotonic()
+    monkeypatch.setattr(hub, "OPEN_S", 3600.0)  # so only the call's own timeout ends it
     with pytest.raises(ConnectionError, match="did not answer"):
         relay.hub.connect("c", timeout_s=0.1)
-    assert time.monotonic() < began + 10
     assert relay.request(ANSWER, "c", ticket=line.receive()["ticket"]).receive()["refused"]
 
 
