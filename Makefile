@@ -1,9 +1,12 @@
 # The targets create .venv and install the package into it when needed.
 #
 # make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine
-# make test-unit    run the tests that start no Python process
-# make test         run those and the integration tests
-# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser
+# make test         run the fast unit tests and a real job of each main feature; needs no root
+# make test-ci      also run the other unit tests, and a real job for every feature of the README
+# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser.
+#                   After a failure or an interruption, it leaves out the tests that have passed on the same code
+# make test-unit    run only the tests of test-ci that start no Python process
+# make costs        run test-ci, and record what its tests cost in tests/costs.tsv
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
 #                   unit tests and a job of each kind there
 # make test-latest  install the newest release of every dependency in .venv-latest (LATEST_VENV), and run test-ci there
@@ -25,7 +28,9 @@
 # FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # TEST_ARGS='-k mpi'  further arguments for pytest
-# TESTS_AT_ONCE=N     the number of pytest workers (3; for test-unit 2)
+# TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci and test-all 3)
+# CI_TIERS=ci         leaves the tests of `make test` out of test-ci
+# SHARDS='1 2'        runs only these of the four shards of test-all
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
 
 PYTHON ?= python3
@@ -35,6 +40,11 @@ TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --
 TEST_ARGS ?=
 SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
+CI_TIERS ?= quick,ci
+SHARDS ?= 1 2 3 4
+# The tests that have passed in an unfinished test-all, under a checksum of the code.
+PASSED = out/test-all/$(firstword $(shell find *.py bench config docs examples heturun pipeline tests -type f \
+    ! -name '*.pyc' ! -name '*.nb[ci]' | sort | xargs cat | cksum))
 FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
 LATEST_VENV ?= .venv-latest
@@ -56,21 +66,34 @@ FLOOR_TRAINER_TESTS := tests/unit/api/test_trainer.py tests/unit/api/test_traine
 STAMP := $(VENV)/.installed
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
-.PHONY: train test-unit test test-all test-floor test-gpu check tables docs search compare references bench clean env bytecode host
+.PHONY: train test test-ci test-all test-unit costs test-floor test-gpu check tables docs search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
 train: bytecode
 	heturun -w 4 python3 train_resnet.py $(TRAIN_ARGS)
 
+test: bytecode
+	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FORK_SERVER) --tiers quick $(TEST_ARGS)
+
+# Jobs spend much of their time waiting, so three workers suit two cores.
+PYTEST_JOBS = python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(FORK_SERVER)
+
+test-ci: bytecode host
+	$(PYTEST_JOBS) --tiers $(CI_TIERS) $(TEST_ARGS)
+
+test-all: bytecode host
+	@passed=$(PASSED); failed=; \
+	for shard in $(SHARDS); do \
+	    $(PYTEST_JOBS) --tiers quick,ci,long --shard $$shard/4 --resume $$passed $(TEST_ARGS) || failed="$$failed $$shard"; \
+	done; \
+	test -z "$$failed" || { echo "make: tests failed in shards$$failed; the same command resumes" >&2; exit 1; }; \
+	rm -f $$passed
+
 test-unit: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 
-# Integration tests spend much of their time waiting, so three workers suit two cores.
-test: bytecode host
-	python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
-
-test-all: export HETURUN_THOROUGH = 1
-test-all: test
+costs: bytecode host
+	$(PYTEST_JOBS) --record-costs tests/costs.tsv $(TEST_ARGS)
 
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.
 test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
@@ -81,7 +104,7 @@ test-floor:
 	$(FLOOR_VENV)/bin/python3 -m pip install --disable-pip-version-check --quiet uv
 	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
-	HETURUN_THOROUGH=1 $(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) $(FLOOR_JOBS)
+	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --tiers quick,ci,long $(FLOOR_JOBS)
 	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode $$($(FLOOR_VENV)/bin/python3 tests/floors.py trainer)
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FLOOR_TRAINER_TESTS)
 
@@ -147,7 +170,9 @@ env: $(STAMP)
 $(STAMP): pyproject.toml
 	@test -x $(VENV)/bin/python3 || $(PYTHON) -m venv $(VENV) || \
 	    { echo "make: $(PYTHON) cannot create a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
-	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
+	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '.[dev]'
+	@# pip would compile on one core, and also the libraries' own tests. Some libraries ship files that do not compile.
+	@$(VENV)/bin/python3 -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
 	@touch $@
 
 # pip does not compile an editable install. Under PYTHONDONTWRITEBYTECODE, every process would compile it again.

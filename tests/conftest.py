@@ -1,4 +1,4 @@
-"""Shared test setup: one thread per process, seeded generators, the order of the tests, and the real data sets."""
+"""Shared test setup: one thread per process, seeded generators, and the real data sets."""
 
 from __future__ import annotations
 
@@ -7,23 +7,38 @@ import os
 import random
 import signal
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-pytest_plugins = ("tests.helpers.integration_marker", "tests.helpers.thorough_marker", "tests.helpers.forking.plugin")
+pytest_plugins = (
+    "tests.helpers.integration_marker",
+    "tests.helpers.costs",
+    "tests.helpers.tiers",
+    "tests.helpers.forking.plugin",
+    "tests.helpers.scenarios",
+)
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["HETURUN_NO_PLOTS"] = "1"  # a test that looks at a job's plots deletes it
 # A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-thorough = pytest.mark.thorough  # a long test; see tests/helpers/thorough_marker.py
+# See tests/helpers/tiers.py.
+quick = pytest.mark.quick
+thorough = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parent.parent
-# Scripts that tests start import this checkout, tests.helpers included.
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the caches of `datasets` out of the home directory. It reads the variable once, as do the fork servers."""
+    if not hasattr(config, "workerinput"):
+        cache = tempfile.TemporaryDirectory(prefix="datasets-", ignore_cleanup_errors=True)
+        config.add_cleanup(cache.cleanup)
+        os.environ["HF_DATASETS_CACHE"] = cache.name
 
 
 @pytest.hookimpl(wrapper=True)
@@ -39,11 +54,6 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()  # later collections skip everything that was imported
         gc.set_threshold(20_000)  # at the default of 700, lazy imports and parsing spend much of their time collecting
         gc.enable()
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start long tests first, so that xdist's workers finish together: those with a timeout of their own, then jobs."""
-    items.sort(key=lambda item: (not item.get_closest_marker("timeout"), not item.get_closest_marker("integration")))
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -1,9 +1,9 @@
 """One small model under each schedule and synchroniser, beside the algorithm's recurrence in plain PyTorch.
 
-    LAUNCHER python3 algorithms_script.py NAME,NAME,... [flags]
+    LAUNCHER python3 algorithms_script.py NAME [flags]
 
-trains the named scenarios one after another, and exports each to NAME.safetensors. The references of synchronisers
-assume two pipelines, and those of stale schedules two stages.
+trains the named algorithm, and exports NAME.safetensors. The references of synchronisers assume two pipelines, and
+those of stale schedules two stages.
 """
 
 from __future__ import annotations
@@ -145,61 +145,62 @@ def choco_sgd(model_class):
 
 
 @dataclass(frozen=True)
-class Scenario:
+class Algorithm:
     flags: str
     reference: Callable = plain_sgd
     model_class: type = Deep
 
 
-SCENARIOS = {
-    "default": Scenario(""),
-    "gpipe": Scenario("--pipeline gpipe"),
-    "interleaved": Scenario("--pipeline interleaved"),
-    "zb-h1": Scenario("--pipeline zb-h1"),
-    "1f1b-v": Scenario("--pipeline 1f1b-v"),
-    "pipedream": Scenario("--pipeline pipedream --partition 2,2", partial(stale_sgd, schedule="pipedream")),
-    "2bw": Scenario("--pipeline 2bw --partition 2,2 --microbatches 2", partial(stale_sgd, schedule="2bw")),
-    "local_sgd": Scenario("--local-sgd --local-steps 4", partial(local_sgd, local_steps=4)),
-    "ef_sgd": Scenario("--sync ef_sgd --compressor sign", error_feedback_sgd),
-    "parallel_choco": Scenario(
+ALGORITHMS = {
+    "default": Algorithm(""),
+    "gpipe": Algorithm("--pipeline gpipe"),
+    "interleaved": Algorithm("--pipeline interleaved"),
+    "zb-h1": Algorithm("--pipeline zb-h1"),
+    "1f1b-v": Algorithm("--pipeline 1f1b-v"),
+    "pipedream": Algorithm("--pipeline pipedream --partition 2,2", partial(stale_sgd, schedule="pipedream")),
+    "2bw": Algorithm("--pipeline 2bw --partition 2,2 --microbatches 2", partial(stale_sgd, schedule="2bw")),
+    "local_sgd": Algorithm("--local-sgd --local-steps 4", partial(local_sgd, local_steps=4)),
+    "ef_sgd": Algorithm("--sync ef_sgd --compressor sign", error_feedback_sgd),
+    "parallel_choco": Algorithm(
         f"--sync parallel_choco --compressor sign --consensus-stepsize {CONSENSUS_STEPSIZE}", choco_sgd
     ),
-    "dist_sync": Scenario("--kvstore dist_sync"),
-    "preduce": Scenario("--pipeline pipedream --preduce", model_class=Additive),
-    "overlapped_preduce": Scenario("--preduce --overlap-sync", model_class=Additive),
-    "hetpipe": Scenario("--pipeline hetpipe", model_class=Additive),
-    "dist_async": Scenario("--kvstore dist_async", partial(plain_sgd, batch_size=BATCH_SIZE), Additive),
+    "dist_sync": Algorithm("--kvstore dist_sync"),
+    "preduce": Algorithm("--pipeline pipedream --preduce", model_class=Additive),
+    "overlapped_preduce": Algorithm("--preduce --overlap-sync", model_class=Additive),
+    "hetpipe": Algorithm("--pipeline hetpipe", model_class=Additive),
+    "dist_async": Algorithm("--kvstore dist_async", partial(plain_sgd, batch_size=BATCH_SIZE), Additive),
 }
 
 
 def assert_equals_reference(directory: Path, name: str) -> None:
-    scenario = SCENARIOS[name]
-    expected = dict(scenario.reference(scenario.model_class).state_dict())
+    algorithm = ALGORITHMS[name]
+    expected = dict(algorithm.reference(algorithm.model_class).state_dict())
     torch.testing.assert_close(load_file(directory / f"{name}.safetensors"), expected, atol=1e-6, rtol=0)
 
 
-def main():
+def train(name, *flags):
+    """Train an algorithm on this rank, and export the weights to NAME.safetensors."""
     import heturun
 
+    algorithm = ALGORITHMS[name]
     data = rows()
-    for name in sys.argv[1].split(","):
-        scenario = SCENARIOS[name]
-        result = heturun.fit(
-            scenario.model_class(),
-            data,
-            sampler=range(len(data)),
-            epochs=1,
-            batch_size=BATCH_SIZE,
-            optimizer="sgd",
-            learning_rate=LEARNING_RATE,
-            momentum=0,
-            weight_decay=0,
-            device="cpu",
-            heartbeat_timeout=60,
-            argv=[*scenario.flags.split(), *sys.argv[2:]],
-        )
-        result.export(f"{name}.safetensors")
+    result = heturun.fit(
+        algorithm.model_class(),
+        data,
+        sampler=range(len(data)),
+        epochs=1,
+        batch_size=BATCH_SIZE,
+        optimizer="sgd",
+        learning_rate=LEARNING_RATE,
+        momentum=0,
+        weight_decay=0,
+        device="cpu",
+        heartbeat_timeout=60,
+        argv=[*algorithm.flags.split(), *flags],
+    )
+    result.export(f"{name}.safetensors")
+    return result
 
 
 if __name__ == "__main__":
-    main()
+    train(*sys.argv[1:])

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from tests.helpers import fixed_layout, relay_script
-from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment
+from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import LIMIT_S, Command
 from tests.helpers.nat_network import HOSTS, INNER_PORT, OUTER_PORT, NatHosts, nat_hosts
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -113,7 +113,7 @@ class Job:
 
     def _start(self, host: str, command: list[str]) -> Command:
         home = str(self.net.local)
-        environment = clean_environment(HOME=home, PYTHONPATH=str(ROOT), HF_HUB_OFFLINE="1", **self.variables)
+        environment = clean_environment(HOME=home, HF_HUB_OFFLINE="1", **self.variables)
         for name in ("XDG_CACHE_HOME", "XDG_STATE_HOME", "HETURUN_MAPPED_DIR", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR"):
             environment.pop(name, None)
         log = self._logs / f"{self.net.tag}-{len(self.commands)}-{host}.log"

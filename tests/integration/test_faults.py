@@ -18,7 +18,7 @@ from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import checkpoints
-from tests.conftest import thorough
+from tests.conftest import quick, thorough
 from tests.helpers.faulty_jobs import FaultyJob, check_final_average, check_state_transfers, tiny_job
 
 pytestmark = pytest.mark.forkable
@@ -26,6 +26,7 @@ LONG_S = 120.0  # an epoch so long that only a fault ends it
 TIMEOUT_S = 90.0  # generous, for a busy machine
 
 
+@quick
 def test_killed_stage_drops_its_pipeline_and_the_others_finish(tmp_path: Path) -> None:
     with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=2.5, preduce=True, consensus_every=10) as job:
         job.wait_for_updates(5, within_s=TIMEOUT_S)

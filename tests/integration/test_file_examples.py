@@ -38,10 +38,7 @@ def run_command(word, flags=""):
     """Run the page's job that has this word, and return its output."""
     (command,) = re.findall(rf"(?m)^    heturun (-w .*{word}.*)", PAGE.replace("\\\n", ""))
     arguments = [sys.executable if part == "python3" else part for part in shlex.split(f"{command} {flags}")]
-    variables = {}
-    if "trl" in arguments:
-        variables = {"CI": "1", "HF_DATASETS_CACHE": "cache"}  # TRL would send telemetry
-    done = heturun(*arguments, **variables)
+    done = heturun(*arguments, CI="1")  # TRL would send telemetry
     assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
     return done.stdout
 

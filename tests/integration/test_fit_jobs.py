@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, quick, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.fit_script import Tied, plain_training
 from tests.helpers.short_batch_script import batches, plain_loop
@@ -64,6 +64,7 @@ def test_threads_get_a_copy_each_and_leave_the_whole_model_trained():
     assert ranks()[0]["is_main"] and len(ranks()[0]["held"]) == len(list(Tied().parameters()))
 
 
+@quick
 def test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment():
     flags = " ".join((*TWO_BY_TWO, "--local-sgd", "--local-steps", "1"))
     heturun("-w", "4", "--launcher", "local", *SCRIPT, "--not-ours", HETURUN_ARGS=flags, FIT_KEYWORDS='{"argv": []}')
@@ -79,7 +80,7 @@ def test_without_a_layout_each_process_is_a_replica_and_fit_can_be_called_again(
 @thorough
 def test_fit_can_be_called_again_where_rank_0_serves_the_store_at_a_fixed_port():
     shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "FIT_CASE": "twice"}
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **shared}
+    env = {**os.environ, **shared}
     with ExitStack() as started:
         jobs = [started.enter_context(subprocess.Popen(SCRIPT, env={**env, "RANK": rank})) for rank in "01"]
         for job in jobs:

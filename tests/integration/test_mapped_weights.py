@@ -1,6 +1,5 @@
 """Programs whose weights lie in mapped files under --trainer, against the same programs in one stock process."""
 
-import os
 import sys
 from types import SimpleNamespace
 
@@ -26,7 +25,7 @@ TOLERANCES = {
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory):
+def job(tmp_path_factory, pytestconfig):
     directory = tmp_path_factory.mktemp("job")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(directory)
@@ -35,7 +34,7 @@ def job(tmp_path_factory):
     store = directory / "mapped"
     store.mkdir()
     (store / "of-a-killed-job.heturun-weight").touch()
-    scenarios = mapped_script.SCENARIOS if "HETURUN_THOROUGH" in os.environ else QUICK
+    scenarios = mapped_script.SCENARIOS if "long" in pytestconfig.getoption("tiers") else QUICK
     program = (sys.executable, mapped_script.__file__, *scenarios)
     layout = ("--placement", "2x1")
     done = heturun("-w", "2", "--trainer", *program, *layout, cwd=directory, HETURUN_MAPPED_DIR=str(store))

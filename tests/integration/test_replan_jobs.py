@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated
-from tests.conftest import thorough
+from tests.conftest import quick, thorough
 from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
@@ -48,7 +48,7 @@ def top(job: ReplanJob, prefix: Sequence[str] = ()) -> str:
     return subprocess.check_output([*argv, str(job.process.pid)], env=environment, text=True, timeout=60)
 
 
-@thorough
+@quick
 def test_workers_killed_while_training_and_during_the_relaunch_change_no_weight(tmp_path: Path) -> None:
     command = script(tmp_path, 1, "--checkpoint", "ck", "--checkpoint-every", "5")
     with ReplanJob(tmp_path, command, [[HERE]] * 2, more=["--log-dir", "logs"]) as job:
@@ -96,6 +96,7 @@ def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: 
 
 
 @thorough
+@pytest.mark.forkable(enabled=False)  # its hosts are network namespaces
 def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +117,7 @@ def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_
 
 
 @thorough
+@pytest.mark.forkable(enabled=False)  # its hosts are network namespaces
 def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_up_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

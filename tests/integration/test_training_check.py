@@ -18,7 +18,6 @@ pytestmark = pytest.mark.timeout(LIMIT_S + 100)
 HELPERS = "from tests.helpers import training_check; training_check"
 
 
-@pytest.mark.forkable(transformers=True)
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout

@@ -44,8 +44,6 @@ def folder(tmp_path_factory):
 
 def run(folder, *command):
     environment = clean_environment(CI="1")  # TRL would send telemetry
-    if "trl" in command:  # the helper sets these itself, since they would keep it from being forked
-        environment |= {"HF_DATASETS_CACHE": str(folder / "cache"), "HF_HUB_OFFLINE": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=LIMIT_S)
 
 

@@ -1,8 +1,9 @@
-"""The suite's own machinery: forked scripts behave as ordinary processes, and unmarked tests cannot start any."""
+"""The suite's own machinery: the fork server, the tiers and their budgets, the costs, and shared launches."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.conftest import pytest_plugins as PLUGINS
+from tests.helpers.costs import read_recorded_costs
 from tests.helpers.forking.plugin import ENABLED, ROOT, SITE, start_servers
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
@@ -100,40 +103,108 @@ def test_neighbouring_ranks_have_different_hash_seeds(start: Start) -> None:
     assert hashes[0] not in hashes[1:]
 
 
-def test_only_marked_tests_may_start_python(tmp_path: Path) -> None:
-    (tmp_path / "test_example.py").write_text(
-        "import multiprocessing, subprocess, sys, pytest\n"
-        "def test_script(): subprocess.run([sys.executable, '-c', ''])\n"
-        "def test_worker(): multiprocessing.Process().start()\n"
-        "def test_tool(): subprocess.run(['true'])\n"
-        "@pytest.mark.integration\n"
-        "def test_marked(): test_script()\n"
+def run_pytest(directory, tests, *arguments, setup=""):
+    """Run the tests in this text with the suite's plugins, and return the process."""
+    (directory / "conftest.py").write_text(f"pytest_plugins = {PLUGINS}\n{setup}\n")
+    (directory / "test_example.py").write_text(f"import multiprocessing, os, subprocess, sys, pytest\n{tests}")
+    variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTHONPATH": str(ROOT)}
+    env = {name: value for name, value in os.environ.items() if not name.startswith("HETURUN_")}
+    command = [sys.executable, "-m", "pytest", "-rA", "-W", "ignore", *arguments]
+    return subprocess.run(command, cwd=directory, env=env | variables, capture_output=True, text=True, timeout=250)
+
+
+def reported(outcome, done):
+    return sorted(re.findall(rf"(?m)^{outcome} test_example.py::(\S+)", done.stdout))
+
+
+def test_only_marked_tests_may_start_python_and_a_run_ends_with_its_costs(tmp_path):
+    (tmp_path / "torch").mkdir()
+    (tmp_path / "torch/__init__.py").write_text(
+        "from . import _utils\nimport time\nwhile time.process_time() < 1: pass"
     )
-    command = [sys.executable, "-m", "pytest", "-p", "tests.helpers.integration_marker", "--strict-markers", "-rE"]
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60).stdout
-    errors = [line.split()[1].partition("::")[2] for line in output.splitlines() if line.startswith("ERROR ")]
-    assert errors == ["test_script", "test_worker"] and "needs @pytest.mark.integration" in output, output
+    (tmp_path / "torch/_utils.py").touch()
+    tests = """
+def test_script(): subprocess.run([sys.executable, '-c', ''])
+def test_worker(): multiprocessing.Process().start()
+def test_tool(): subprocess.run(['true'])
+@pytest.mark.integration
+def test_marked(): subprocess.run([sys.executable, '-c', 'import torch'])
+"""
+    done = run_pytest(tmp_path, tests, "--record-costs", "costs.tsv")
+    assert reported("ERROR", done) == ["test_script", "test_worker"]
+    assert "needs @pytest.mark.integration" in done.stdout
+    assert "CPU seconds, 2 launches, 1 fresh imports of torch" in done.stdout
+    assert re.search(r"the dearest tests\n +[\d.]+ +[\d.]+ +1 +1  test_example.py::test_marked", done.stdout)
+    assert read_recorded_costs(tmp_path / "costs.tsv")["test_example.py::test_marked"] >= 1
+    assert "4 passed, 2 errors" in done.stdout.splitlines()[-1]
+
+
+TIERED = """
+def test_cheap(): pass
+def test_dear(): pass
+@pytest.mark.integration
+@pytest.mark.quick(cases=['a*'])
+@pytest.mark.thorough(except_cases=['a*', 'b'])
+@pytest.mark.parametrize('case', ['a1', 'b', 'c'])
+def test_job(case): pass
+"""
+WITH_COSTS = "from tests.helpers import tiers; tiers._recorded_costs = lambda: {'test_example.py::test_dear': 9}"
 
 
 @pytest.mark.parametrize(
-    ("variables", "pattern", "expected"),
-    [
-        ({}, "a*", "2 passed, 2 skipped"),
-        ({"HETURUN_THOROUGH": "1"}, "a*", "4 passed"),
-        ({}, "c", "test_cases has no case 'c'"),
-    ],
+    ("tier", "expected"),
+    [("quick", ["test_cheap", "test_job[a1]"]), ("ci", ["test_dear", "test_job[b]"]), ("long", ["test_job[c]"])],
 )
-def test_long_tests_run_on_request_except_for_the_named_cases(tmp_path, monkeypatch, variables, pattern, expected):
-    (tmp_path / "test_example.py").write_text(
-        "import pytest\n"
-        "@pytest.mark.thorough\n"
-        "def test_long(): pass\n"
-        f"@pytest.mark.thorough(except_cases=[{pattern!r}])\n"
-        "@pytest.mark.parametrize('case', ['a1', 'a2', 'b'])\n"
-        "def test_cases(case): pass\n"
-    )
-    monkeypatch.delenv("HETURUN_THOROUGH", raising=False)
-    command = [sys.executable, "-m", "pytest", "-p", "tests.helpers.thorough_marker", "--strict-markers"]
-    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", **variables}
-    assert expected in subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60).stdout
+def test_every_test_is_in_one_tier(tmp_path, tier, expected):
+    assert reported("PASSED", run_pytest(tmp_path, TIERED, "--tiers", tier, setup=WITH_COSTS)) == expected
+
+
+def test_a_mark_that_names_no_case_is_an_error(tmp_path):
+    assert "test_job has no case 'd'" in run_pytest(tmp_path, TIERED.replace("['a*'])", "['d'])")).stdout
+
+
+def test_a_tier_over_its_budget_of_launches_fails(tmp_path):
+    tests = "@pytest.mark.integration\ndef test_job(): subprocess.run([sys.executable, '-c', ''])"
+    done = run_pytest(tmp_path, tests, setup="from tests.helpers import tiers; tiers.LAUNCH_BUDGETS['ci'] = 0")
+    assert done.returncode == 1
+    assert "tier ci made 1 launches, and its budget is 0" in done.stdout
+
+
+def test_shards_divide_the_tests_and_a_resumed_run_repeats_only_failures(tmp_path):
+    tests = "".join(f"@pytest.mark.xdist_group('{n}')\ndef test_{n}(): assert {n} != 3\n" for n in range(6))
+    first, second = (run_pytest(tmp_path, tests, "--shard", f"{n}/2", "--resume", "passed") for n in (1, 2))
+    assert reported("PASSED", first) and reported("PASSED", second)
+    assert sorted(reported("PASSED", first) + reported("PASSED", second)) == [f"test_{n}" for n in (0, 1, 2, 4, 5)]
+    resumed = run_pytest(tmp_path, tests.replace("!= 3", "!= 9"), "--resume", "passed")
+    assert reported("PASSED", resumed) == ["test_3"]
+
+
+def test_a_forkable_test_that_is_not_forked_fails(tmp_path):
+    (tmp_path / "script.py").touch()
+    tests = """
+pytestmark = [pytest.mark.integration, pytest.mark.forkable]
+def start(**variables): subprocess.run([sys.executable, 'script.py'], env=os.environ | variables, check=True)
+def test_forked(): start()
+def test_declined(): start(HF_HOME='elsewhere')
+def test_without_the_hook(): start(PYTHONPATH='')
+"""
+    without_imports = "from tests.helpers.forking import plugin; plugin.PRELOAD = ()"
+    done = run_pytest(tmp_path, tests, "--fork-server", setup=without_imports)
+    assert reported("ERROR", done) == ["test_declined", "test_without_the_hook"]
+    assert "HF_HOME=elsewhere" in done.stdout
+
+
+def test_scenarios_share_a_launch_and_go_on_after_one_has_failed(tmp_path):
+    tests = """
+from tests.helpers.scenarios import scenario
+@scenario('2x1')
+@pytest.mark.parametrize('case', ['first', 'second', 'fails', 'last'])
+def test_ranks(case):
+    assert os.environ['HETURUN_ARGS'] == '--placement 2x1'
+    assert (case, os.environ['RANK']) != ('fails', '1'), 'only on rank 1'
+"""
+    done = run_pytest(tmp_path, tests)
+    assert reported("PASSED", done) == ["test_ranks[first]", "test_ranks[last]", "test_ranks[second]"]
+    assert reported("FAILED", done) == ["test_ranks[fails]"]
+    assert "only on rank 1" in done.stdout
+    assert " 2 launches" in done.stdout

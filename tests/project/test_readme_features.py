@@ -1,4 +1,4 @@
-"""`make test` runs a real job for every feature that the README names."""
+"""`make test-ci` runs a real job for every feature that the README names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from heturun.commands import COMMANDS
 from tests.conftest import ROOT
-from tests.helpers.thorough_marker import is_long
+from tests.helpers.tiers import ALL_TESTS, tier_of
 
 README = " ".join((ROOT / "README.md").read_text().split())
 ALGORITHM = "test_two_pipelines_of_two_stages_follow_the_recurrence"
@@ -85,9 +85,10 @@ def test_every_listed_feature_is_in_the_readme():
     assert [feature for feature in listed_features() if feature not in README] == []
 
 
-def test_make_test_runs_the_job_of_every_feature(request):
+def test_ci_runs_the_job_of_every_feature(request):
     options = request.config.option
     if options.file_or_dir or options.keyword or options.markexpr or options.deselect or options.lf:
         pytest.skip("needs the whole suite to be collected")
-    jobs = [item.name for item in request.session.items if item.get_closest_marker("integration") and not is_long(item)]
+    tests = request.config.stash[ALL_TESTS]
+    jobs = [test.name for test in tests if test.get_closest_marker("integration") and tier_of(test) != "long"]
     assert [name for name in FEATURES if not any(job.startswith(name) for job in jobs)] == []

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.helpers.heturun_jobs import clean_environment
-from tests.helpers.integration_marker import record_process
+from tests.helpers.integration_marker import record_launch
 from tests.simulated_gpu.faults import ROOT, Counters
 from tests.simulated_gpu.fork_server import Request
 from tests.simulated_gpu.machine import DEFAULT, Machine
@@ -94,7 +94,7 @@ def launch(
         preload: modules to import once before forking, and not in every rank; so are `PRELOAD` and the function's.
     """
     require_support()
-    record_process("forked ranks with the simulated GPU")
+    record_launch("forked ranks with the simulated GPU")
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -118,7 +118,6 @@ def _ask_server(request: Request) -> list[int | None]:
     if not _servers:
         command = [sys.executable, "-u", "-c", "from tests.simulated_gpu.fork_server import serve; serve()"]
         environment = clean_environment(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")  # real GPUs stay untouched
-        environment["PYTHONPATH"] = str(ROOT)
         pipe = subprocess.PIPE
         _servers.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, cwd=ROOT, env=environment))
     server = _servers[0]

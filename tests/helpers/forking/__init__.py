@@ -12,7 +12,8 @@ The proxy is the process that was started: `site/sitecustomize.py` takes it over
 ends as the script ends, and the script is killed if the proxy is. The launcher, its agents, the coordinator and
 parameter servers are not scripts and stay ordinary processes. So does a script whose interpreter, namespaces or
 import-time environment differ from the server's. `forkable(transformers=True)` selects servers that have also
-imported transformers and peft. A test that sets PYTHONPATH takes it from `plugin.python_path`, or nothing is forked.
+imported transformers and peft. A test that sets PYTHONPATH takes it from `plugin.python_path`. A `forkable` test fails
+if a script of it was not forked.
 
 Do not mark a test `forkable` if it observes what forking changes:
 

@@ -9,17 +9,20 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
+
+from tests.helpers.forking.site import cost_events
+from tests.helpers.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
 
 ROOT = Path(__file__).resolve().parents[3]
 SITE = Path(__file__).with_name("site")
 ENABLED = "HETURUN_FORK_SERVER"  # the servers' directory, while a `forkable` test runs
 SESSION = "HETURUN_FORK_SESSION"  # "pid:directory" of the pytest process, for its xdist workers
 START_S = 200.0
+_VARIABLES_AT_START = pytest.StashKey[dict[str, str]]()
 PRELOAD = (
     "torch",
     "torch._dynamo",
@@ -43,8 +46,8 @@ PRELOAD_TRANSFORMERS = (
 
 
 def python_path() -> str:
-    """Return a PYTHONPATH with this checkout alone, plus the fork server's hook if the current test uses it."""
-    return os.pathsep.join(map(str, (ROOT, SITE) if ENABLED in os.environ else (ROOT,)))
+    """Return a PYTHONPATH with this checkout alone, and the hook that counts imports and forks scripts."""
+    return f"{ROOT}{os.pathsep}{SITE}"
 
 
 def start_servers(directory: Path, owner: int, preload: Sequence[str]) -> None:
@@ -56,11 +59,12 @@ def start_servers(directory: Path, owner: int, preload: Sequence[str]) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (directory / "servers.log").exists():
             return
-        environment = {**os.environ, "PYTHONPATH": str(ROOT), "PADDING": " " * 65536}
+        environment = {**os.environ, "PYTHONPATH": python_path(), "PADDING": " " * 65536}
+        environment.pop(cost_events.CURRENT_TEST, None)
         servers = {}
         with (directory / "servers.log").open("w") as log:
             for address in (directory / f"{index}.socket" for index in range(SERVERS)):
-                command = [sys.executable, "-m", "tests.helpers.forking.server", str(address), str(owner), *preload]
+                command = [sys.executable, "-m", FORK_SERVER_MODULE, str(address), str(owner), *preload]
                 streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
                 servers[address] = subprocess.Popen(command, env=environment, start_new_session=True, **streams)
         deadline = time.monotonic() + START_S
@@ -83,6 +87,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "forkable(enabled=True, transformers=False): its scripts may be forked, see tests/helpers/forking"
     )
+    # Scripts that tests start import this checkout, tests.helpers included.
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (python_path(), os.environ.get("PYTHONPATH"))))
     if config.getoption("fork_server") and sys.platform == "linux" and not hasattr(config, "workerinput"):
         directory = tempfile.mkdtemp(prefix="fork-", dir="/tmp")  # a socket's path must be short
         os.environ[SESSION] = f"{os.getpid()}:{directory}"
@@ -110,13 +116,22 @@ def _servers_of(item: pytest.Item) -> tuple[Path, Sequence[str]]:
     return directory, PRELOAD
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    session.config.stash[_VARIABLES_AT_START] = dict(os.environ)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Enable forking for a test and for the fixtures that it sets up, whatever their scope."""
     with pytest.MonkeyPatch.context() as patch:
         if _is_forked(item):
+            from tests.helpers.forking.proxy import is_read_at_import  # imports modules that only Unix has
+
             patch.setenv(ENABLED, str(_servers_of(item)[0]))
-            patch.setenv("PYTHONPATH", f"{os.environ['PYTHONPATH']}{os.pathsep}{SITE}")
+            # Libraries that earlier tests have used set some, and the servers would then decline.
+            for name in os.environ.keys() - item.config.stash[_VARIABLES_AT_START].keys():
+                if is_read_at_import(name):
+                    patch.delenv(name)
         return (yield)
 
 
@@ -126,8 +141,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         start_servers(directory, _session()[0], preload)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if config.getoption("fork_server") and SESSION in os.environ:
-        logs = _session()[1].rglob("requests.log")
-        for outcome, count in Counter(line for log in logs for line in log.read_text().splitlines()).most_common(5):
-            terminalreporter.line(f"fork server: {count} scripts {outcome[:300]}")
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
+    """Fail a `forkable` test whose scripts were not forked, since it would be slow and nobody would know."""
+    yield
+    if not _is_forked(item):
+        return
+    remedy = "or mark the test `forkable(enabled=False)`"
+    for launch in launches_of_current_test():
+        if launch.python_path is not None and str(SITE) not in launch.python_path:
+            pytest.fail(f"not forked: {launch.description[:200]}; set PYTHONPATH from `python_path()`, {remedy}", False)
+    for kind, test, reason in cost_events.read(os.environ[cost_events.EVENTS_FILE]):
+        if kind == cost_events.DECLINED and test == os.environ[cost_events.CURRENT_TEST]:
+            pytest.fail(f"not forked: a script and the server differ in {reason}; make them equal, {remedy}", False)

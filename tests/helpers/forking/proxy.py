@@ -24,6 +24,10 @@ LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("
 CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
 
+def is_read_at_import(variable: str) -> bool:
+    return variable.startswith(READ_AT_IMPORT) and not variable.startswith((*READ_AFTER_FORK, "LD_LIBRARY_PATH"))
+
+
 def fingerprint() -> set:
     """Return the properties of this process that a fork cannot take on, and that must equal the server's."""
     with open("/proc/self/cgroup") as file:
@@ -36,11 +40,7 @@ def fingerprint() -> set:
         ("cgroup", cgroup),
         ("LD_LIBRARY_PATH", *sorted(libraries)),
         *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts", "ipc", "user")),
-        *(
-            f"{name}={value}"
-            for name, value in os.environ.items()
-            if name.startswith(READ_AT_IMPORT) and not name.startswith((*READ_AFTER_FORK, "LD_LIBRARY_PATH"))
-        ),
+        *(f"{name}={value}" for name, value in os.environ.items() if is_read_at_import(name)),
     }
 
 

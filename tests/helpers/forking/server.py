@@ -1,7 +1,7 @@
 """The fork server: `python -m tests.helpers.forking.server SOCKET OWNER_PID [MODULE ...]`.
 
 It imports the modules, then forks a child for each proxy that connects to SOCKET, until process OWNER_PID ends or the
-socket's directory is removed. `requests.log` in that directory says which requests it declined, and why.
+socket's directory is removed. It reports each script's CPU time, or why it declined the script, as a cost event.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ import socket
 import sys
 import tempfile
 import threading
+import time
 import types
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.helpers.forking import proxy
+from tests.helpers.forking.site import cost_events
 
 Request = dict[str, Any]
 
@@ -40,6 +42,7 @@ class Child(NamedTuple):
     pidfd: int
     connection: socket.socket
     whole_group: bool
+    test: str
 
 
 def serve(address: Path, owner: int) -> tuple[Request, list[int]]:
@@ -67,12 +70,13 @@ def serve(address: Path, owner: int) -> tuple[Request, list[int]]:
         message, files, flags, _ = socket.recv_fds(connection, proxy.MAX_MESSAGE_BYTES, proxy.MAX_FILES)
         request = marshal.loads(message) if message and not flags & socket.MSG_TRUNC else None
         differences = request["fingerprint"] ^ expected if request else {"a truncated request"}
-        with contextlib.suppress(OSError), address.with_name("requests.log").open("a") as log:
-            print(f"declined: {differences!a}" if differences else "forked", file=log)
+        variables = request["environment"] if request else {}
+        test = variables.get(cost_events.CURRENT_TEST.encode(), b"").decode()
         if differences:
+            cost_events.append(cost_events.DECLINED, ascii(differences), test=test)
             connection.close()
         elif pid := os.fork():
-            children.append(Child(pid, os.pidfd_open(pid), connection, request["whole_group"]))
+            children.append(Child(pid, os.pidfd_open(pid), connection, request["whole_group"], test))
         else:
             os.setsid()
             signal.pthread_sigmask(signal.SIG_BLOCK, proxy.CATCHABLE)  # until the script's handlers are in place
@@ -93,7 +97,9 @@ def _finish(child: Child, *, kill: bool) -> None:
         os.kill(child.pid, signal.SIGKILL)  # it may not have its own group yet
         with contextlib.suppress(ProcessLookupError):
             os.killpg(child.pid, signal.SIGKILL)
-    status = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
+    _, wait_status, usage = os.wait4(child.pid, 0)
+    status = os.waitstatus_to_exitcode(wait_status)
+    cost_events.append(cost_events.CPU_SECONDS, usage.ru_utime + usage.ru_stime, test=child.test)
     with child.connection, contextlib.suppress(OSError):
         child.connection.send(b"%d" % status)
     os.close(child.pidfd)
@@ -189,6 +195,7 @@ def main() -> None:
         importlib.import_module(module)
     gc.freeze()
     gc.enable()
+    cost_events.append(cost_events.CPU_SECONDS, time.process_time())
     if "torch" in sys.modules and sys.modules["torch"].cuda.is_available():
         return  # CUDA does not survive a fork
     set_by_imports = dict(os.environ.items() - environment.items())

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import thorough
+from tests.helpers.forking.plugin import python_path
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
 
@@ -150,7 +151,7 @@ def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: La
     assert status == 0, lines
     far = told(lines)[1]
     assert far["PATH"] == own_path
-    assert far["PYTHONPATH"] == str(ROOT)
+    assert far["PYTHONPATH"] == python_path()
     assert far["VIRTUAL_ENV"] == "/v"
     assert far["directory"] == str(launch.folder)
     assert (far["FROM_FILE"], far["GIVEN"], far["OMP_NUM_THREADS"]) == ("a b", "it's", "1")

@@ -1,7 +1,11 @@
-"""Hands a starting Python process over to the fork server. Python imports this file if it is on PYTHONPATH."""
+"""Counts a starting process's import of torch, and hands it over to the fork server. Python imports this file."""
 
 import os
 import sys
+
+import cost_events
+
+cost_events.report_import_of_torch()
 
 _program = sys.argv[0]
 _module = sys.orig_argv[-len(sys.argv)] if _program == "-m" else None

@@ -1,0 +1,165 @@
+"""The pytest plugin that measures what tests cost, and ends every run with the totals and the dearest tests.
+
+A test is charged for its fixtures and for every process that it starts, forked scripts included. So the first test
+that needs a shared launch pays for it. A process that outlives its parent is missed.
+
+A *launch* is a command that runs Python, such as a job or a single script, or a start of ranks on the simulated GPU.
+Processes report their imports of torch, and the fork server its scripts, through `forking/site/cost_events.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.helpers.forking.site import cost_events
+from tests.helpers.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
+
+NUM_DEAREST = 10
+MIN_RECORDED_S = 0.1  # of the test functions that `--record-costs` lists
+
+
+def _cpu_seconds() -> float:
+    """Return the CPU time of this process and of the children that it has waited for."""
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
+
+
+def _cpu_seconds_of_running_descendants() -> float:
+    """Return the CPU time of the processes that still run, except for the fork servers, which report their own."""
+    total = 0.0
+    for child in psutil.Process().children():
+        with suppress(psutil.Error):
+            if FORK_SERVER_MODULE not in child.cmdline():
+                total += sum(sum(process.cpu_times()[:4]) for process in (child, *child.children(recursive=True)))
+    return total
+
+
+def plain_id(node_id: str) -> str:
+    """Return a test's id without the group that xdist appends to it."""
+    head, separator, group = node_id.rpartition("@")
+    return head if separator and "]" not in group else node_id
+
+
+def function_id(node_id: str) -> str:
+    return plain_id(node_id).partition("[")[0]
+
+
+def read_recorded_costs(path: Path) -> dict[str, float]:
+    """Return the CPU seconds of each test function in a file that `--record-costs` has written."""
+    rows = [line.split("\t") for line in path.read_text().splitlines() if not line.startswith("#")]
+    return {function: float(seconds) for seconds, function in rows}
+
+
+class Costs:
+    """Collects the costs of a run, in the process that reports it."""
+
+    def __init__(self, events: Path) -> None:
+        self.cpu_s: dict[str, float] = defaultdict(float)
+        self.wall_s: dict[str, float] = defaultdict(float)
+        self.launches: Counter[str] = Counter()
+        self._events = events
+        self._workers_cpu_s = 0.0
+        self._num_workers = 0
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        test = plain_id(report.nodeid)
+        self.wall_s[test] += report.duration
+        self.cpu_s[test] += getattr(report, "cpu_s", 0.0)
+        self.launches[test] += getattr(report, "launches", 0)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node) -> None:
+        self._workers_cpu_s += getattr(node, "workeroutput", {}).get("cpu_s", 0.0)
+        self._num_workers += 1
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+        if not self.cpu_s:
+            return
+        if self._num_workers:
+            total_s = time.process_time() + self._workers_cpu_s
+        else:
+            total_s = _cpu_seconds() + _cpu_seconds_of_running_descendants()
+        imports: Counter[str] = Counter()
+        imports["pytest"] = self._num_workers + ("torch" in sys.modules)
+        for kind, test, value in cost_events.read(self._events):
+            if kind == cost_events.TORCH_IMPORTED:
+                imports[test] += 1
+            elif kind == cost_events.CPU_SECONDS:
+                total_s += float(value)
+                if test in self.cpu_s:
+                    self.cpu_s[test] += float(value)
+
+        write = terminalreporter.line
+        terminalreporter.section("costs")
+        write(f"{total_s:.0f} CPU seconds, {self.launches.total()} launches, {imports.total()} fresh imports of torch")
+        write("  CPU s  wall s  launches  imports  the dearest tests")
+        for test in sorted(self.cpu_s, key=self.cpu_s.get, reverse=True)[: config.getoption("dearest")]:
+            write(f"{self.cpu_s[test]:7.1f} {self.wall_s[test]:7.1f} {self.launches[test]:9} {imports[test]:8}  {test}")
+        if path := config.getoption("record_costs"):
+            self._record(Path(path))
+
+    def _record(self, path: Path) -> None:
+        """Write the costs of the functions that have run, and keep those of the others while their files exist."""
+        measured: dict[str, float] = defaultdict(float)
+        for test, seconds in self.cpu_s.items():
+            measured[function_id(test)] += seconds
+        recorded = read_recorded_costs(path) if path.exists() else {}
+        lines = ["# CPU seconds of all cases of a test function. Written by `make costs`."]
+        for function, seconds in sorted({**recorded, **measured}.items()):
+            if seconds >= MIN_RECORDED_S and Path(function.partition("::")[0]).exists():
+                lines.append(f"{seconds:.1f}\t{function}")
+        path.write_text("\n".join(lines) + "\n")
+
+
+_CPU_S_AT_START = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--dearest", type=int, default=NUM_DEAREST, metavar="N", help="how many dear tests to list")
+    parser.addoption("--record-costs", metavar="FILE", help="update the CPU seconds of the test functions in this file")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):
+        return
+    events = tempfile.NamedTemporaryFile(prefix="costs-", dir="/tmp")  # noqa: SIM115
+    config.add_cleanup(events.close)
+    os.environ[cost_events.EVENTS_FILE] = events.name
+    config.pluginmanager.register(Costs(Path(events.name)))
+
+
+def _cpu_seconds_during(item: pytest.Item) -> float:
+    if item.get_closest_marker("integration"):  # listing processes takes longer than most other tests
+        return _cpu_seconds() + _cpu_seconds_of_running_descendants()
+    return _cpu_seconds()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    os.environ[cost_events.CURRENT_TEST] = plain_id(item.nodeid)
+    item.stash[_CPU_S_AT_START] = _cpu_seconds_during(item)
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Iterator[pytest.TestReport]:
+    report = yield
+    if report.when == "teardown":
+        report.cpu_s = max(0.0, _cpu_seconds_during(item) - item.stash[_CPU_S_AT_START])
+        report.launches = len(launches_of_current_test())
+    return report
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    if hasattr(session.config, "workeroutput"):
+        session.config.workeroutput["cpu_s"] = _cpu_seconds() + _cpu_seconds_of_running_descendants()
