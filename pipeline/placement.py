@@ -17,13 +17,15 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate, groupby, pairwise
 from pathlib import Path
-from typing import NamedTuple
+from types import ModuleType
+from typing import Any, NamedTuple
 
 from typing_extensions import override
 
@@ -298,7 +300,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
         _check_size(f"--placement {shorten(spec)}", sum(map(float, spec.split("+"))))
         return of_depths([int(depth) for depth in spec.split("+")])
     path, name = _locate(spec, directory)
-    tables = run(path)
+    tables = _run_device_list(path)
     given = f"--placement {spec}" if spec else f"layout {name}"
     layouts = {key: value for key, value in tables.items() if not key.startswith("_") and _is_table(value)}
     if name not in tables:
@@ -311,6 +313,21 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
         _valid(key, table) for key, table in layouts.items() if key not in (canonical_name, name, DEFAULT_NAME)
     )
     return replace(_as_layout(canonical_name, tables[name]), siblings=tuple(filter(None, siblings)))
+
+
+def _run_device_list(path: Path) -> dict[str, Any]:
+    """Run a file of layouts, which may import its devices from `hetu`, as SDPipe's does."""
+    hetu = ModuleType("hetu")
+    vars(hetu).update(cpu=cpu, gpu=gpu, rcpu=rcpu, rgpu=rgpu, ndarray=hetu)
+    try:
+        return run(path, modules={"hetu": hetu, "hetu.ndarray": hetu})
+    except UserError as error:
+        if not isinstance(error.__cause__, ValueError | IndexError) or b"gethostname" not in path.read_bytes():
+            raise
+        raise UserError(
+            f"{error}; the file reads this machine's name, {socket.gethostname()}, and SDPipe's expects one like w0; "
+            "write the hosts' names into it, or give --placement 2x2 to try the command here"
+        ) from error
 
 
 def is_shape(spec: str) -> bool:

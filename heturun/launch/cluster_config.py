@@ -140,7 +140,9 @@ def load_cluster(path: Path) -> Cluster:
     Raises:
         UserError: one line with the file, the key, the problem and the remedy.
     """
-    text = read_text(path, remedy="write one like config/local.yml, or give -w N instead", limit=MAX_YAML_BYTES)
+    text = read_text(
+        path, remedy="heturun init writes config/local.yml and others, or give -w N instead", limit=MAX_YAML_BYTES
+    )
     try:
         values = parse_yaml(text)
         if isinstance(values, dict) and isinstance(values.get("env"), dict):

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType, ModuleType
 from typing import Any, TypeVar
 
 from pipeline.errors import UserError
@@ -73,10 +74,14 @@ def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path
     return path
 
 
-def run(path: Path) -> dict[str, Any]:
-    """Run a Python file and return its globals; an exception becomes a `UserError` with the line number."""
+def run(path: Path, *, modules: Mapping[str, ModuleType] = MappingProxyType({})) -> dict[str, Any]:
+    """Run a Python file and return its globals; an exception becomes a `UserError` with the line number.
+
+    Args:
+        modules: what the file gets if it imports these names.
+    """
     try:
-        with _RUN_LOCK, _importing_from(path.parent):
+        with _RUN_LOCK, _importing_from(path.parent), _providing(modules):
             return runpy.run_path(str(path))
     except UserError as error:
         raise UserError(f"{path}: {error}") from error
@@ -95,6 +100,18 @@ def _importing_from(directory: Path) -> Iterator[None]:
         yield
     finally:
         sys.path[:] = before
+
+
+@contextmanager
+def _providing(modules: Mapping[str, ModuleType]) -> Iterator[None]:
+    hidden = {name: sys.modules[name] for name in modules if name in sys.modules}
+    sys.modules.update(modules)
+    try:
+        yield
+    finally:
+        for name in modules:
+            sys.modules.pop(name, None)
+        sys.modules.update(hidden)
 
 
 def _line_in(path: Path, error: Exception) -> str:

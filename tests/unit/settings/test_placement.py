@@ -164,3 +164,28 @@ def test_stages_x_pipelines_is_a_layout_that_needs_no_file(tmp_path: Path) -> No
     for wrong in ("0x2", "2x", "x2", "2X2", "2x-1"):
         with pytest.raises(UserError, match=wrong):
             load_placement(wrong, directory=tmp_path)
+
+
+@pytest.mark.parametrize(
+    "imports",
+    [
+        "from hetu import rgpu, gpu, cpu, rcpu",
+        "from hetu import *",
+        "from hetu.ndarray import rgpu, cpu",
+        "import hetu as ht\nrgpu = ht.rgpu\ncpu = ht.ndarray.cpu",
+    ],
+)
+def test_a_device_list_may_import_its_devices_from_hetu(tmp_path: Path, imports: str) -> None:
+    (tmp_path / "device_list.py").write_text(f"{imports}\nmy_device = [[rgpu('w1', 3)], [cpu(0)]]\n")
+    assert load_placement(None, directory=tmp_path).rows == ((rgpu("w1", 3),), (cpu(0),))
+    assert "hetu" not in sys.modules
+
+
+def test_a_device_list_that_needs_a_host_named_like_w0_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    code = "import socket\nfrom hetu import rgpu\nmy_device = [[rgpu(f'w{int(socket.gethostname()[1])}', 0)]]\n"
+    (tmp_path / "device_list.py").write_text(code)
+    monkeypatch.setattr("socket.gethostname", lambda: "w2")
+    assert load_placement(None, directory=tmp_path).hosts == ("w2",)
+    monkeypatch.setattr("socket.gethostname", lambda: "laptop")
+    with pytest.raises(UserError, match="name, laptop, and SDPipe's expects one like w0; write the hosts' names"):
+        load_placement(None, directory=tmp_path)
