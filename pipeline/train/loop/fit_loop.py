@@ -28,6 +28,7 @@ from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, MicrobatchSampler, TargetSupply
 from pipeline.loading.sampler import TrainSampler
+from pipeline.report.duration import DurationForecast, steps_line
 from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
@@ -68,6 +69,9 @@ class FitLoop(Worker):
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.checkpoints.best_steps = self.monitor.best_steps
         self.session = Session(self)
+        self._forecast = DurationForecast(
+            self.step_schedule, self.settings, info=self.log.info, warning=self.log.warning
+        )
         self._interrupts = Interrupts(self.step_schedule, self.world, self.replicas, self._wants_sync_point)
 
     @override
@@ -136,6 +140,8 @@ class FitLoop(Worker):
         if segments.sync_points and not self.collectives.joined_late:
             first_batch_index = segments.batch_indices(0)[0]
         self.log.begin(self.batches, first_batch_index)
+        if self.settings.task != FIT and first_batch_index is not None:
+            self.log.info(steps_line(self.step_schedule))
         self._begin()
         try:
             with replicas.rejoin_if_fenced():
@@ -191,6 +197,7 @@ class FitLoop(Worker):
                 self._is_first_loss_due = False
                 self._log_first_loss(batches_done, sums)
             self.log.updated(batches_done, batch_index, sums, self.stage.grad_norm)
+            self._forecast.updated(batches_done)
 
     def _log_first_loss(self, batches: int, sums: Mapping[str, Tensor]) -> None:
         """Print a step's loss without ending the log's window, which callbacks would see. All last stages call it."""
