@@ -54,6 +54,6 @@ COMMANDS: dict[str, RegistryEntry] = {
     ),
     "prepare-wiki": RegistryEntry(
         entry_point="pipeline.datasets.nlp.prepare_wiki:main",
-        help="convert plain Wikipedia text to HDF5 shards for BERT",
+        help="convert Wikipedia to HDF5 shards for BERT",
     ),
 }

@@ -81,7 +81,7 @@ def open_text(
     """
     name = _name(path, option)
     with _open(path, name, remedy) as file:
-        yield _lines(file, name, errors)
+        yield decoded_lines(file, name, errors)
 
 
 def content_lines(text: str) -> Iterator[tuple[int, str]]:
@@ -112,7 +112,8 @@ def encoding_of(start: bytes) -> str:
     return unmarked.get(zeros, "utf-8-sig")
 
 
-def _lines(file: io.BufferedReader, name: str, errors: str) -> Iterator[str]:
+def decoded_lines(file: io.BufferedReader, name: str, errors: str = "strict") -> Iterator[str]:
+    """Yield the lines of an open file as `open_text` does, and close it; `name` starts every error message."""
     encoding = "utf-8"
     done = 0
     try:
@@ -136,7 +137,7 @@ def _open(path: str | Path, name: str, remedy: str) -> io.BufferedReader:
 
 
 def _unreadable(name: str, error: OSError, remedy: str) -> UnreadableFile:
-    why = "no such file" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror})"
+    why = "no such file" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror or error})"
     failure = UnreadableFile(f"{name}: {why}; {remedy or 'give the path of a text file'}")
     failure.reason = error.strerror
     return failure

@@ -8,13 +8,17 @@ All randomness comes from the `random.Random` given.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+
+from pipeline.datasets.nlp.wordpiece import SPECIAL
 
 Sentence = list[int]  # token ids
 Article = list[Sentence]
 
+NVIDIA_PREDICTIONS = 20  # for 128 tokens; shorter sequences get as many columns
 MASK_SHARE, KEEP_SHARE = 0.8, 0.1  # of the chosen words; the rest become random words
 
 
@@ -28,14 +32,25 @@ class SpecialTokens:
     words: Sequence[int]
 
 
+def special_tokens(vocabulary: Mapping[str, int]) -> SpecialTokens:
+    """Return the ids of the special tokens and of the ordinary words."""
+    words = [number for token, number in vocabulary.items() if token not in SPECIAL and not token.startswith("[unused")]
+    return SpecialTokens(vocabulary["[CLS]"], vocabulary["[SEP]"], vocabulary["[MASK]"], words)
+
+
 @dataclass(frozen=True, kw_only=True)
 class SampleConfig:
     """The length and the masking rate of samples."""
 
     sequence_length: int = 128
-    max_predictions: int = 20
+    max_predictions: int | None = None
     masked_lm_prob: float = 0.15
     short_seq_prob: float = 0.1
+
+    @property
+    def predictions(self) -> int:
+        """The most masked tokens of a sample: `max_predictions`, else enough for a full sequence."""
+        return self.max_predictions or max(NVIDIA_PREDICTIONS, math.ceil(self.sequence_length * self.masked_lm_prob))
 
 
 @dataclass(frozen=True)
@@ -116,9 +131,10 @@ def mask(
 
     Of the chosen tokens, 80 % become [MASK], 10 % a random token, and 10 % stay.
     """
-    candidates = [place for place, token in enumerate(ids) if token not in (special.cls, special.sep)]
+    separators = (special.cls, special.sep)
+    candidates = [place for place, token in enumerate(ids) if token not in separators]
     wanted = max(1, round(len(ids) * recipe.masked_lm_prob))
-    positions = sorted(random.sample(candidates, min(recipe.max_predictions, wanted, len(candidates))))
+    positions = sorted(random.sample(candidates, min(recipe.predictions, wanted, len(candidates))))
     originals = [ids[place] for place in positions]
     for place in positions:
         draw = random.random()

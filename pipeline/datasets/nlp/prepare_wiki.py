@@ -1,59 +1,69 @@
-"""`heturun prepare-wiki`: convert plain Wikipedia text to HDF5 shards for BERT pretraining.
+"""`heturun prepare-wiki`: convert Wikipedia to HDF5 shards for BERT pretraining.
 
-    text -> articles -> one text part per shard -> sentences -> WordPiece ids -> masked sentence pairs -> shard
+    files -> articles on disk -> vocabulary -> shards, in parallel
+    text_sources.py, article_store.py    wordpiece.py    shard_writer.py
 
 The shards have the file names, keys, dtypes and compression of NVIDIA's create_pretraining_data.py. Their contents
-depend on the text, the options and the seed, but not on the number of processes.
+depend on the text, the options and the seed, but not on the number of processes. A run keeps the shards that an earlier
+one has made from the same text and options, and so resumes it.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import errno
-import itertools
+import fcntl
+import hashlib
+import math
 import multiprocessing
 import os
 import shutil
 import signal
 import sys
-import tempfile
-from collections.abc import Iterator, Sequence
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from dataclasses import dataclass, fields
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from random import Random
-from typing import Any, NamedTuple
 
 import h5py
-import numpy as np
-from numpy.typing import NDArray
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+from rich.progress import Progress
 
-from pipeline.core.io.text_files import open_text
-from pipeline.datasets.nlp.bert_samples import Article, Sample, SampleConfig, SpecialTokens, make_samples
-from pipeline.datasets.nlp.sentence_splitter import articles, sentences
-from pipeline.datasets.nlp.wordpiece import COVERAGE, SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
+from pipeline.core.io.formatting import human_bytes
+from pipeline.datasets.nlp.article_store import ArticleStore
+from pipeline.datasets.nlp.bert_samples import SampleConfig
+from pipeline.datasets.nlp.sentence_splitter import LONGEST_ARTICLE, sentences
+from pipeline.datasets.nlp.shard_writer import UNFINISHED, ShardWriter, Written, total
+from pipeline.datasets.nlp.text_sources import FORMATS, ArticleReader, input_files
+from pipeline.datasets.nlp.wordpiece import COVERAGE, Vocabulary, load_vocabulary, train_vocabulary
 from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
 WARN_ABOVE = 0.01  # fraction of all tokens
-PIECES = 4  # --long-sentences split limits a piece to 1/PIECES of a sequence, so that both segments fit
-ROWS_PER_CHUNK = 32  # small chunks, so that reading one row decompresses little else
+FEWEST_SHARDS = 16
+SHARD_BYTES = 8_000_000  # of text, from which on there are more shards
+VOCABULARY_BYTES = 64_000_000  # of text, beyond which a vocabulary is trained on a sample
+PROGRESS_LINE_S = 30.0  # between two lines of progress where there is no terminal
+WORK_DIRECTORY = ".prepare-wiki"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """Options for the shards. `test_shards` further shards are held out for validation."""
+    """Options for the shards; None is derived from the text or the vocabulary.
+
+    `test_shards` further shards are held out for validation.
+    """
 
     recipe: SampleConfig
-    shards: int = 16
-    test_shards: int = 0
+    shards: int | None = None
+    test_shards: int | None = None
     dup_factor: int = 5
     seed: int = 12345
-    lowercase: bool = True
+    lowercase: bool | None = None
     long_sentences: str = "cut"
 
     def __post_init__(self) -> None:
@@ -61,13 +71,11 @@ class Job:
             "shards": (self.shards, 1),
             "test-shards": (self.test_shards, 0),
             "dup-factor": (self.dup_factor, 1),
-        }
-        minimums |= {
             "seq-length": (self.recipe.sequence_length, 8),
             "max-predictions": (self.recipe.max_predictions, 1),
         }
         for name, (value, smallest) in minimums.items():
-            if value < smallest:
+            if value is not None and value < smallest:
                 raise UserError(f"--{name} is {value}; give {smallest} or more")
         for name, share in (
             ("masked-lm-prob", self.recipe.masked_lm_prob),
@@ -76,22 +84,31 @@ class Job:
             if not 0 <= share <= 1:
                 raise UserError(f"--{name} is {share}; give a probability from 0 to 1")
 
+    def for_text(self, *, articles: int, size: int) -> Job:
+        """Return the job with both numbers of shards, for a text of `size` bytes.
+
+        Raises:
+            UserError: there are fewer than two articles for each shard.
+        """
+        by_size = math.ceil(size / SHARD_BYTES)
+        test_shards = self.test_shards
+        if test_shards is None:
+            test_shards = int(self.shards is None and by_size > FEWEST_SHARDS)
+        most = articles // 2 - test_shards
+        shards = self.shards or max(1, min(most, max(FEWEST_SHARDS, by_size)))
+        if shards > most:
+            count = shards + test_shards
+            fewer = f", or --shards {most} or fewer" if most > 0 else ""
+            raise UserError(
+                f"{articles} article{'s' * (articles != 1)} cannot fill {count} shard{'s' * (count != 1)}, which "
+                f"need{'s' * (count == 1)} 2 each; give more text (a blank line stands between two articles){fewer}"
+            )
+        return replace(self, shards=shards, test_shards=test_shards)
+
     def file_names(self) -> list[str]:
         """Return the shard names in NVIDIA's scheme; those containing `_test_` are used for validation."""
-        train = [f"wikicorpus_en_training_{number}.hdf5" for number in range(self.shards)]
-        return train + [f"wikicorpus_en_test_{number}.hdf5" for number in range(self.test_shards)]
-
-
-class Written(NamedTuple):
-    """Statistics of one shard: its rows, and its total, [UNK] and truncated (`cut`) tokens."""
-
-    rows: int
-    tokens: int
-    unknown: int
-    cut: int
-
-
-ShardCall = tuple[Path, Path, int, Job, dict[str, int]]
+        train = [f"wikicorpus_en_training_{number}.hdf5" for number in range(self.shards or FEWEST_SHARDS)]
+        return train + [f"wikicorpus_en_test_{number}.hdf5" for number in range(self.test_shards or 0)]
 
 
 def prepare(
@@ -105,7 +122,7 @@ def prepare(
     processes: int = 1,
     console: Console | None = None,
 ) -> list[Written]:
-    """Write the shards and vocab.txt into `output`, and return the statistics of each shard.
+    """Write the shards and their tokenizer into `output`, and return the statistics of each shard.
 
     Raises:
         UserError: the text is unreadable, there are too few articles, or the vocabulary or an option is invalid.
@@ -116,121 +133,163 @@ def prepare(
         raise UserError(f"--processes is {processes}; give 1 or more")
     if not 0 < character_coverage <= 1:
         raise UserError(f"--character-coverage is {character_coverage}; give a fraction above 0, up to 1")
-    known = None if vocab is None else read_vocabulary(vocab)
-    _check_output(output, job)
-    with tempfile.TemporaryDirectory(dir=output, prefix=".parts_") as temporary, _progress(console) as progress:
-        parts = [Path(temporary) / f"{name}.txt" for name in job.file_names()]
-        _divide(inputs, parts, progress)
-        vocabulary = known or _train(
-            parts[: job.shards],
-            train_vocab or 0,
-            lowercase=job.lowercase,
-            coverage=character_coverage,
-            progress=progress,
-        )
-        for name in job.file_names():  # old shards use token ids of another vocabulary
-            (output / name).unlink(missing_ok=True)
-        _write_vocabulary(vocabulary, output / "vocab.txt")
-        return _write_shards(parts, output, job, vocabulary, processes, progress)
+    report = _Report(console or Console(stderr=True))
+    vocabulary = None if vocab is None else load_vocabulary(vocab, lowercase=job.lowercase)
+    files = input_files(inputs)
+    with _work_directory(output) as work:
+        store = _read(files, work, report)
+        job = job.for_text(articles=store.count, size=store.size)
+        _check_no_other_shards(output, job)
+        if vocabulary is None:
+            vocabulary = _train(store, job, train_vocab or 0, character_coverage, report)
+        report.say(f"the vocabulary has {vocabulary.describe()}")
+        return _write_shards(store, vocabulary, job, output, processes, report)
 
 
-def _check_output(output: Path, job: Job) -> None:
-    """Create the output directory; refuse one with old shards that this run would not overwrite."""
+class _Report:
+    """Shows progress: as a bar on a terminal, and as occasional lines in a log."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+
+    def say(self, line: str) -> None:
+        self._console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    @contextmanager
+    def progress(self, description: str, amount: int) -> Iterator[Callable[[int], None]]:
+        """Provide a function that adds to the part of `amount` that is done."""
+        started = time.monotonic()
+        next_line = started + PROGRESS_LINE_S
+        done = 0
+
+        def advance(more: int) -> None:
+            nonlocal done, next_line
+            done += more
+            bar.advance(task, more)
+            now = time.monotonic()
+            if not self._console.is_terminal and now >= next_line and done:
+                next_line = now + PROGRESS_LINE_S
+                minutes = (now - started) * (amount - done) / done / 60
+                self.say(f"{description}: {done / amount:.0%}, {math.ceil(minutes)} min left")
+
+        if not self._console.is_terminal:
+            self.say(description)
+        with Progress(console=self._console, disable=not self._console.is_terminal) as bar:
+            task = bar.add_task(description, total=amount)
+            yield advance
+
+
+@contextmanager
+def _work_directory(output: Path) -> Iterator[Path]:
+    """Create `output`, and provide a temporary directory in it. Its name is fixed, so a killed run's is reused."""
+    work = output / WORK_DIRECTORY
     try:
-        output.mkdir(parents=True, exist_ok=True)
+        work.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(
             f"--output: cannot create the directory {output} ({error.strerror}); give another one"
         ) from error
+    with (work / "lock").open("w") as lock:
+        with suppress(OSError):  # a file system without locks
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise UserError(f"--output: another run is writing to {output}; wait for it, or stop it") from None
+        try:
+            yield work
+        finally:
+            shutil.rmtree(work, ignore_errors=True)
+
+
+def _check_no_other_shards(output: Path, job: Job) -> None:
     others = sorted({path.name for path in output.glob("*.hdf5")} - set(job.file_names()))
     if others:
         raise UserError(f"--output: {output / others[0]} is from another run; delete it or give another directory")
 
 
-def _progress(console: Console | None) -> Progress:
-    columns = TextColumn("{task.description:<24}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
-    return Progress(*columns, console=console or Console(stderr=True))
-
-
-def _divide(inputs: Sequence[Path], parts: Sequence[Path], progress: Progress) -> None:
-    """Distribute the articles over `parts` round-robin: one paragraph per line, a blank line after each article."""
-    task = progress.add_task("reading articles", total=sum(_size(path) for path in inputs))
-    read = (article for path in inputs for article in articles(_lines(path, progress, task)))
-    count = 0
-    with contextlib.ExitStack() as stack:
-        files = [stack.enter_context(part.open("w", encoding="utf-8")) for part in parts]
-        for article, file in zip(read, itertools.cycle(files), strict=False):
-            file.write("\n".join(article) + "\n\n")
-            count += 1
-    if count < 2 * len(parts):
-        fewer = f", or --shards {count // 2} or fewer" if count > 1 and len(parts) > 1 else ""
-        raise UserError(
-            f"{count} article{'s' * (count != 1)} cannot fill {len(parts)} shard{'s' * (len(parts) != 1)}, which "
-            f"need{'s' * (len(parts) == 1)} 2 each; give more text (a blank line stands between two articles){fewer}"
+def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
+    with report.progress("reading articles", sum(path.stat().st_size for path in files)) as advance:
+        reader = ArticleReader(advance)
+        store = ArticleStore.write((article for path in files for article in reader.read(path)), work)
+    formats = ", ".join(f"{count} file{'s' * (count != 1)} of {name}" for name, count in reader.formats.items())
+    report.say(f"read {store.count:,} articles, {human_bytes(store.size)} of text, from {formats}")
+    if reader.markup:
+        report.say(f"left out {reader.markup:,} paragraph(s) with markup or JSON in them")
+    if reader.overlong:
+        report.say(
+            f"warning: {reader.overlong:,} article(s) have {LONGEST_ARTICLE:,} characters or more; in plain text, put "
+            "a blank line between two articles"
         )
+    return store
 
 
-def _size(path: Path) -> int:
-    if not path.is_file():
-        raise UserError(f"--input: no file {path}; give plain text files, one article after another")
-    return path.stat().st_size
+def _train(store: ArticleStore, job: Job, size: int, coverage: float, report: _Report) -> Vocabulary:
+    """Train a vocabulary on the articles of the training shards, or on a sample from all of those shards."""
+    assert job.shards is not None
+    shards = len(job.file_names())
+    step = shards * math.ceil(store.size / VOCABULARY_BYTES)
+    sampled = [range(shard + shard * shards % step, store.count, step) for shard in range(job.shards)]
+    lowercase = job.lowercase is not False
+    with report.progress("training a vocabulary", len(sampled) + 1) as advance:
 
+        def lines() -> Iterator[str]:
+            for numbers in sampled:
+                for article in store.read(numbers):
+                    for paragraph in article:
+                        yield from sentences(paragraph)
+                advance(1)
 
-def _lines(path: Path, progress: Progress, task: TaskID) -> Iterator[str]:
-    left = _size(path)  # bytes; a line's size in UTF-8 is only an estimate of its size in the file
-    with open_text(path, option="--input") as lines:
-        for line in lines:
-            size = min(left, len(line.encode()))
-            left -= size
-            progress.advance(task, size)
-            yield line
-    progress.advance(task, left)
-
-
-def _train(parts: Sequence[Path], size: int, *, lowercase: bool, coverage: float, progress: Progress) -> dict[str, int]:
-    task = progress.add_task("training a vocabulary", total=1)
-    lines = itertools.chain.from_iterable(_sentences(part) for part in parts)
-    tokens = train_vocabulary(lines, size, lowercase=lowercase, character_coverage=coverage)
-    progress.advance(task)
-    return {token: number for number, token in enumerate(tokens)}
-
-
-def _sentences(part: Path) -> Iterator[str]:
-    with part.open(encoding="utf-8") as file:
-        for line in file:
-            yield from sentences(line)
-
-
-def _write_vocabulary(vocabulary: dict[str, int], path: Path) -> None:
-    path.write_text("".join(f"{token}\n" for token in vocabulary), encoding="utf-8")
+        tokens = train_vocabulary(lines(), size, lowercase=lowercase, character_coverage=coverage)
+        advance(1)
+    return Vocabulary({token: number for number, token in enumerate(tokens)}, lowercase=lowercase)
 
 
 def _write_shards(
-    parts: Sequence[Path], output: Path, job: Job, vocabulary: dict[str, int], processes: int, progress: Progress
+    store: ArticleStore, vocabulary: Vocabulary, job: Job, output: Path, processes: int, report: _Report
 ) -> list[Written]:
-    """Convert each text part to a shard, and return the statistics in the order of `parts`."""
-    task = progress.add_task("writing shards", total=len(parts))
-    calls = [
-        (part, output / name, number, job, vocabulary)
-        for number, (part, name) in enumerate(zip(parts, job.file_names(), strict=True))
-    ]
+    """Write the tokenizer and the shards that are not there yet, and return the statistics of all."""
+    paths = [output / name for name in job.file_names()]
+    writer = ShardWriter(
+        store=store,
+        vocabulary=vocabulary,
+        recipe=job.recipe,
+        shards=len(paths),
+        dup_factor=job.dup_factor,
+        seed=job.seed,
+        splits_sentences=job.long_sentences == "split",
+        source=hashlib.sha256(repr((store.digest, job, vocabulary)).encode()).hexdigest(),
+    )
+    (output / UNFINISHED).touch()
     done: dict[int, Written] = {}
-    for number, written in _in_this_process(calls) if processes == 1 else _in_processes(calls, processes):
-        done[number] = written
-        progress.advance(task)
-    return [done[number] for number in range(len(parts))]
+    missing: dict[int, Path] = {}
+    for number, path in enumerate(paths):
+        written = writer.finished(path)
+        if written is None:
+            path.unlink(missing_ok=True)  # it may have token ids of another vocabulary
+            missing[number] = path
+        else:
+            done[number] = written
+    if done:
+        report.say(f"keeping {len(done)} of {len(paths)} shards, which an earlier run has finished")
+    for name, content in vocabulary.files().items():
+        (output / name).write_bytes(content)
+    with report.progress("writing shards", len(missing)) as advance:
+        for number, written in _written(writer, missing, min(processes, len(missing))):
+            done[number] = written
+            advance(1)
+    (output / UNFINISHED).unlink()
+    return [done[number] for number in range(len(paths))]
 
 
-def _in_this_process(calls: Sequence[ShardCall]) -> Iterator[tuple[int, Written]]:
-    for number, call in enumerate(calls):
-        yield number, write_shard(*call)
-
-
-def _in_processes(calls: Sequence[ShardCall], processes: int) -> Iterator[tuple[int, Written]]:
-    """Yield (index of the call, its result) as worker processes finish; stop at the first failure."""
+def _written(writer: ShardWriter, paths: Mapping[int, Path], processes: int) -> Iterator[tuple[int, Written]]:
+    """Yield each shard's number and statistics as it is finished; stop at the first failure."""
+    if processes <= 1:
+        for number, path in paths.items():
+            yield number, writer.write(number, path)
+        return
     context = multiprocessing.get_context("spawn")  # tokenizers' threads do not survive a fork
-    with ProcessPoolExecutor(processes, context, initializer=_die_on_interrupt) as pool:
-        numbers = {pool.submit(write_shard, *call): number for number, call in enumerate(calls)}
+    with ProcessPoolExecutor(processes, context, initializer=_die_with_parent) as pool:
+        numbers = {pool.submit(writer.write, number, path): number for number, path in paths.items()}
         try:
             for future in as_completed(numbers):
                 yield numbers[future], future.result()
@@ -239,122 +298,36 @@ def _in_processes(calls: Sequence[ShardCall], processes: int) -> Iterator[tuple[
                 "a process writing a shard was killed, possibly for lack of memory; give fewer --processes"
             ) from error
         finally:
-            pool.shutdown(wait=False, cancel_futures=True)
+            pool.shutdown(cancel_futures=True)
 
 
-def _die_on_interrupt() -> None:
-    """Let Ctrl-C kill a worker silently, so that only the parent reports the interruption."""
+def _die_with_parent() -> None:
+    """End a worker silently on Ctrl-C, which the parent reports, and when the parent is killed."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    parent = multiprocessing.parent_process()
+    assert parent is not None
 
+    def watch() -> None:
+        parent.join()
+        os._exit(1)
 
-def write_shard(part: Path, target: Path, number: int, job: Job, vocabulary: dict[str, int]) -> Written:
-    """Write one shard from the articles in `part`."""
-    max_tokens = job.recipe.sequence_length - 3
-    whole = _tokenise(part, vocabulary, job.lowercase)
-    if len(whole) < 2:
-        raise UserError(f"{target.name}: {len(whole)} articles with words in them, 2 are needed; give fewer --shards")
-    tokenised = (
-        whole if job.long_sentences == "cut" else [_in_pieces(article, max_tokens // PIECES) for article in whole]
-    )
-    samples = [
-        sample
-        for repeat in range(job.dup_factor)
-        for article in range(len(tokenised))
-        for sample in make_samples(
-            article,
-            tokenised,
-            recipe=job.recipe,
-            special=special_tokens(vocabulary),
-            random=Random(f"{job.seed} {number} {repeat} {article}"),
-        )
-    ]
-    Random(f"{job.seed} {number}").shuffle(samples)
-    _write_hdf5(samples, target, job.recipe)
-    lines = [sentence for article in tokenised for sentence in article]
-    return Written(
-        rows=len(samples),
-        tokens=sum(len(sentence) for sentence in lines),
-        unknown=sum(sentence.count(vocabulary["[UNK]"]) for sentence in lines),
-        cut=sum(max(0, len(sentence) - max_tokens) for sentence in lines),
-    )
-
-
-def _in_pieces(article: Article, longest: int) -> Article:
-    """Split an article's sentences into pieces of at most `longest` tokens."""
-    return [
-        sentence[start : start + longest] for sentence in article for start in range(0, len(sentence), max(1, longest))
-    ]
-
-
-def special_tokens(vocabulary: dict[str, int]) -> SpecialTokens:
-    """Return the ids of the special tokens and of the ordinary words."""
-    special = {vocabulary[token] for token in SPECIAL}
-    words = [number for token, number in vocabulary.items() if number not in special and not _unused(token)]
-    return SpecialTokens(vocabulary["[CLS]"], vocabulary["[SEP]"], vocabulary["[MASK]"], words)
-
-
-def _unused(token: str) -> bool:
-    return token.startswith("[unused")
-
-
-def _tokenise(part: Path, vocabulary: dict[str, int], lowercase: bool) -> list[Article]:
-    tokenizer = tokenizer_for(vocabulary, lowercase=lowercase)
-    result: list[Article] = []
-    with part.open(encoding="utf-8") as file:
-        for article in articles(file):
-            lines = [sentence for paragraph in article for sentence in sentences(paragraph)]
-            ids = [encoded.ids for encoded in tokenizer.encode_batch(lines, add_special_tokens=False)]
-            result.append([sentence for sentence in ids if sentence])
-    return [article for article in result if article]
-
-
-def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: SampleConfig) -> None:
-    """Write a shard atomically.
-
-    The file is built in memory first, because HDF5 crashes if the disk fills up while it is writing.
-    """
-    arrays = to_arrays(samples, recipe)
-    with h5py.File(target.name, "w", driver="core", backing_store=False) as file:
-        for key, array in arrays.items():
-            chunks = (min(ROWS_PER_CHUNK, len(array)), *array.shape[1:])
-            file.create_dataset(key, data=array, compression="gzip", chunks=chunks)
-        file.flush()
-        image = file.id.get_file_image()
-    partial = target.with_name(f".{target.name}.partial")
-    try:
-        partial.write_bytes(image)
-        partial.replace(target)
-    finally:
-        partial.unlink(missing_ok=True)
-
-
-def to_arrays(samples: Sequence[Sample], recipe: SampleConfig) -> dict[str, NDArray[np.signedinteger[Any]]]:
-    """Return the six zero-padded arrays that `pipeline.datasets.nlp.bert_shards` reads."""
-    rows = len(samples)
-    length = recipe.sequence_length
-    predictions = recipe.max_predictions
-    arrays: dict[str, NDArray[np.signedinteger[Any]]] = {
-        "input_ids": np.zeros((rows, length), np.int32),
-        "input_mask": np.zeros((rows, length), np.int8),
-        "segment_ids": np.zeros((rows, length), np.int8),
-        "masked_lm_positions": np.zeros((rows, predictions), np.int32),
-        "masked_lm_ids": np.zeros((rows, predictions), np.int32),
-        "next_sentence_labels": np.array([sample.not_next for sample in samples], np.int8),
-    }
-    for row, sample in enumerate(samples):
-        arrays["input_ids"][row, : len(sample.ids)] = sample.ids
-        arrays["input_mask"][row, : len(sample.ids)] = 1
-        arrays["segment_ids"][row, sample.first_length : len(sample.ids)] = 1
-        arrays["masked_lm_positions"][row, : len(sample.positions)] = sample.positions
-        arrays["masked_lm_ids"][row, : len(sample.masked_ids)] = sample.masked_ids
-    return arrays
+    threading.Thread(target=watch, daemon=True).start()
 
 
 def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
-    result = argparse.ArgumentParser(prog=prog, description="Convert plain Wikipedia text to HDF5 shards for BERT.")
-    result.add_argument("--input", type=Path, nargs="+", required=True, metavar="FILE", help="plain text, UTF-8")
-    result.add_argument("--output", type=Path, required=True, metavar="DIR", help="directory for shards and vocab.txt")
-    result.add_argument("--vocab", type=Path, metavar="FILE", help="WordPiece vocabulary, one token a line")
+    result = argparse.ArgumentParser(prog=prog, description="Convert Wikipedia to HDF5 shards for BERT.")
+    result.add_argument(
+        "--input", type=Path, nargs="+", required=True, metavar="PATH", help=f"files or directories of {FORMATS}"
+    )
+    result.add_argument(
+        "--output", type=Path, required=True, metavar="DIR", help="directory for the shards and their tokenizer"
+    )
+    result.add_argument(
+        "--vocab",
+        type=Path,
+        metavar="FILE",
+        help="a vocab.txt, the directory of a WordPiece tokenizer, or a model on the Hub",
+    )
     result.add_argument("--train-vocab", type=int, metavar="SIZE", help="train a vocabulary on the text instead")
     result.add_argument(
         "--character-coverage",
@@ -369,14 +342,22 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
         default=Job.long_sentences,
         help="truncate sentences longer than a sequence, as NVIDIA does, or split them (default: cut)",
     )
-    result.add_argument("--cased", action="store_true", help="keep capitals and accents (default: lower case)")
+    result.add_argument(
+        "--cased", action="store_true", help="keep capitals and accents (default: as --vocab does, else not)"
+    )
     result.add_argument("--seq-length", type=int, default=SampleConfig.sequence_length, metavar="N")
-    result.add_argument("--max-predictions", type=int, default=SampleConfig.max_predictions, metavar="N")
+    result.add_argument(
+        "--max-predictions", type=int, metavar="N", help="most masked tokens of a sequence (default: enough for all)"
+    )
     result.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
     result.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
     result.add_argument("--dup-factor", type=int, default=Job.dup_factor, metavar="N", help="maskings of each article")
-    result.add_argument("--shards", type=int, default=Job.shards, metavar="N", help="number of training shards")
-    result.add_argument("--test-shards", type=int, default=0, metavar="N", help="number of extra validation shards")
+    result.add_argument(
+        "--shards", type=int, metavar="N", help="number of training shards (default: by the size of the text)"
+    )
+    result.add_argument(
+        "--test-shards", type=int, metavar="N", help="number of extra validation shards (default: 1 for a large text)"
+    )
     result.add_argument("--seed", type=int, default=Job.seed, metavar="N")
     result.add_argument("--processes", type=int, default=os.cpu_count() or 1, metavar="N")
     return result
@@ -393,7 +374,7 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
             short_seq_prob=given.short_seq_prob,
         )
         shared_options = {field.name: getattr(given, field.name) for field in fields(Job) if field.name in vars(given)}
-        job = Job(recipe=recipe, lowercase=not given.cased, **shared_options)
+        job = Job(recipe=recipe, lowercase=False if given.cased else None, **shared_options)
         written = prepare(
             given.input,
             given.output,
@@ -410,12 +391,36 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
         print(f"error: {_describe_os_error(error, given.output)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
+        print("interrupted; the same command resumes", file=sys.stderr)
         return 130
-    print(f"{sum(shard.rows for shard in written)} samples in {len(written)} shards in {given.output}")
-    for line in losses(written, trained=given.train_vocab is not None):
+    everything = total(written)
+    for line in losses(written, trained=given.train_vocab is not None) + _masking_warning(everything, recipe):
         print(line, file=sys.stderr)
+    print(f"{everything.rows} samples in {len(written)} shards in {given.output}")
+    print(f"{everything.masked / everything.row_tokens:.1%} of the tokens are masked")
+    sample = _decoded_sample(given.output / job.file_names()[0], load_vocabulary(given.output))
+    print(f"a sample: {sample}".encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
     return 0
+
+
+def _masking_warning(written: Written, recipe: SampleConfig) -> list[str]:
+    """Return a warning if --max-predictions keeps the masked tokens well below --masked-lm-prob."""
+    share = written.masked / written.row_tokens
+    enough = math.ceil(recipe.sequence_length * recipe.masked_lm_prob)
+    if recipe.predictions >= enough or share > 0.9 * recipe.masked_lm_prob:
+        return []
+    return [
+        f"warning: --max-predictions {recipe.predictions} lets only {share:.1%} of the tokens be masked, not "
+        f"{recipe.masked_lm_prob:.0%}; leave it out, or give {enough}"
+    ]
+
+
+def _decoded_sample(shard: Path, vocabulary: Vocabulary) -> str:
+    """Return a shard's first row as the model sees it."""
+    with h5py.File(shard, "r", locking="best-effort") as file:
+        ids = file["input_ids"][0][file["input_mask"][0] > 0]
+    tokens = list(vocabulary.ids)
+    return " ".join(tokens[number] for number in ids).replace(" ##", "")
 
 
 def _describe_os_error(error: OSError, output: Path) -> str:

@@ -9,10 +9,13 @@ The first non-blank line tells three formats apart:
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterable, Iterator
 
 import regex
+
+LONGEST_ARTICLE = 2_000_000  # characters, after which text without a blank line continues as another article
 
 _HEADING = re.compile(r"^\s*(=(?: =)*|=+)\s+(\S.*?)\s+\1\s*$")
 _ENDS_SENTENCE = regex.compile(r"""[:;\p{STerm}]["'”’)\]\s]*$""")
@@ -24,19 +27,16 @@ def articles(lines: Iterable[str]) -> Iterator[list[str]]:
     first = next((line for line in remaining if line.strip()), "")
     if first.lstrip().startswith("<doc"):
         split = _tagged
-    elif _level(first) == 1:
+    elif heading_level(first) == 1:
         split = _headed
     else:
         split = _blank_separated
-    for article in split(_chain(first, remaining)):
-        paragraphs = [" ".join(paragraph.split()) for paragraph in article]
-        if any(paragraphs):
-            yield [paragraph for paragraph in paragraphs if paragraph]
+    yield from filter(None, map(paragraphs, split(itertools.chain([first], remaining))))
 
 
-def _chain(first: str, rest: Iterator[str]) -> Iterator[str]:
-    yield first
-    yield from rest
+def paragraphs(lines: Iterable[str]) -> list[str]:
+    """Return the lines that are not blank, with one space between two words."""
+    return [" ".join(words) for words in map(str.split, lines) if words]
 
 
 def _tagged(lines: Iterator[str]) -> Iterator[list[str]]:
@@ -59,7 +59,7 @@ def _headed(lines: Iterator[str]) -> Iterator[list[str]]:
     article: list[str] = []
     before = ""
     for line in lines:
-        level = _level(line)
+        level = heading_level(line)
         if level == 1 and _may_precede_title(before):
             yield article
             article = []
@@ -71,25 +71,28 @@ def _headed(lines: Iterator[str]) -> Iterator[list[str]]:
 
 def _blank_separated(lines: Iterator[str]) -> Iterator[list[str]]:
     article: list[str] = []
+    characters = 0
     for line in lines:
-        if line.strip():
-            if _level(line) == 0:
-                article.append(line)
-        elif article:
+        text = line.strip()
+        if text and heading_level(line) == 0:
+            article.append(line)
+            characters += len(text)
+        if not text or characters > LONGEST_ARTICLE:
             yield article
             article = []
+            characters = 0
     yield article
 
 
-def _level(line: str) -> int:
+def heading_level(line: str) -> int:
     """1 for ` = Title = `, 2 for ` = = Section = = ` or `== Section ==`, 0 for text."""
-    found = _HEADING.match(line)
-    return found.group(1).count("=") if found else 0
+    heading = _HEADING.match(line)
+    return heading.group(1).count("=") if heading else 0
 
 
 def _may_precede_title(line: str) -> bool:
     """False after an unfinished sentence of prose, where ` = 1 henry and capacitance C = ` is part of a formula."""
-    return bool(_ENDS_SENTENCE.search(line)) or _level(line) > 0 or len(sentences(line)) < 2
+    return bool(_ENDS_SENTENCE.search(line)) or heading_level(line) > 0 or len(sentences(line)) < 2
 
 
 def _attribute(tag: str, name: str) -> str:
@@ -145,5 +148,5 @@ def sentences(paragraph: str) -> list[str]:
 def _is_end(text: str, end: regex.Match[str]) -> bool:
     if end["mark"] != ".":
         return True
-    word = text[: end.start()].rpartition(" ")[2].lstrip("\"'“‘([")
+    word = text[text.rfind(" ", 0, end.start()) + 1 : end.start()].lstrip("\"'“‘([")
     return not word or not (_INITIALS.match(word) or word.lower() in _ABBREVIATIONS)

@@ -8,12 +8,11 @@ from io import BytesIO
 
 import pytest
 from PIL import Image
-from rich.progress import Progress
 from transformers import BertConfig
 
 from pipeline import datasets
 from pipeline.datasets.nlp.language_modeling import words
-from pipeline.datasets.nlp.prepare_wiki import _divide
+from pipeline.datasets.nlp.text_sources import ArticleReader
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.record import ImageRecord, pack
@@ -47,10 +46,9 @@ def test_a_vocabulary_has_the_same_ids_however_it_was_saved(save, end):
     assert read_vocabulary(save("vocab.txt", "\n".join(tokens) + end)) == dict(zip(tokens, range(7), strict=True))
 
 
-def test_raw_text_has_the_same_articles_and_words_however_it_was_saved(save, tmp_path):
+def test_raw_text_has_the_same_articles_and_words_however_it_was_saved(save):
     path = save("text.txt", "One cat.\nIt left.\n\nA café.\n")
-    _divide([path], [tmp_path / "part"], Progress(disable=True))
-    assert (tmp_path / "part").read_text("utf-8") == "One cat.\nIt left.\n\nA café.\n\n"
+    assert list(ArticleReader().read(path)) == [["One cat.", "It left."], ["A café."]]
     text = " ".join(word for word in words(path) if word != " ")  # a leading space is a word, as in ChocoSGD
     assert text == "one cat. <eos> it left. <eos> <eos> a café. <eos>"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import io
 import itertools
@@ -23,10 +22,19 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from pipeline import datasets
-from pipeline.datasets.nlp.bert_samples import SampleConfig, SpecialTokens, make_samples, mask, sentence_pairs, truncate
+from pipeline.datasets.nlp.bert_samples import (
+    SampleConfig,
+    SpecialTokens,
+    make_samples,
+    mask,
+    sentence_pairs,
+    special_tokens,
+    truncate,
+)
 from pipeline.datasets.nlp.bert_shards import IGNORE
-from pipeline.datasets.nlp.prepare_wiki import Job, losses, main, prepare, special_tokens
+from pipeline.datasets.nlp.prepare_wiki import Job, losses, main, prepare
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
+from pipeline.datasets.nlp.shard_writer import ShardWriter
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
 from pipeline.errors import UserError
 from tests.conftest import ROOT, shared_data, thorough
@@ -60,6 +68,7 @@ def vocab(tmp_path: Path) -> Path:
 
 
 JOB = Job(recipe=SampleConfig(sequence_length=48, max_predictions=7), shards=3, dup_factor=2, seed=9)
+TOKENIZER_FILES = ["tokenizer.json", "tokenizer_config.json", "vocab.txt"]
 QUIET = Console(file=io.StringIO())
 
 
@@ -349,7 +358,10 @@ def digests(folder: Path) -> dict[str, str]:
 
 def test_shards_have_nvidias_names_keys_types_and_compression(text: Path, vocab: Path, tmp_path: Path) -> None:
     rows = [shard.rows for shard in prepare([text], tmp_path / "out", JOB, vocab=vocab, console=QUIET)]
-    assert sorted(digests(tmp_path / "out")) == ["vocab.txt", *(f"wikicorpus_en_training_{i}.hdf5" for i in range(3))]
+    assert sorted(digests(tmp_path / "out")) == [
+        *TOKENIZER_FILES,
+        *(f"wikicorpus_en_training_{i}.hdf5" for i in range(3)),
+    ]
     for number, count in enumerate(rows):
         with h5py.File(tmp_path / "out" / f"wikicorpus_en_training_{number}.hdf5") as file:
             stored = {key: (value.dtype.str, value.shape, value.compression) for key, value in file.items()}
@@ -396,13 +408,13 @@ def test_another_seed_gives_other_shards_from_the_same_vocabulary(text: Path, tm
         prepare([text], tmp_path / f"{seed}", job, train_vocab=80, console=QUIET)
     first = digests(tmp_path / "1")
     second = digests(tmp_path / "2")
-    assert [name for name in first if first[name] == second[name]] == ["vocab.txt"]
+    assert [name for name in first if first[name] == second[name]] == TOKENIZER_FILES
 
 
 def test_nothing_but_shards_and_vocabulary_is_left_behind(text: Path, vocab: Path, tmp_path: Path) -> None:
     prepare([text], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
     prepare([text], tmp_path / "out", JOB, vocab=vocab, console=QUIET)  # over its own shards
-    assert all(name == "vocab.txt" or name.startswith("wikicorpus_en_") for name in digests(tmp_path / "out"))
+    assert all(name in TOKENIZER_FILES or name.startswith("wikicorpus_en_") for name in digests(tmp_path / "out"))
 
 
 def test_directory_with_extra_shards_from_another_run_is_rejected(text: Path, vocab: Path, tmp_path: Path) -> None:
@@ -464,12 +476,11 @@ def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_
 
 
 def test_full_disk_gives_a_one_line_error_with_the_free_space(
-    text: Path, vocab: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    text: Path, vocab: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def full(path: Path, content: bytes) -> int:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr(Path, "write_bytes", full)
+    work = tmp_path / "out" / ".prepare-wiki"
+    work.mkdir(parents=True)
+    (work / "wikicorpus_en_training_0.hdf5").symlink_to("/dev/full")
     arguments = ["--input", str(text), "--output", str(tmp_path / "out"), "--vocab", str(vocab), "--processes", "1"]
     arguments += ["--shards", "2"]
     assert main(arguments) == 2
@@ -477,7 +488,77 @@ def test_full_disk_gives_a_one_line_error_with_the_free_space(
     assert re.fullmatch(
         rf"error: --output {tmp_path}/out: the disk is full \([\d.]+ MB free\); free some space.*", last
     )
-    assert [path.name for path in (tmp_path / "out").iterdir()] == ["vocab.txt"]
+    assert sorted(digests(tmp_path / "out")) == [".unfinished", *TOKENIZER_FILES]
+
+
+def test_an_interrupted_run_is_resumed_to_the_same_shards(text, tmp_path, monkeypatch):
+    prepare([text], tmp_path / "whole", JOB, train_vocab=80, console=QUIET)
+    write = ShardWriter.write
+    written = []
+
+    def interrupted_once(writer, number, target):
+        written.append(number)
+        if written == [0, 1]:
+            raise KeyboardInterrupt
+        return write(writer, number, target)
+
+    monkeypatch.setattr(ShardWriter, "write", interrupted_once)
+    with pytest.raises(KeyboardInterrupt):
+        prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET)
+    warnings = []
+    datasets.load("wiki", kind="tokens", data_dir=tmp_path / "out", validation=False, warn=warnings.append)
+    assert "has not finished" in warnings[0]
+    statistics = prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET)
+    assert written == [0, 1, 1, 2] and digests(tmp_path / "out") == digests(tmp_path / "whole")
+    assert prepare([text], tmp_path / "out", JOB, train_vocab=80, console=QUIET) == statistics and len(written) == 4
+
+    prepare([text], tmp_path / "out", replace(JOB, dup_factor=1), train_vocab=80, console=QUIET)
+    prepare([text], tmp_path / "out", replace(JOB, dup_factor=1), train_vocab=81, console=QUIET)
+    text.write_text(text.read_text().replace("cat", "dog", 1))
+    prepare([text], tmp_path / "out", replace(JOB, dup_factor=1), train_vocab=81, console=QUIET)
+    assert written[4:] == [0, 1, 2] * 3
+
+
+@pytest.mark.parametrize(
+    ("options", "articles", "size", "expected"),
+    [
+        ({}, 60, 10**6, (16, 0)),
+        ({}, 7, 10**4, (3, 0)),
+        ({"test_shards": 1}, 7, 10**4, (2, 1)),
+        ({}, 6 * 10**6, 16 * 10**9, (2000, 1)),
+        ({"shards": 256}, 6 * 10**6, 16 * 10**9, (256, 0)),
+    ],
+)
+def test_the_number_of_shards_follows_the_text(options, articles, size, expected):
+    job = Job(recipe=SampleConfig(), **options).for_text(articles=articles, size=size)
+    assert (job.shards, job.test_shards) == expected
+
+
+def test_a_large_shard_is_made_a_few_articles_at_a_time_and_loses_none(vocab, tmp_path, monkeypatch):
+    monkeypatch.setattr("pipeline.datasets.nlp.shard_writer.GROUP_TOKENS", 12)
+    (tmp_path / "text.txt").write_text("\n\n".join(f"{word} {word} {word}." for word in WORDS[:19]))
+    job = Job(recipe=JOB.recipe, shards=1, dup_factor=1)
+    prepare([tmp_path / "text.txt"], tmp_path / "out", job, vocab=vocab, console=QUIET)
+    train = datasets.load("wiki", kind="tokens", data_dir=tmp_path / "out", validation=False).train
+    pairs = []
+    for index in range(train.size):
+        labels = train.targets[index][0]
+        words = torch.where(labels == IGNORE, train.inputs[index][0], labels) - len(SPECIAL) - 1
+        pairs.append((int(words[1]), int(words[6])))
+    assert sorted(first for first, _ in pairs) == list(range(19))
+    assert all(first != second and min(first // 3, 5) == min(second // 3, 5) for first, second in pairs)
+
+
+@pytest.mark.parametrize(("more", "share"), [([], r"1[45]\.\d"), (["--max-predictions", "20"], r"[45]\.\d")])
+def test_long_sequences_are_masked_in_full_and_the_last_lines_show_it(vocab, tmp_path, capsys, more, share):
+    (tmp_path / "text.txt").write_text("\n\n".join(random_text(20, seed).replace("\n\n", " ") for seed in (0, 1)))
+    paths = ["--input", str(tmp_path / "text.txt"), "--output", str(tmp_path / "out"), "--vocab", str(vocab)]
+    assert main([*paths, "--seq-length", "512", "--short-seq-prob", "0", *more]) == 0
+    printed = capsys.readouterr()
+    masked, sample = printed.out.splitlines()[-2:]
+    assert re.fullmatch(f"{share}% of the tokens are masked", masked)
+    assert re.fullmatch(r"a sample: \[CLS\] .+ \[SEP\] .+ \[SEP\]", sample) and "[MASK]" in sample
+    assert ("warning: --max-predictions 20" in printed.err) == bool(more)
 
 
 @pytest.mark.integration

@@ -1,0 +1,276 @@
+"""Read articles from the files in which Wikipedia is shipped. A file's content decides its format, not its name.
+
+    Parquet, Arrow    the Hub's data sets: one article in each row's "text", or one line of WikiText
+    JSON Lines        the same, one object per line, as from WikiExtractor's --json
+    text              the three forms of `sentence_splitter.articles`
+
+The last two may be compressed. Paragraphs with markup or JSON are left out, and a file that has many is refused.
+"""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import itertools
+import json
+import lzma
+import re
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from html import unescape
+from pathlib import Path
+from typing import Any
+
+from pipeline.core.io.text_files import decoded_lines
+from pipeline.core.limits import quoted
+from pipeline.datasets.nlp.sentence_splitter import LONGEST_ARTICLE, articles, heading_level, paragraphs
+from pipeline.errors import UserError
+
+FORMATS = "plain text, JSON Lines or Parquet"
+MAX_MARKUP = 0.3  # of a file's characters
+JUDGED_AFTER = 1 << 20  # characters; a shorter file is judged at its end
+ROWS_AT_ONCE = 256
+
+_EXTRACT = "extract the text with WikiExtractor, or give the Parquet files of wikimedia/wikipedia on the Hub"
+_AS_JSON_LINES = 'give JSON Lines, one object with a "text" on each line'
+_NOT_DATA = re.compile(  # what lies beside the data in a download, a saved data set or an earlier --output
+    r"\..*|(README|LICEN[CS]E)(\..*)?|.*\.(py|log|lock|hdf5)|vocab\.txt"
+    r"|(dataset_infos?|dataset_dict|state|tokenizer|tokenizer_config)\.json"
+)
+_ARROW_STREAM = b"\xff\xff\xff\xff"
+_ARCHIVE = re.compile(rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar(\0|  \0)", re.DOTALL)
+_REFUSED_FIRST_LINES = (
+    (re.compile(r"<(\?xml|!doctype|(html|mediawiki|page|feed)\b)", re.IGNORECASE), f"XML or HTML; {_EXTRACT}"),
+    (re.compile(r'\[\s*($|\{|".*",|".*"\s*\])'), f"one JSON array; {_AS_JSON_LINES}"),
+    (re.compile(r'("?\w*"?[,;\t])+"?text"?([,;\t]"?\w+"?)*$|"?text"?([,;\t]"?\w+"?)+$'), f"a table; {_AS_JSON_LINES}"),
+    (re.compile(r"version https://git-lfs"), "a pointer of Git LFS, without the data; run git lfs pull"),
+)
+_TAGS = (
+    "a|b|br|div|doc|gallery|h[1-6]|i|li|math|nowiki|p|page|ref|span|sub|sup|table|td|templatestyles|text|title|tr|ul"
+)
+_MARKUP = re.compile(
+    r"\[\[|\]\]|\{\{|\}\}|\{\||\|\}|\|\||'''|__[A-Z]+__|_(?:NEWLINE|START_[A-Z]+)_"  # wikitext, and Wiki-40B's marks
+    rf"|<!--|</?(?:{_TAGS})(?: [^<>]*)?/?>"
+    r'|\{ ?"|"\w+": ?["\[{]|\\u[0-9a-f]{4}|\\n[A-Z\\]'  # JSON's objects and escapes
+)
+_ENTITY = re.compile(r"&(?:amp;)*#?\w{2,8};")
+_LINK = re.compile(r'<a href="[^"]*">|</a>')  # of WikiExtractor's --links
+
+
+def input_files(inputs: Sequence[Path]) -> list[Path]:
+    """Return the files of `inputs` in order, with a directory's files, at any depth, sorted by name.
+
+    Raises:
+        UserError: a path does not exist, or a directory has no data.
+    """
+    files = []
+    for path in inputs:
+        if not (path.is_file() or path.is_dir()):
+            raise UserError(f"--input: no file {path}; give files or directories of {FORMATS}")
+        inside = list(_files_in(path))
+        if not inside:
+            raise UserError(f"--input: no data in the directory {path}; give files or directories of {FORMATS}")
+        files += inside
+    return files
+
+
+def _files_in(path: Path) -> Iterator[Path]:
+    if not path.is_dir():
+        yield path
+        return
+    for child in sorted(path.iterdir()):
+        if not _NOT_DATA.fullmatch(child.name):
+            yield from _files_in(child)
+
+
+class ArticleReader:
+    """Reads files as articles, each a list of paragraphs of prose.
+
+    Args:
+        advance: is told the bytes of input that have been read since its last call.
+
+    Attributes:
+        formats: the number of files read, by format.
+        markup: the number of paragraphs left out.
+        overlong: the number of articles that reached `LONGEST_ARTICLE`.
+    """
+
+    def __init__(self, advance: Callable[[int], object] = lambda size: None) -> None:
+        self._advance = advance
+        self.formats: Counter[str] = Counter()
+        self.markup = 0
+        self.overlong = 0
+
+    def read(self, path: Path) -> Iterator[list[str]]:
+        """Yield a file's articles; raise `UserError` if it is damaged, of another format, or largely markup."""
+        name = f"--input {path}"
+        try:
+            with path.open("rb") as file:
+                size = path.stat().st_size
+                reported = 0
+                form, unchecked = _open_articles(file, name, is_table=bool({".csv", ".tsv"} & set(path.suffixes)))
+                for article in self._prose(unchecked, name):
+                    position = size if file.closed else file.tell()
+                    if position > reported:
+                        self._advance(position - reported)
+                        reported = position
+                    yield article
+        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            raise _damaged(name, error) from error
+        self._advance(size - reported)
+        self.formats[form] += 1
+
+    def _prose(self, unchecked: Iterable[list[str]], name: str) -> Iterator[list[str]]:
+        characters = 0
+        markup_characters = 0
+        example = ""
+        for article in unchecked:
+            prose = []
+            for paragraph in map(_without_escapes, article):
+                mark = _MARKUP.search(paragraph)
+                if mark is not None:
+                    self.markup += 1
+                    markup_characters += len(paragraph)
+                    example = example or paragraph[mark.start() :][:40]
+                elif paragraph:
+                    prose.append(paragraph)
+            length = sum(map(len, article))
+            characters += length
+            self.overlong += length >= LONGEST_ARTICLE
+            if characters > JUDGED_AFTER:
+                _check_markup(markup_characters / characters, example, name)
+            if prose:
+                yield prose
+        _check_markup(markup_characters / max(1, characters), example, name)
+
+
+def _check_markup(share: float, example: str, name: str) -> None:
+    if share > MAX_MARKUP:
+        raise UserError(
+            f"{name}: {min(share, 1):.0%} of its text has markup or JSON in it, such as {quoted(example)}; "
+            f"expected prose; {_EXTRACT}"
+        )
+
+
+def _without_escapes(paragraph: str) -> str:
+    """Undo HTML's escapes, which WikiExtractor writes, and keep only the words of its links."""
+    if "&" not in paragraph and "<" not in paragraph:
+        return paragraph
+    text = _ENTITY.sub(lambda entity: unescape(entity[0].replace("amp;", "", entity[0].count(";") - 1)), paragraph)
+    return " ".join(_LINK.sub("", text).split())
+
+
+def _damaged(name: str, error: Exception) -> UserError:
+    why = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+    return UserError(f"{name}: cannot be read ({why}); if it is damaged or incomplete, download it again")
+
+
+def _open_articles(file: io.BufferedReader, name: str, *, is_table: bool) -> tuple[str, Iterator[list[str]]]:
+    """Return the name of a file's format, and its articles."""
+    start = file.peek(6)
+    if start.startswith(b"PAR1"):
+        return "Parquet", _record_articles(_table_records(file, name))
+    if start.startswith((_ARROW_STREAM, b"ARROW1")):
+        return "Arrow", _record_articles(_table_records(file, name))
+    content = _decompressed(file)
+    start = content.peek(512)
+    if _ARCHIVE.match(start):
+        raise UserError(f"{name}: an archive; unpack it, and give the directory")
+    if is_table:
+        raise UserError(f"{name}: a table; {_AS_JSON_LINES}")
+    lines = decoded_lines(content, name)
+    leading = []
+    for line in lines:
+        leading.append(line)
+        if line.strip():
+            break
+    first = "".join(leading).strip()
+    if "\0" in first:
+        raise UserError(f"{name}: not a text file; give {FORMATS}")
+    for pattern, problem in _REFUSED_FIRST_LINES:
+        if pattern.match(first[:1000]):
+            raise UserError(f"{name}: {problem}")
+    lines = itertools.chain(leading, lines)
+    if first.startswith("{") and not first.startswith(("{{", "{|")):
+        return "JSON Lines", _record_articles(_json_records(lines, name))
+    return "text", articles(lines)
+
+
+def _decompressed(file: io.BufferedReader) -> io.BufferedReader:
+    start = file.peek(10)
+    stream: Any
+    if start.startswith(b"\x1f\x8b"):
+        stream = gzip.GzipFile(fileobj=file)
+    elif re.match(rb"BZh\d(1AY&SY|\x17rE8P\x90)", start):
+        stream = bz2.BZ2File(file)
+    elif start.startswith(b"\xfd7zXZ\0"):
+        stream = lzma.LZMAFile(file)  # noqa: SIM115
+    elif start.startswith(b"\x28\xb5\x2f\xfd"):
+        import pyarrow
+
+        stream = pyarrow.CompressedInputStream(file, "zstd")
+    else:
+        return file
+    return io.BufferedReader(stream)
+
+
+def _json_records(lines: Iterable[str], name: str) -> Iterator[tuple[str, str]]:
+    """Yield the title and the text of each line's object."""
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        try:
+            record = json.loads(line)
+        except (ValueError, RecursionError):
+            record = None
+        if not isinstance(record, dict):
+            raise UserError(f"{name}: line {number} is not a whole JSON object; {_AS_JSON_LINES}")
+        if record.keys() != {"index"}:  # which stands before each article of Wikimedia's search dumps
+            yield _title_and_text(record, f"{name}: line {number}")
+
+
+def _table_records(file: io.BufferedReader, name: str) -> Iterator[tuple[str, str]]:
+    """Yield the title and the text of each row of a Parquet or Arrow file, which is read a few rows at a time."""
+    import pyarrow
+    from pyarrow import ipc, parquet
+
+    start = file.peek(6)
+    try:
+        if start.startswith(b"PAR1"):
+            table = parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+            names = table.schema_arrow.names
+            columns = [column for column in names if column in ("title", "text") or "text" not in names]
+            batches = table.iter_batches(ROWS_AT_ONCE, columns=columns, use_threads=False)
+        elif start.startswith(_ARROW_STREAM):
+            batches = ipc.open_stream(file)
+        else:
+            table = ipc.open_file(file)
+            batches = map(table.get_batch, range(table.num_record_batches))
+        rows = (row for batch in batches for row in batch.to_pylist())
+        for number, row in enumerate(rows):
+            yield _title_and_text(row, f"{name}: row {number}")
+    except (pyarrow.ArrowException, UnicodeDecodeError) as error:
+        raise _damaged(name, error) from error
+
+
+def _title_and_text(record: dict[str, Any], place: str) -> tuple[str, str]:
+    if "text" not in record:
+        raise UserError(f'{place} has no "text", only {quoted(", ".join(record))}; give each article under that name')
+    text = record["text"]
+    if not isinstance(text, str | None):
+        raise UserError(f'{place}: "text" is of type {type(text).__name__}; give each article as one string')
+    return str(record.get("title", "")), text or ""
+
+
+def _record_articles(records: Iterator[tuple[str, str]]) -> Iterator[list[str]]:
+    """Yield each record as an article, unless the records are the lines of WikiText, as on the Hub."""
+    first = next((record for record in records if record[1].strip()), ("", ""))
+    records = itertools.chain([first], records)
+    if heading_level(first[1]) == 1:
+        yield from articles(text for _, text in records)
+        return
+    for title, text in records:
+        article = paragraphs(line for line in text.splitlines() if not heading_level(line))
+        yield article[1:] if article[:1] == [title] else article

@@ -1,0 +1,168 @@
+"""Wikipedia in the forms in which it is shipped gives the same articles; markup and JSON are never taken for prose."""
+
+import bz2
+import gzip
+import io
+import json
+import lzma
+import tarfile
+import zipfile
+
+import pyarrow as pa
+import pytest
+from pyarrow import ipc, parquet
+
+from pipeline.datasets.nlp.text_sources import ArticleReader, input_files
+from pipeline.errors import UserError
+
+ARTICLES = {"Café": ['A café sells "coffee" & tea.', "It is small."], "River": ["Its depth is < 3 m."]}
+PROSE = list(ARTICLES.values())
+RECORDS = [{"id": "1", "title": title, "text": "\n\n".join(lines)} for title, lines in ARTICLES.items()]
+PLAIN = "\n\n".join("\n".join(lines) for lines in PROSE)
+JSON_LINES = "".join(json.dumps(record) + "\n" for record in RECORDS)
+WIKITEXT = [line for title, lines in ARTICLES.items() for line in ("", f" = {title} = \n", "", *lines)]
+
+
+def escaped(text):
+    return text.replace("&", "&amp;").replace("<", "&lt;")
+
+
+def as_parquet(records):
+    sink = io.BytesIO()
+    parquet.write_table(pa.Table.from_pylist(records), sink, row_group_size=1)
+    return sink.getvalue()
+
+
+def as_arrow(new_writer):
+    sink = io.BytesIO()
+    table = pa.Table.from_pylist(RECORDS)
+    with new_writer(sink, table.schema) as writer:
+        writer.write_table(table)
+    return sink.getvalue()
+
+
+def as_zip():
+    sink = io.BytesIO()
+    with zipfile.ZipFile(sink, "w") as archive:
+        archive.writestr("wiki.txt", PLAIN)
+    return sink.getvalue()
+
+
+def as_tar():
+    sink = io.BytesIO()
+    with tarfile.open(fileobj=sink, mode="w:gz") as archive:
+        archive.addfile(tarfile.TarInfo("wiki.txt"))
+    return sink.getvalue()
+
+
+TEXT_FORMS = {
+    "plain": PLAIN,
+    "json lines": JSON_LINES,
+    "json lines with titles and headings": "\n".join(
+        json.dumps({"title": title, "text": escaped("\n".join([title, "== Part ==", *lines]))})
+        for title, lines in ARTICLES.items()
+    ),
+    "search dump": "".join('{"index": {"_id": 1}}\n' + json.dumps(record) + "\n" for record in RECORDS),
+    "doc": "".join(
+        f'<doc id="1" title="{title}">\n{title}\n\n' + escaped("\n".join(lines)) + "\n</doc>\n"
+        for title, lines in ARTICLES.items()
+    ).replace("small", '&lt;a href="size"&gt;small&lt;/a&gt;'),
+}
+ENCODINGS = {
+    "as it is": str.encode,
+    "utf-16": lambda text: text.encode("utf-16"),
+    "bom and crlf": lambda text: ("\n" + text).replace("\n", "\r\n").encode("utf-8-sig"),
+    "gzip": lambda text: gzip.compress(text.encode()),
+    "bzip2": lambda text: bz2.compress(text.encode()),
+    "xz": lambda text: lzma.compress(text.encode()),
+    "zstd": lambda text: pa.compress(text.encode(), "zstd", asbytes=True),
+}
+TABLES = {
+    "parquet": as_parquet([*RECORDS, {"id": "3", "title": "Redirect", "text": None}]),
+    "parquet of wikitext's lines": as_parquet([{"text": line} for line in WIKITEXT]),
+    "arrow stream": as_arrow(ipc.new_stream),
+    "arrow file": as_arrow(ipc.new_file),
+}
+
+
+def read(tmp_path, content, reader=None):
+    path = tmp_path / "wiki_00"
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return list((reader or ArticleReader()).read(path))
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("form", TEXT_FORMS)
+def test_every_form_of_text_gives_the_same_articles_and_counts_its_bytes(tmp_path, form, encoding):
+    content = ENCODINGS[encoding](TEXT_FORMS[form])
+    progress = []
+    assert read(tmp_path, content, ArticleReader(progress.append)) == PROSE
+    assert sum(progress) == len(content)
+
+
+@pytest.mark.parametrize("form", TABLES)
+def test_every_table_gives_the_same_articles(tmp_path, form):
+    assert read(tmp_path, TABLES[form]) == PROSE
+
+
+REFUSED = {
+    "xml dump": (bz2.compress(b'<mediawiki xmlns="x">\n<page>'), "XML or HTML; extract the text with WikiExtractor"),
+    "html": ("<!DOCTYPE html>\n<p>Text.</p>", "XML or HTML"),
+    "html fragments": ("<p>One.</p>\n\n<p>Two.</p>", "100% of its text has markup"),
+    "wikitext": ("'''Rome''' is a [[city]].\n\nIt is old.<ref>A book</ref>", "has markup or JSON in it"),
+    "template": ("{{Infobox}}\nA [[city]].", "has markup or JSON in it"),
+    "wikitext in json": (json.dumps({"text": "A [[city]] in [[Italy]]."}), "has markup or JSON in it"),
+    "json array": (json.dumps(RECORDS), "one JSON array; give JSON Lines"),
+    "indented array": (json.dumps(RECORDS, indent=1), "one JSON array"),
+    "array of strings": (json.dumps(["One.", "Two."]), "one JSON array"),
+    "indented object": (json.dumps(RECORDS[0], indent=1), "line 1 is not a whole JSON object"),
+    "json after a remark": ("Dump of May\n" + JSON_LINES, "has markup or JSON in it"),
+    "cut json": (JSON_LINES[:-9], "line 2 is not a whole JSON object"),
+    "other key": ('{"id": 1, "body": "Text."}', "line 1 has no \"text\", only 'id, body'"),
+    "list of paragraphs": ('{"text": ["One."]}', '"text" is of type list'),
+    "other column": (as_parquet([{"title": "A", "body": "Text."}]), "row 0 has no \"text\", only 'title, body'"),
+    "csv": ('id,url,title,text\n1,x,Rome,"A city."', "a table; give JSON Lines"),
+    "zip": (as_zip(), "an archive; unpack it"),
+    "tar": (as_tar(), "an archive; unpack it"),
+    "git lfs": ("version https://git-lfs.github.com/spec/v1\noid sha256:0", "run git lfs pull"),
+    "cut gzip": (gzip.compress(PLAIN.encode())[:-12], "cannot be read .* download it again"),
+    "cut bzip2": (bz2.compress(PLAIN.encode())[:-12], "cannot be read .* download it again"),
+    "cut zstd": (pa.compress(PLAIN.encode(), "zstd", asbytes=True)[:-12], "cannot be read"),
+    "cut parquet": (TABLES["parquet"][:-12], "cannot be read .* download it again"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_what_is_no_prose_is_refused_in_one_line(tmp_path, case):
+    content, message = REFUSED[case]
+    with pytest.raises(UserError, match=f"^--input {tmp_path}/wiki_00: .*{message}") as caught:
+        read(tmp_path, content)
+    assert "\n" not in str(caught.value)
+
+
+def test_a_stray_paragraph_of_markup_is_left_out_and_counted(tmp_path):
+    reader = ArticleReader()
+    text = PLAIN + '\n&lt;templatestyles src="a" /&gt;\n\n' + PLAIN
+    assert read(tmp_path, text, reader) == PROSE * 2
+    assert reader.markup == 1
+
+
+@pytest.mark.parametrize("first", ["[1] is a note.", '"Yes," he said.', "<unk> is a word.", "Text, text and text."])
+def test_prose_may_begin_like_another_format(tmp_path, first):
+    assert read(tmp_path, first) == [[first]]
+
+
+def test_text_without_blank_lines_is_not_one_endless_article(tmp_path, monkeypatch):
+    monkeypatch.setattr("pipeline.datasets.nlp.sentence_splitter.LONGEST_ARTICLE", 25)
+    assert [len(article) for article in read(tmp_path, "Ten signs.\n" * 7)] == [3, 3, 1]
+
+
+def test_directories_give_their_data_files_in_order(tmp_path):
+    data = ["AA/wiki_00", "AA/wiki_01.bz2", "AB/wiki_00", "train-00000.parquet"]
+    for name in (*data, "README.md", ".gitattributes", ".cache/huggingface/a.metadata", "dataset_info.json"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    assert input_files([tmp_path]) == [tmp_path / name for name in data]
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(UserError, match="no data in the directory"):
+        input_files([tmp_path / "empty"])
