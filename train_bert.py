@@ -3,7 +3,7 @@
     heturun -c config/local.yml python3 train_bert.py --data SHARDS --placement local_2x2
     python3 train_bert.py --model lstm-2-200 --dataset wikitext2 --data DIR --placement 1x1
 
-`heturun prepare-wiki` makes SHARDS from plain text. A recipe says how to load the data and how to build the task;
+`heturun prepare-wiki` makes SHARDS from Wikipedia. A recipe says how to load the data and how to build the task;
 `heturun.run_recipe` does the rest. Copy this file under any name to change it.
 """
 
@@ -20,6 +20,7 @@ if __name__ == "__main__":
 
 from heturun import recipe_task, run_recipe
 from pipeline import datasets
+from pipeline.api.bert_task import pretraining_task
 from pipeline.api.recipe import Load
 from pipeline.cli import parse_bert
 from pipeline.datasets.nlp.wordpiece import read_tokens
@@ -51,8 +52,7 @@ def text(settings: Settings, load: Load) -> datasets.Splits:
 
 def pretraining(settings: Settings, splits: datasets.Splits) -> Task:
     """Build BERT's task: masked language modelling and next-sentence prediction."""
-    options = {"seq_length": settings.sequence_length, "tied": not settings.untied}
-    return recipe_task(settings, splits, BertPretraining(), config=settings.bert_config, **options)
+    return pretraining_task(settings, splits, BertPretraining())
 
 
 def reading(settings: Settings, splits: datasets.Splits) -> Task:

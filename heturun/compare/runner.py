@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from heturun.agent.main import die_with_parent
 from heturun.compare.metrics import IDLE, RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
+from pipeline.core.extra_arguments import TRIAL
 from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
@@ -29,6 +31,7 @@ def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], obje
     with log.open("wb") as output, log.open(encoding="utf-8", errors="replace") as reader:
         process = subprocess.Popen(
             [sys.executable, "-m", "heturun", *argv],
+            env=os.environ | {TRIAL: "1"},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

@@ -17,7 +17,12 @@ from pipeline.api.export import WEIGHTS_FILE, write_directory, write_file
 from pipeline.api.model_files import DIFFUSERS_WEIGHTS_FILE, LAYOUT_FILE, MERGE_FOLDER, METADATA_FILE
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FILE, checkpoints, find_latest
-from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, write_config
+from pipeline.checkpointing.export_metadata import (
+    MODEL_FILES,
+    export_metadata,
+    write_config,
+    write_config_and_tokenizer,
+)
 from pipeline.checkpointing.weight_files import Source
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
@@ -40,7 +45,7 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
         )
     _check_target(target)
     values = dcp.read_values(folder)
-    files = {name: data for name, data in _stored_files(folder).items() if not name.startswith(f"{MERGE_FOLDER}/")}
+    files = {name: data for name, data in stored_files(folder).items() if not name.startswith(f"{MERGE_FOLDER}/")}
     source = dcp.weight_reader(folder, init=init)
     ties = _ties(values, source)
     all_names = {name: name for name in (*source.shapes, *ties)}
@@ -49,6 +54,8 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
     message = f"exported step {values['step']} to {target}"
     if target.suffix == ".safetensors":
         write_file(read(all_names), target, metadata)
+        if values.get("config"):  # BERT's
+            message += write_config_and_tokenizer(values["config"], files, target)
         return message
     stored_layout = files.pop(LAYOUT_FILE, None)
     layout = {WEIGHTS_FILE: all_names} if stored_layout is None else parse_json(stored_layout)
@@ -93,7 +100,7 @@ def merge_stored(path: Path, target: Path, init: str | None = None) -> str:
         source = dcp.weight_reader(folder, init=init)
         initial_weights = init or values.get("settings", {}).get("init")
         with tempfile.TemporaryDirectory(prefix="heturun-files-") as files:
-            for name, data in _stored_files(folder).items():
+            for name, data in stored_files(folder).items():
                 _inside(Path(files), name, folder).write_bytes(data)
             written = merge_checkpoint(source, _ties(values, source), Path(files), target, initial_weights)
         message = f"exported step {values['step']} with its adapter merged to {written}"
@@ -127,7 +134,8 @@ def _tokenizer_note(file_names: list[str]) -> str:
     return ", without a tokenizer or processor, since the checkpoint has none"
 
 
-def _stored_files(directory: Path) -> dict[str, bytes]:
+def stored_files(directory: Path) -> dict[str, bytes]:
+    """Return the configs and the tokenizer's files in a checkpoint, by name."""
     shapes = {name: shape for name, shape in dcp.read_shapes(directory).items() if name.startswith(MODEL_FILES)}
     buffers = {name: torch.empty(shape, dtype=torch.uint8) for name, shape in shapes.items()}
     if buffers:

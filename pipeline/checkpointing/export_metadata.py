@@ -1,4 +1,4 @@
-"""What describes exported weights: their safetensors metadata, and transformers' config.json."""
+"""What describes exported weights: their safetensors metadata, transformers' config.json, and BERT's tokenizer."""
 
 from __future__ import annotations
 
@@ -42,6 +42,48 @@ def transformers_config(model: LayeredModel, settings: ModelConfig | None = None
     return {"architectures": ["BertForPreTraining"], **shape, **model.config, "tie_word_embeddings": bool(model.ties)}
 
 
+def write_config_and_tokenizer(config: Mapping[str, Any], files: Mapping[str, bytes], weights: Path) -> str:
+    """Write what transformers loads beside the weights of `train_bert.py`; return how the export's message ends.
+
+    The files of another tokenizer are replaced only with the export that they belong to.
+
+    Args:
+        files: the tokenizer's, by name.
+
+    Raises:
+        UserError: they cannot be written.
+    """
+    replaces_export = _is_described(weights, _existing_config(weights))
+    write_config(config, weights)
+    if not files:
+        return ", without a tokenizer, since the run had no vocabulary; --vocab gives it one"
+    paths = {weights.with_name(name): data for name, data in files.items()}
+    for path, data in paths.items():
+        if not replaces_export and _has_other_content(path, data):
+            return f", without a tokenizer, since {path} belongs to another; export into another directory"
+    for path, data in paths.items():
+        with atomic_replace(f"export to {path}", path) as unfinished:
+            unfinished.write_bytes(data)
+    return ", with its tokenizer"
+
+
+def _has_other_content(path: Path, data: bytes) -> bool:
+    with suppress(OSError):
+        return path.read_bytes().split() != data.split()
+    return False
+
+
+def _existing_config(weights: Path) -> Any:
+    with suppress(OSError, ValueError):
+        return json.loads(weights.with_name("config.json").read_text())
+    return None
+
+
+def _is_described(weights: Path, config: Any) -> bool:
+    """Whether `config` is a transformers config, and `weights` the file that it describes."""
+    return weights.name == "model.safetensors" and isinstance(config, dict) and "model_type" in config
+
+
 def write_config(config: Mapping[str, Any], weights: Path) -> None:
     """Write a model's config.json beside its weights, if it has one.
 
@@ -54,13 +96,10 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     if not config:
         return
     path = weights.with_name("config.json")
-    existing = None
-    with suppress(OSError, ValueError):
-        existing = json.loads(path.read_text())
+    existing = _existing_config(weights)
     if existing == config:
         return
-    is_outdated = weights.name == "model.safetensors" and isinstance(existing, dict) and "model_type" in existing
-    if path.exists() and not is_outdated:
+    if path.exists() and not _is_described(weights, existing):
         logger.warning(f"warning: {path} belongs to something else and was kept; export into another directory")
         return
     with atomic_replace(f"export to {path}", path) as unfinished:

@@ -19,6 +19,7 @@ REQUIRE_ENCRYPTION = "HETURUN_REQUIRE_ENCRYPTION"
 HOST_DIRECTORY = "HETURUN_HOST_DIRECTORY"  # under --replan: where this host keeps its state of the job
 ATTEMPT = "HETURUN_ATTEMPT"  # under --replan: the number of the attempt
 RELAY_GATEWAY = "HETURUN_RELAY_GATEWAY"  # under --relay: the name of this host's gateway
+TRIAL = "HETURUN_TRIAL"  # the run is a measurement of `heturun compare`, whose weights nobody needs
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
 
 

@@ -9,6 +9,7 @@ A plain index means epoch 0. Augmentation depends on (seed, epoch, index) and on
 from __future__ import annotations
 
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +20,7 @@ from torch import Tensor
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.loading.loader import Key, Samples
+from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.loading.shard_shuffle import ShardShuffle
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_sampler import SamplerOrder
@@ -36,6 +37,7 @@ class Split:
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
         reader: the reader of that iterable data set.
         order: the user's sampler, which draws `size` samples in an epoch.
+        max_predictions: the most masked tokens of a sample of BERT's, if that is known.
         shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
     """
 
@@ -45,6 +47,7 @@ class Split:
     num_classes: int | None = None
     vocab_size: int | None = None
     sequence_length: int | None = None
+    max_predictions: int | None = None
     places: int = 0
     stream: bool = False
     reader: StreamReader | None = None
@@ -103,6 +106,19 @@ def epoch_and_index(key: Key) -> tuple[int, int]:
 def generator_for(*numbers: int) -> torch.Generator:
     """Return a new generator seeded from `numbers`; global random state is not touched."""
     return torch.Generator().manual_seed(draw(*numbers))
+
+
+class BatchSamples(ABC):
+    """Samples that are read a micro-batch at a time; a single one is a micro-batch of one."""
+
+    @abstractmethod
+    def __len__(self) -> int: ...
+
+    @abstractmethod
+    def together(self, keys: list[tuple[int, int]]) -> Batch: ...
+
+    def __getitem__(self, key: Key) -> Batch:
+        return tuple(column[0] for column in self.together([epoch_and_index(key)]))
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,6 +9,7 @@ sequence consists of two ascending runs; the second is "next" if it continues th
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import torch
@@ -20,6 +21,7 @@ from pipeline.loading.loader import Key
 
 IGNORE = -1  # the label of a token that is not to be predicted, as in pipeline/datasets/nlp/bert_shards.py
 PAD, UNK, CLS, SEP, MASK, FIRST_WORD = range(6)
+MASKED_SHARE = 0.15
 _TRAIN = 0
 _VAL = 1
 
@@ -75,6 +77,7 @@ def _tokens(options: Options, part: int, size: int) -> Split:
         size=size,
         vocab_size=sequences.vocab_size,
         sequence_length=sequences.length,
+        max_predictions=sequences.max_predictions,
     )
 
 
@@ -95,6 +98,12 @@ class CountingSequences:
                 f"give 8 or more tokens out of a vocabulary of {FIRST_WORD + 8} or more"
             )
 
+    @property
+    def max_predictions(self) -> int:
+        """The most masked tokens of a sequence: six standard deviations above their mean."""
+        mean = self.length * MASKED_SHARE
+        return math.ceil(mean + 6 * math.sqrt(mean * (1 - MASKED_SHARE)))
+
     def draw(self, index: int) -> tuple[Tensor, Tensor, int, int]:
         """(tokens (length,), masked (length,) bool, position of the first [SEP], next sentence label)."""
         generator = generator_for(self.seed, 1 + self.part, index)
@@ -108,8 +117,9 @@ class CountingSequences:
         tokens[0] = CLS
         tokens[middle] = SEP
         tokens[-1] = SEP
-        masked = (torch.rand(self.length, generator=generator) < 0.15) & (tokens >= FIRST_WORD)
+        masked = (torch.rand(self.length, generator=generator) < MASKED_SHARE) & (tokens >= FIRST_WORD)
         masked[1] |= not masked.any()
+        masked &= masked.cumsum(0) <= self.max_predictions
         return tokens, masked, middle, not_next
 
 

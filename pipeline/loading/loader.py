@@ -57,6 +57,13 @@ class BatchReadable(Protocol):
     def together(self, keys: list[tuple[int, int]], /) -> Batch: ...
 
 
+def read_batch(samples: Samples, keys: list[tuple[int, int]]) -> Batch:
+    """Return the stacked samples of these keys, read together if the data set can do that."""
+    if isinstance(samples, BatchReadable):
+        return samples.together(keys)
+    return tuple(map(torch.stack, zip(*(samples[key] for key in keys), strict=True)))
+
+
 @runtime_checkable
 class Locatable(Protocol):
     """A data set that can name a sample's location, such as a file and row, for error messages."""
@@ -66,7 +73,7 @@ class Locatable(Protocol):
 
 @runtime_checkable
 class Comparable(Protocol):
-    """Targets that say little about their samples, and offer other tensors for the check that all ranks agree."""
+    """Inputs or targets that were derived from the data, and offer the original tensors for comparing data sets."""
 
     def compared(self, index: int, /) -> Batch: ...
 

@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from pipeline.legacy.renamed import renamed_fields
-from pipeline.models.labels import IGNORE_INDEX, as_targets
+from pipeline.models.labels import IGNORE_INDEX, as_targets, first_positions
 from pipeline.models.layered import Tensors
 
 TensorSums = dict[str, Tensor]
@@ -156,7 +156,8 @@ class BertPretraining:
     """Masked language model plus next sentence (Devlin et al. 2018, arXiv:1810.04805).
 
     loss = sum of token cross entropies / masked tokens of the batch + sentence cross entropies / batch.
-    outputs: (prediction scores (batch, seq, vocab), sentence scores (batch, 2));
+    outputs: (prediction scores (batch, seq, vocab), sentence scores (batch, 2)); fewer than seq prediction scores are
+    those of the masked positions, in the order of `first_positions`.
     targets: (token ids (batch, seq), `ignore` where nothing was masked; next sentence (batch,), 0 = follows).
     sums: lm (over tokens), masked, ns (over sequences), samples, correct (masked tokens) and ns_correct.
     """
@@ -182,7 +183,10 @@ class BertPretraining:
         (scores, sentence, *_) = outputs
         (labels, follows, *_) = targets
         (masked, samples) = counts
-        scores = scores.flatten(0, -2)  # (batch * seq, vocab)
+        tokens = _number_of(labels)
+        if scores.dim() == 3 and labels.dim() == 2 and scores.shape[1] < labels.shape[1]:
+            labels = labels.gather(1, first_positions(labels != self.ignore, scores.shape[1]))
+        scores = scores.flatten(0, -2)  # (batch * positions, vocab)
         labels = labels.flatten()
         follows = follows.flatten()
         lm = F.cross_entropy(scores.float(), labels, reduction="sum", ignore_index=self.ignore)
@@ -191,7 +195,7 @@ class BertPretraining:
         with torch.no_grad():
             sums = {
                 "samples": _number_of(follows),
-                INPUT_TOKENS: _number_of(labels),
+                INPUT_TOKENS: tokens,
                 "lm": lm.detach(),
                 "masked": self._masked(labels),
                 "correct": (scores.argmax(1) == labels).sum(),  # `ignore` is never an argmax

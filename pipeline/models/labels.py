@@ -12,8 +12,17 @@ from torch._subclasses.fake_tensor import is_fake
 from pipeline.errors import UserError
 
 IGNORE_INDEX = -100  # the default of F.cross_entropy
+PREDICTED = 2  # a bit of BERT's input mask, beside 1 for attention: the position has a label
 ROUNDING = 1e-2  # a probability may be outside [0, 1] by this much: bfloat16 has three digits
 NO_REGRESSION = "the loss is cross entropy, which cannot fit a regression"
+
+
+def first_positions(is_chosen: Tensor, count: int) -> Tensor:
+    """Return each row's chosen positions in ascending order, filled up to `count` with others.
+
+    The shapes are (batch, seq) -> (batch, count), whatever the values, so the host need not wait for a GPU.
+    """
+    return (~is_chosen).byte().argsort(dim=1, stable=True)[:, :count]
 
 
 def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, check_values: bool = True) -> Tensor:

@@ -7,6 +7,9 @@
     input_ids, segment_ids, input_mask (batch, seq) integers      hidden (batch, seq, width)
     mask (batch, seq) bool, True for tokens to attend to; it costs one byte per token between stages
 
+With `predictions`, the head scores only that many positions of a sample. input_mask and mask then have the bit
+`PREDICTED` at those that are masked, and mask is uint8.
+
 Names are transformers': the gathered weights load `strict=True` into BertForPreTraining, and back.
 """
 
@@ -24,6 +27,7 @@ from transformers.models.bert import modeling_bert
 from typing_extensions import override
 
 from pipeline.errors import UserError
+from pipeline.models.labels import PREDICTED, first_positions
 from pipeline.models.layered import Block, LayeredModel, Tensors, as_tuple
 from pipeline.zoo.bert_config import BertShape, read_shape
 
@@ -41,13 +45,20 @@ def configured(name: str, *, config: str | None = None, **options: Any) -> Layer
 
 
 def bert(
-    name: str, shape: BertShape, *, seq_length: int = 128, tied: bool = True, attention: str = "sdpa"
+    name: str,
+    shape: BertShape,
+    *,
+    seq_length: int = 128,
+    tied: bool = True,
+    attention: str = "sdpa",
+    predictions: int | None = None,
 ) -> LayeredModel:
     """Build BERT of this shape for sequences of at most `seq_length` tokens.
 
     Args:
         tied: tie the decoder to the word embeddings, as the paper and BertForPreTraining do.
         attention: "sdpa" (torch's fused kernels) or "eager" (plain matrix products).
+        predictions: the most masked positions of a sample, if the inputs mark them; None scores all positions.
     """
     if seq_length > shape.max_position_embeddings:
         raise UserError(
@@ -61,7 +72,7 @@ def bert(
     config = transformers_config(shape, tied=tied, attention=attention)
     return LayeredModel(
         name,
-        _blocks(config),
+        _blocks(config, predictions),
         stem=1,
         head=1,
         sample=partial(_sample, shape, seq_length),
@@ -90,21 +101,25 @@ def reference_cut(num_layers: int) -> tuple[int, ...] | None:
     return None if rest or not sixth else (sixth, 2 * sixth, 2 * sixth, sixth)
 
 
-def _blocks(config: Any) -> tuple[Block, ...]:
+def _blocks(config: Any, predictions: int | None) -> tuple[Block, ...]:
     layers = [
         Block(f"layer.{i}", f"bert.encoder.layer.{i}.", partial(_build, Layer, config))
         for i in range(config.num_hidden_layers)
     ]
-    embeddings = Block("embeddings", "bert.embeddings.", partial(_build, Embeddings, config))
-    return (embeddings, *layers, Block("head", "", partial(_build, Head, config)))
+    embeddings = Block("embeddings", "bert.embeddings.", partial(_build, Embeddings, config, predictions is not None))
+    return (embeddings, *layers, Block("head", "", partial(_build, Head, config, predictions)))
 
 
 class Embeddings(hf_bert.BertEmbeddings):  # type: ignore[misc]
     """Word + position + segment embeddings, and the mask that the layers need."""
 
+    def __init__(self, config: Any, keeps_marks: bool = False) -> None:
+        super().__init__(config)
+        self.mask_dtype = torch.uint8 if keeps_marks else torch.bool
+
     def forward(self, input_ids: Tensor, segment_ids: Tensor, input_mask: Tensor) -> Tensors:
         hidden = super().forward(input_ids=input_ids, token_type_ids=segment_ids)
-        return hidden, input_mask.bool()
+        return hidden, input_mask.to(self.mask_dtype)
 
 
 class Layer(hf_bert.BertLayer):  # type: ignore[misc]
@@ -115,7 +130,8 @@ class Layer(hf_bert.BertLayer):  # type: ignore[misc]
         self.expand_mask = MASK_EXPANDERS[config._attn_implementation]
 
     def forward(self, hidden: Tensor, mask: Tensor) -> Tensors:
-        result = super().forward(hidden, attention_mask=self.expand_mask(mask, hidden.dtype))
+        attended = mask if mask.dtype == torch.bool else (mask & 1).bool()
+        result = super().forward(hidden, attention_mask=self.expand_mask(attended, hidden.dtype))
         return as_tuple(result)[0], mask  # a tuple in transformers 4, a tensor in 5
 
 
@@ -142,10 +158,11 @@ class Pooled(nn.Module):
 
 
 class Head(nn.Module):
-    """Pooler, masked-token scores (batch, seq, vocab) and next-sentence scores (batch, 2)."""
+    """Pooler, masked-token scores (batch, `predictions` or seq, vocab) and next-sentence scores (batch, 2)."""
 
-    def __init__(self, config: Any) -> None:
+    def __init__(self, config: Any, predictions: int | None = None) -> None:
         super().__init__()
+        self.predictions = predictions
         self.bert = Pooled(config)
         self.cls = hf_bert.BertPreTrainingHeads(config)
         # One bias under transformers' two names for it; predictions.bias itself takes no part in its forward.
@@ -153,12 +170,16 @@ class Head(nn.Module):
 
     @override
     def forward(self, hidden: Tensor, mask: Tensor) -> Tensors:
-        scores, sentence = self.cls(hidden, self.bert.pooler(hidden))
+        pooled = self.bert.pooler(hidden)
+        if self.predictions is not None and self.predictions < hidden.shape[1]:
+            positions = first_positions(mask >= PREDICTED, self.predictions)
+            hidden = hidden.gather(1, positions[:, :, None].expand(-1, -1, hidden.shape[2]))
+        scores, sentence = self.cls(hidden, pooled)
         return scores, sentence
 
 
-def _build(kind: type[nn.Module], config: Any) -> nn.Module:
-    return initialise(kind(config), std=config.initializer_range)
+def _build(kind: type[nn.Module], config: Any, *options: Any) -> nn.Module:
+    return initialise(kind(config, *options), std=config.initializer_range)
 
 
 def initialise(module: nn.Module, *, std: float) -> nn.Module:

@@ -45,8 +45,13 @@ class ModelConfig(Config):
     )
     untied: bool = flag(False, "do not tie the decoder to the word embeddings, as in SDPipe", tasks=("bert",))
     vocab: str | None = flag(
-        None, "vocab.txt that the shards were made with, to check against the model", metavar="FILE", tasks=("bert",)
+        None,
+        "vocabulary of the shards, for the exported tokenizer: a vocab.txt, a tokenizer's directory or a model on the "
+        "Hub (default: that in --data)",
+        metavar="FILE",
+        tasks=("bert",),
     )
+    dynamic_masking: bool = flag(False, "mask other tokens in every epoch after the first", tasks=("bert",))
     init: str | None = flag(
         None,
         "initial weights: safetensors, a torch state dict, MXNet .params, a save_pretrained directory, or a model ID "

@@ -7,38 +7,43 @@
     masked_lm_ids          (rows, predictions) int32  the words that stood there, padded with 0
     next_sentence_labels   (rows,) int8               1: the second sentence comes from elsewhere
 
-A row is read when it is asked for, and only the compressed chunks that hold it. In shards of prepare_wiki.py that is
-one chunk per key; NVIDIA's own have chunks 8 columns wide and 1000 rows high, so that a row at random costs some
-milliseconds until the chunks are cached: give them more loader workers.
+NVIDIA's compressed chunks are thousands of rows high, so one row at random costs milliseconds. Each file is therefore
+divided into blocks of rows, which are the shards of a `ShardShuffle`. A block that is in frequent use is read whole and
+kept in memory for a while. Any other order, such as the permutation of all rows of `--shuffle rows`, reads single rows.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import re
-import threading
-from collections import OrderedDict
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 from typing_extensions import override
 
-from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
+from pipeline.datasets.base import BatchSamples, Options, Split, Splits, required_data_dir
+from pipeline.datasets.nlp.shard_writer import UNFINISHED
 from pipeline.errors import UserError
-from pipeline.loading.loader import Key
+from pipeline.loading.loader import Batch
+from pipeline.loading.shard_shuffle import ShardCache, ShardShuffle
 
 IGNORE = -1  # the label of a token that is not to be predicted
 INPUT_KEYS = ("input_ids", "segment_ids", "input_mask")
 PREDICTION_KEYS = ("masked_lm_positions", "masked_lm_ids")
 KEYS = (*INPUT_KEYS, *PREDICTION_KEYS, "next_sentence_labels")
-OPEN_FILES = 8  # per process
+# These two decide the order of the samples, which a resumed run must keep.
+BLOCK_TOKENS = 1 << 21  # the most in a block: 16,384 rows of 128
+MIXED_BLOCKS = 8
+ROWS_BEFORE_WHOLE = 8  # a random order seldom asks a recent block for so many
+LARGE_VALIDATION = 1_000_000  # samples
+OPEN_FILES = 8  # per process, for single rows
 _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and file; holds a shard of 60000 rows
 
 
@@ -53,7 +58,15 @@ def load(options: Options) -> Splits:
         raise UserError(f"wiki: no *.hdf5 shards to train on in {directory}; {remedy}")
     if options.validation and not val:
         options.warn(f"wiki: no shard in {directory} has _test_ in its name; training goes on without validation")
-    return Splits(_split(train, options), _split(val, options) if val and options.validation else None)
+    if (directory / UNFINISHED).exists():
+        options.warn(f"warning: heturun prepare-wiki has not finished {directory}; the same command resumes it")
+    splits = Splits(_split(train, options), _split(val, options) if val and options.validation else None)
+    if splits.val is not None and splits.val.size > LARGE_VALIDATION and len(val) > 1:
+        options.warn(
+            f"warning: every validation reads {splits.val.size:,} samples, from the {len(val)} shards with _test_ in "
+            "their names; one shard is enough, so move the others away"
+        )
+    return splits
 
 
 def _split(files: list[Path], options: Options) -> Split:
@@ -69,11 +82,25 @@ def _split(files: list[Path], options: Options) -> Split:
         size=len(shards),
         vocab_size=options.vocab_size,
         sequence_length=shards.sequence_length,
+        max_predictions=shards.predictions,
+        shard_shuffle=shards.shuffle,
     )
+
+
+@dataclass
+class _Block:
+    """What is known of a recently used block: how many rows were asked for, and the keys that were read whole."""
+
+    asked: int = 0
+    columns: dict[str, NDArray[np.integer[Any]]] = field(default_factory=dict)
 
 
 class Shards:
     """Thread-safe access to the rows of many HDF5 files by one index. Each process opens its own handles on demand.
+
+    Attributes:
+        shuffle: the order that uses a few blocks at a time.
+        predictions: the most masked tokens that a row can have.
 
     Raises:
         UserError: a file is not HDF5, lacks a key, has wrong shapes or types, or differs in sequence length.
@@ -81,111 +108,149 @@ class Shards:
 
     def __init__(self, files: list[Path], *, vocab_size: int | None = None, open_files: int = OPEN_FILES) -> None:
         shapes = [_check(file) for file in files]
-        self._files = files
-        self._ends = np.cumsum([rows for rows, _ in shapes])
-        self._open_files = open_files
-        self._reset_handles()
         self.vocab_size = vocab_size
-        self.sequence_length = shapes[0][1]
-        for file, (_, length) in zip(files, shapes, strict=True):
-            if length != self.sequence_length:
+        self.sequence_length = shapes[0].length
+        self.predictions = max(shape.predictions for shape in shapes)
+        self._spans: list[tuple[int, int, int]] = []  # of each block: its file, first row and end
+        for number, (file, shape) in enumerate(zip(files, shapes, strict=True)):
+            if shape.length != self.sequence_length:
                 raise UserError(
-                    f"{file}: sequences of {length} tokens, but {self.sequence_length} in {files[0]}; "
+                    f"{file}: sequences of {shape.length} tokens, but {self.sequence_length} in {files[0]}; "
                     f"keep shards of different lengths in different folders"
                 )
-        if len(self) == 0:
+            blocks = math.ceil(shape.rows * shape.length / BLOCK_TOKENS)
+            for block in range(blocks):
+                self._spans.append((number, shape.rows * block // blocks, shape.rows * (block + 1) // blocks))
+        if not self._spans:
             raise UserError(f"{files[0].parent}: the shards have no rows; prepare them again")
+        self.shuffle = ShardShuffle([end - first for _, first, end in self._spans], window=MIXED_BLOCKS)
+        self._files = files
+        self._size = sum(shape.rows for shape in shapes)
+        self._handles = ShardCache[Mapping[str, Any]](open_files)
+        self._blocks = ShardCache[_Block](2 * MIXED_BLOCKS)  # a batch may end one window and begin the next
 
     def __len__(self) -> int:
-        return int(self._ends[-1])
+        return self._size
 
-    def _reset_handles(self) -> None:
-        self._handles: OrderedDict[int, Mapping[str, Any]] = OrderedDict()
-        self._reading = threading.Lock()  # a file must not be closed during a read
-        self._process = os.getpid()
-
-    @override
-    def __getstate__(self) -> dict[str, Any]:
-        kept = {name: value for name, value in self.__dict__.items() if name != "_reading"}
-        return kept | {"_handles": OrderedDict(), "_process": 0}  # the receiver reopens the files
+    def place(self, index: int) -> str:
+        """Return a sample's file and row, for error messages."""
+        block, row = self.shuffle.locate(index)
+        file, first, _ = self._spans[int(block)]
+        return f"{self._files[file]}, row {first + row}"
 
     def row(self, index: int, keys: tuple[str, ...]) -> tuple[str, list[NDArray[np.int64]]]:
-        """Return a sample's location, for error messages, and its arrays under `keys`."""
-        if not 0 <= index < len(self):
-            raise IndexError(f"sample {index} of {len(self)}")
-        shard = int(np.searchsorted(self._ends, index, side="right"))
-        row = index - (int(self._ends[shard - 1]) if shard else 0)
-        place = f"{self._files[shard]}, row {row}"
-        if self._process != os.getpid():  # a forked loader worker must not share its parent's files
-            self._reset_handles()
-        try:
-            with self._reading:
-                opened = self._opened(shard)
-                return place, [np.asarray(opened[key][row], dtype=np.int64) for key in keys]
-        except (OSError, KeyError) as error:
-            raise UserError(f"{place}: {_why_unreadable(error)}") from error
+        """Return a sample's `place`, and its arrays under `keys`."""
+        arrays = self.rows([index], keys)
+        return self.place(index), [array[0] for array in arrays]
 
-    def _opened(self, shard: int) -> Mapping[str, Any]:
-        if shard not in self._handles:
-            if len(self._handles) >= self._open_files:
-                _, oldest = self._handles.popitem(last=False)
-                oldest["input_ids"].file.close()
-            file = open_shard(self._files[shard])
-            self._handles[shard] = {key: file[key] for key in KEYS}
-        self._handles.move_to_end(shard)
-        return self._handles[shard]
+    def rows(self, indices: Sequence[int], keys: tuple[str, ...]) -> list[NDArray[np.int64]]:
+        """Return the samples' rows under each of `keys`; masked positions and ids are padded to `predictions`."""
+        if min(indices) < 0 or max(indices) >= len(self):
+            raise IndexError(f"samples {min(indices)} to {max(indices)} of {len(self)}")
+        widths = dict.fromkeys(INPUT_KEYS, self.sequence_length) | dict.fromkeys(PREDICTION_KEYS, self.predictions)
+        arrays = [np.zeros((len(indices), widths.get(key, 1)), np.int64) for key in keys]
+        blocks, rows = self.shuffle.locate(indices)
+        for block in dict.fromkeys(blocks.tolist()):
+            chosen = np.flatnonzero(blocks == block)
+            try:
+                columns = self._read(block, rows[chosen], keys)
+            except (OSError, KeyError) as error:
+                raise UserError(f"{self.place(indices[chosen[0]])}: {_why_unreadable(error)}") from error
+            for array, column in zip(arrays, columns, strict=True):
+                values = column.reshape(len(chosen), -1)
+                array[chosen, : values.shape[1]] = values
+        return [array if key in widths else array[:, 0] for key, array in zip(keys, arrays, strict=True)]
+
+    def _read(self, number: int, rows: NDArray[np.int64], keys: tuple[str, ...]) -> list[NDArray[np.integer[Any]]]:
+        """Read rows of one block: singly at first, and from the whole block once it is in frequent use."""
+        file, first, end = self._spans[number]
+        block = self._blocks.get(number, lambda _: _Block())
+        block.asked += len(rows)
+        if block.asked < ROWS_BEFORE_WHOLE:
+            opened = self._handles.get(file, self._open)
+            return [np.array([opened[key][first + row] for row in rows]) for key in keys]
+        missing = [key for key in keys if key not in block.columns]
+        if missing:
+            with h5py.File(self._files[file], "r", locking="best-effort") as shard:
+                block.columns |= {key: _compact(shard[key][first:end]) for key in missing}
+        return [block.columns[key][rows] for key in keys]
+
+    def _open(self, file: int) -> Mapping[str, Any]:
+        """Return a file's data sets, which keep it open for as long as any thread uses them."""
+        shard = open_shard(self._files[file])
+        return {key: shard[key] for key in KEYS}
 
     def check_ids(self, ids: NDArray[np.int64], place: str) -> None:
         """Raises UserError where an id is outside the vocabulary."""
-        if ids.min() < 0 or (self.vocab_size is not None and ids.max() >= self.vocab_size):
+        if self.are_unknown(ids).any():
             wrong = ids.min() if ids.min() < 0 else ids.max()
             raise UserError(
                 f"{place}: token id {wrong} is outside the model's vocabulary of {self.vocab_size}; "
                 f"give the model the vocabulary that the shards were made with"
             )
 
+    def are_unknown(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        return (ids < 0) | (ids >= (self.vocab_size or np.inf))
+
+
+def _compact(column: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:
+    """Return the values in as few bytes as hold them."""
+    return column if column.min(initial=0) < 0 else column.astype(np.min_scalar_type(column.max(initial=0)))
+
+
+def _rows_with(wrong: NDArray[np.bool_]) -> list[int]:
+    rows: list[int] = np.flatnonzero(wrong.reshape(len(wrong), -1).any(axis=1)).tolist()
+    return rows
+
 
 @dataclass(frozen=True, eq=False)
-class WikiInputs:
+class _ShardSamples(BatchSamples):
+    shards: Shards
+
+    @override
+    def __len__(self) -> int:
+        return len(self.shards)
+
+
+class WikiInputs(_ShardSamples):
     """(input_ids, segment_ids, input_mask), each (sequence,) int64."""
 
-    shards: Shards
-
-    def __len__(self) -> int:
-        return len(self.shards)
-
-    def __getitem__(self, key: Key) -> tuple[Tensor, ...]:
-        place, arrays = self.shards.row(epoch_and_index(key)[1], INPUT_KEYS)
-        self.shards.check_ids(arrays[0], place)
+    @override
+    def together(self, keys: list[tuple[int, int]]) -> Batch:
+        shards = self.shards
+        indices = [index for _, index in keys]
+        arrays = shards.rows(indices, INPUT_KEYS)
+        for row in _rows_with(shards.are_unknown(arrays[0])):
+            shards.check_ids(arrays[0][row], shards.place(indices[row]))
         for name, array in zip(INPUT_KEYS[1:], arrays[1:], strict=True):
-            if array.min() < 0 or array.max() > 1:
-                raise UserError(f"{place}: {name} holds values other than 0 and 1; prepare this shard again")
-        return tuple(torch.from_numpy(array) for array in arrays)
+            for row in _rows_with((array < 0) | (array > 1)):
+                raise _damaged(shards.place(indices[row]), f"{name} holds values other than 0 and 1")
+        return tuple(map(torch.from_numpy, arrays))
 
 
-@dataclass(frozen=True, eq=False)
-class WikiTargets:
+class WikiTargets(_ShardSamples):
     """(labels (sequence,) int64, IGNORE where nothing is masked; next sentence label () int64)."""
 
-    shards: Shards
+    @override
+    def together(self, keys: list[tuple[int, int]]) -> Batch:
+        shards = self.shards
+        length = shards.sequence_length
+        indices = [index for _, index in keys]
+        positions, ids, not_next = shards.rows(indices, (*PREDICTION_KEYS, "next_sentence_labels"))
+        for row in _rows_with((positions < 0) | (positions >= length)):
+            raise _damaged(shards.place(indices[row]), f"masked position outside a sequence of {length}")
+        for row in _rows_with((not_next < 0) | (not_next > 1)):
+            raise _damaged(shards.place(indices[row]), f"next sentence label {not_next[row]}, expected 0 or 1")
+        is_used = positions > 0  # zeros are padding
+        for row in _rows_with(is_used & shards.are_unknown(ids)):
+            shards.check_ids(ids[row][is_used[row]], shards.place(indices[row]))
+        labels = np.full((len(keys), length), IGNORE, dtype=np.int64)
+        labels[is_used.nonzero()[0], positions[is_used]] = ids[is_used]
+        return torch.from_numpy(labels), torch.from_numpy(not_next)
 
-    def __len__(self) -> int:
-        return len(self.shards)
 
-    def __getitem__(self, key: Key) -> tuple[Tensor, ...]:
-        keys = (*PREDICTION_KEYS, "next_sentence_labels")
-        place, (positions, ids, not_next) = self.shards.row(epoch_and_index(key)[1], keys)
-        length = self.shards.sequence_length
-        if positions.min(initial=0) < 0 or positions.max(initial=0) >= length:
-            raise UserError(f"{place}: masked position outside a sequence of {length}; prepare this shard again")
-        if not_next not in (0, 1):
-            raise UserError(f"{place}: next sentence label {not_next}, expected 0 or 1; prepare this shard again")
-        given = positions > 0  # zeros are padding
-        if given.any():
-            self.shards.check_ids(ids[given], place)
-        labels = np.full(length, IGNORE, dtype=np.int64)
-        labels[positions[given]] = ids[given]
-        return torch.from_numpy(labels), torch.tensor(int(not_next))
+def _damaged(place: str, problem: str) -> UserError:
+    return UserError(f"{place}: {problem}; prepare this shard again")
 
 
 def open_shard(path: Path) -> h5py.File:
@@ -203,8 +268,14 @@ def _why_unreadable(error: Exception) -> str:
     return f"not a readable HDF5 file ({error}); prepare or copy this shard again"
 
 
-def _check(path: Path) -> tuple[int, int]:
-    """Validate a shard's keys, types and shapes; return (rows, sequence length)."""
+class _ShardShape(NamedTuple):
+    rows: int
+    length: int
+    predictions: int
+
+
+def _check(path: Path) -> _ShardShape:
+    """Validate a shard's keys, types and shapes."""
     try:
         with open_shard(path) as file:
             missing = [key for key in KEYS if key not in file]
@@ -220,7 +291,7 @@ def _check(path: Path) -> tuple[int, int]:
     for key, shape in expected.items():
         if shapes[key] != shape:
             raise UserError(f"{path}: {key} has shape {shapes[key]}, expected {shape}; prepare this shard again")
-    return rows, length
+    return _ShardShape(rows, length, predictions)
 
 
 def _shape(stored: Any, path: Path, key: str) -> tuple[int, ...]:

@@ -171,7 +171,8 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
 
     def read(index: int) -> list[DataFingerprint]:
         report_progress()
-        tensors = (*train.inputs[0, index], *train.targets[0, index])
+        inputs = train.inputs.compared(index) if isinstance(train.inputs, Comparable) else train.inputs[0, index]
+        tensors = (*inputs, *train.targets[0, index])
         return [_summarise(1, [(index, tensor)]) for tensor in tensors]
 
     # Reading twice shows which tensors are not repeatable, as under random augmentation.

@@ -10,6 +10,7 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -20,7 +21,12 @@ import torch
 
 from pipeline.checkpointing.directory import find_replica_checkpoint, find_replica_checkpoints, run_of
 from pipeline.checkpointing.divergence import DivergenceCheck
-from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, transformers_config, write_config
+from pipeline.checkpointing.export_metadata import (
+    MODEL_FILES,
+    export_metadata,
+    transformers_config,
+    write_config_and_tokenizer,
+)
 from pipeline.checkpointing.frozen_weights import frozen_names
 from pipeline.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.checkpointing.resume import (
@@ -137,6 +143,20 @@ def _is_left_out(name: str, loaded: Mapping[str, torch.Tensor]) -> bool:
     return name.startswith("model.") and BASE + name.removeprefix("model.") in loaded
 
 
+def _new_directory(out: Path) -> Path:
+    """Create and return the first of out/model, out/model-2 ... that no other run has taken."""
+    number = 1
+    while True:
+        directory = out / ("model" if number == 1 else f"model-{number}")
+        try:
+            directory.mkdir(parents=True)
+            return directory
+        except OSError as error:
+            if not os.path.lexists(directory):
+                raise UserError(f"--out {out}: cannot be written ({error.strerror})") from error
+        number += 1
+
+
 class CheckpointManager:
     """Moves the training state of one rank to and from disk. Unless noted, all ranks call each method.
 
@@ -151,6 +171,7 @@ class CheckpointManager:
         unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
         best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
         snapshots: set under --replan.
+        exports_into_out: whether the export goes into a new directory in --out, in place of --export.
     """
 
     def __init__(
@@ -188,6 +209,7 @@ class CheckpointManager:
         self.unvalidated = False
         self.best_steps: Callable[[], tuple[int, ...]] = tuple
         self.snapshots: Snapshots | None = None
+        self.exports_into_out = False
         self._export_failure = ""
         self._rescue_note = ""  # where the weights are, if they are not where they should be
 
@@ -496,7 +518,7 @@ class CheckpointManager:
             # The writer pipeline must not let the hosts delete their snapshots after a failure.
             failure = Problem(self._export_failure or None)
             self._export_failure = self._collectives.agree(failure, if_cut_off=failure).text or ""
-        elif has_path:
+        elif has_path or self.exports_into_out:
             self._run_on_writer(batches, lambda: self._export(0))
 
     def _export(self, receiver: int) -> None:
@@ -507,9 +529,11 @@ class CheckpointManager:
         is_receiver = world.stage == receiver
         state = self._stage.model_state()
         stages = dcp.WriterGroup(world.pipeline_group())
+        target = "the final weights" if self.exports_into_out else f"--export {self._settings.export}"
         try:
-            with stages.reporting(f"--export {self._settings.export}"):
-                stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
+            with stages.reporting(target):
+                if not self.exports_into_out:  # there, no good weights are replaced
+                    stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
                 received = dict(gather_weights(state, world, wants=lambda _: is_receiver))
                 stages.check_all(self._replicas.check_may_write)
                 failure = None
@@ -522,15 +546,19 @@ class CheckpointManager:
     def _write_export(self, state: Mapping[str, torch.Tensor], received: Mapping[str, torch.Tensor]) -> None:
         from pipeline.checkpointing import dcp
 
-        path = self._settings.export
-        assert path is not None
+        path = self._settings.export or str(_new_directory(Path(self._settings.out)) / "model.safetensors")
         tensors = dict(received)
         for name, tensor in state.items():  # views of the stage's flat buffers, which safetensors refuses
             tensors[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
         weights = {name.removeprefix("model."): tensor for name, tensor in tensors.items()}
         dcp.write_export(weights, path, ties=self._task.model.ties, settings=self._settings.to_values())
-        write_config(self._config, Path(path))
-        logger.info("exported %s", path)
+        place = f" on {self._world.host}" if self.exports_into_out and len(self._world.placement.hosts) > 1 else ""
+        note = ""
+        model_files = {} if self._task.model_files is None else self._task.model_files()
+        if self._config or model_files:  # a BERT
+            files = {name: data.numpy().tobytes() for name, data in model_files.items()}
+            note = write_config_and_tokenizer(self._config, files, Path(path))
+        logger.info("exported %s%s%s", path, place, note)
 
     def rescue(self) -> None:
         """Write the weights to a temporary directory if the last checkpoint or the export has failed."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import h5py
 import numpy as np
+import psutil
 import pytest
 import torch
 
@@ -119,15 +120,50 @@ def test_loader_processes_read_every_row_once_an_epoch(workers: int, folder: Pat
     assert seen[:33] != seen[33:]
 
 
-def test_open_files_are_kept_in_a_bounded_lru_cache(folder: Path) -> None:
-    shards = Shards(sorted(folder.glob("*.hdf5")), open_files=3)
-    inputs = WikiInputs(shards)
-    assert not shards._handles  # opened when first read, not when built
+def test_only_a_few_files_are_open_and_a_copy_reopens_them(folder: Path) -> None:
+    def open_files() -> int:
+        return sum(Path(file.path).parent == folder for file in psutil.Process().open_files())
+
+    inputs = WikiInputs(Shards(sorted(folder.glob("*.hdf5")), open_files=3))
+    assert open_files() == 0
     for index in (0, 3, 6, 9, 3, 12):
         inputs[index]
-    assert list(shards._handles) == [3, 1, 4]
-    assert all(opened["input_ids"].id.valid for opened in shards._handles.values())
-    assert not pickle.loads(pickle.dumps(shards))._handles
+    assert open_files() == 3
+    assert torch.equal(pickle.loads(pickle.dumps(inputs))[12][0], inputs[12][0])
+
+
+def test_an_epoch_in_the_shards_order_has_every_row_and_reads_each_block_once(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("pipeline.datasets.nlp.bert_shards.BLOCK_TOKENS", 50 * LENGTH)
+    for number in range(12):
+        arrays = shard_arrays(140, 140 * number)
+        arrays["input_ids"][:, 0] = 70_000 * (number % 2) + np.arange(140 * number, 140 * (number + 1))
+        if number % 2:  # fewer columns than the others
+            arrays |= {key: arrays[key][:, :2] for key in ("masked_lm_positions", "masked_lm_ids")}
+        write_shard(tmp_path / f"wiki_{number}.hdf5", arrays)
+    before = sorted(tmp_path.iterdir())
+    train = load(tmp_path).train
+    slices = []
+    read = h5py.Dataset.__getitem__
+
+    def counted(dataset, rows):
+        if dataset.name == "/input_ids" and isinstance(rows, slice):
+            slices.append((dataset.file.filename, rows.start))
+        return read(dataset, rows)
+
+    monkeypatch.setattr(h5py.Dataset, "__getitem__", counted)
+    plan = TrainSampler(size=train.size, batch_size=120, order=train.shard_shuffle)
+    seen = []
+    for batch in range(plan.batches_per_epoch):
+        indices = torch.tensor(plan.indices(batch))
+        ids, _, _ = train.inputs.together(plan.keys(batch))
+        labels, not_next = train.targets.together(plan.keys(batch))
+        assert torch.equal(ids[:, 0], indices + 70_000 * (indices // 140 % 2)) and torch.equal(not_next, indices % 2)
+        assert torch.equal((labels != IGNORE).sum(1), torch.minimum(indices % 5, 4 - 2 * (indices // 140 % 2)))
+        assert len(set((indices // 140).tolist())) >= 3
+        seen += indices.tolist()
+    assert sorted(seen) == list(range(12 * 140))
+    assert len(slices) == len(set(slices)) == 36
+    assert sorted(tmp_path.iterdir()) == before
 
 
 @thorough

@@ -1,0 +1,154 @@
+"""The task of `train_bert.py`: BERT's pretraining, with the tokenizer that its checkpoints and exports carry."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.api.recipe import recipe_task
+from pipeline.checkpointing.directory import checkpoints, find_latest
+from pipeline.checkpointing.weight_files import checkpoint_at
+from pipeline.core.io.hf_hub import is_hub_model_id
+from pipeline.core.log import get_logger
+from pipeline.datasets.base import Splits
+from pipeline.datasets.nlp.bert_masks import with_dynamic_masks, with_marked_positions
+from pipeline.datasets.nlp.bert_samples import special_tokens
+from pipeline.datasets.nlp.wordpiece import Vocabulary, load_vocabulary, vocabulary_file
+from pipeline.errors import UserError
+from pipeline.models.criterion import BertPretraining, Criterion
+from pipeline.settings import Settings, option
+from pipeline.train.plan import Task
+from pipeline.zoo.bert_config import NAMED, shape_of
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+def pretraining_task(settings: Settings, splits: Splits, criterion: Criterion) -> Task:
+    """Return `recipe_task` for BERT, with its masks and its tokenizer.
+
+    Raises:
+        UserError: as `recipe_task` and `find_vocabulary`; or an option lacks its vocabulary or its validation set.
+    """
+    if settings.dataset == "wiki" and splits.val is None and settings.validate_every and settings.validation_options:
+        raise UserError(
+            f"{option(settings.validation_options[0])} needs a validation set, and no shard in {settings.data} has "
+            "_test_ in its name; rename one, or give heturun prepare-wiki --test-shards 1"
+        )
+    vocabulary = find_vocabulary(settings)
+    if settings.dynamic_masking:
+        splits = _with_dynamic_masks(splits, vocabulary, seed=settings.seed)
+    options: dict[str, Any] = {"seq_length": settings.sequence_length, "tied": not settings.untied}
+    predictions = _max_predictions(splits)
+    is_built_in = settings.model in NAMED and settings.loss is None and type(criterion) is BertPretraining
+    if predictions and is_built_in:  # a user's model or loss has the scores of all positions
+        options["predictions"] = predictions
+        splits = Splits(with_marked_positions(splits.train), splits.val and with_marked_positions(splits.val))
+    task = recipe_task(settings, splits, criterion, config=settings.bert_config, **options)
+    if vocabulary is None:
+        return task
+    positions = shape_of(settings.model, settings.bert_config).max_position_embeddings
+
+    @cache
+    def model_files() -> dict[str, Tensor]:
+        files = vocabulary.files(max_length=positions)
+        return {name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in files.items()}
+
+    return replace(task, model_files=model_files)
+
+
+def _max_predictions(splits: Splits) -> int | None:
+    """Return the most masked tokens of any sample; None unless both splits know it."""
+    if splits.val is None:
+        return splits.train.max_predictions
+    if splits.train.max_predictions is None or splits.val.max_predictions is None:
+        return None
+    return max(splits.train.max_predictions, splits.val.max_predictions)
+
+
+def _with_dynamic_masks(splits: Splits, vocabulary: Vocabulary | None, *, seed: int) -> Splits:
+    if splits.train.max_predictions is None:
+        raise UserError("--dynamic-masking needs --dataset wiki; mask the tokens in your own data set")
+    if vocabulary is None:
+        raise UserError("--dynamic-masking needs the vocabulary that the shards were made with; give --vocab")
+    return replace(splits, train=with_dynamic_masks(splits.train, special_tokens(vocabulary.ids), seed=seed))
+
+
+def find_vocabulary(settings: Settings) -> Vocabulary | None:
+    """Return the first vocabulary of these: that beside the shards, --vocab, the resumed checkpoint's, that of --init.
+
+    Raises:
+        UserError: --vocab is not the vocabulary beside the shards.
+    """
+    embedded = shape_of(settings.model, settings.bert_config).vocab_size
+    of_data = None
+    if settings.data is not None and settings.dataset == "wiki":
+        of_data = _in_directory(Path(settings.data).expanduser())
+    of_option = None if not settings.vocab else _usable(Path(settings.vocab))
+    if of_data is not None and of_option is not None and of_data.ids != of_option.ids:
+        raise UserError(
+            f"--vocab {settings.vocab} is not the vocabulary that lies beside the shards in {settings.data}; leave out "
+            "--vocab, or prepare the shards with it"
+        )
+    vocabulary = of_data or of_option or _of_checkpoints(settings.resume_directory)
+    of_weights = None if settings.init is None else _of_initial_weights(settings.init)
+    if vocabulary is not None and of_weights is not None and vocabulary.ids != of_weights.ids:
+        logger.warning(
+            f"warning: --init {settings.init} was trained with another vocabulary than the shards have, so its token "
+            f"embeddings do not fit them; prepare the shards with --vocab {settings.init}"
+        )
+    vocabulary = vocabulary or of_weights
+    if vocabulary is not None and len(vocabulary.ids) > embedded:
+        logger.warning(
+            f"warning: the vocabulary has {len(vocabulary.ids)} tokens, the model embeds {embedded}; "
+            f'give --bert-config with "vocab_size": {len(vocabulary.ids)} or more'
+        )
+        return None
+    return vocabulary
+
+
+def _usable(path: Path) -> Vocabulary | None:
+    try:
+        return load_vocabulary(path)
+    except UserError as error:  # training itself needs none
+        logger.warning(f"warning: no tokenizer can be made of {error}")
+        return None
+
+
+def _in_directory(directory: Path) -> Vocabulary | None:
+    has_vocabulary = directory.is_dir() and vocabulary_file(directory).is_file()
+    return _usable(directory) if has_vocabulary else None
+
+
+def _of_initial_weights(init: str) -> Vocabulary | None:
+    if is_hub_model_id(init):
+        with suppress(UserError):  # the model has none; or it cannot be reached, which loading its weights reports
+            return load_vocabulary(Path(init))
+        return None
+    if checkpoint_at(init) is not None:
+        return _of_checkpoints(init)
+    path = Path(init)
+    if path.name == "model.safetensors":  # the only file of weights that the tokenizer beside it surely belongs to
+        path = path.parent
+    return _in_directory(path)
+
+
+def _of_checkpoints(directory: str | None) -> Vocabulary | None:
+    """Return the vocabulary of the newest readable checkpoint in a directory, if it has one."""
+    newest = None if directory is None else find_latest(directory)
+    if directory is None or newest is None:
+        return None
+    from pipeline.api.export_checkpoint import stored_files  # slow to import
+
+    for checkpoint in (newest, *reversed(checkpoints(Path(directory)))):
+        with suppress(UserError), tempfile.TemporaryDirectory(prefix="heturun-files-") as files:
+            for name, data in stored_files(checkpoint).items():
+                Path(files, Path(name).name).write_bytes(data)
+            return _in_directory(Path(files))
+    return None
