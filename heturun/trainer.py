@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from heturun.launch.script_options import without_layout_flags
 from heturun.worker.program import find_program
 from heturun.worker.trl_command import is_trl_command, trl_script
+from heturun.worker.world_size import count_pipelines_as_world
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.core.extra_arguments import STARTED_FOR, USER_ARGS, arguments_in
 from pipeline.core.python_command import TRAINER_ENTRY
@@ -28,6 +29,7 @@ def main(words: Sequence[str]) -> None:
         program = find_program(words)
         program.switch_interpreter(TRAINER_ENTRY)
         program.set_import_path()
+        count_pipelines_as_world(program)
         with load(ADAPTING)(program.name, program.arguments):
             if is_trl_command(program):
                 program = trl_script(program)

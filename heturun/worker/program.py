@@ -58,6 +58,13 @@ class Program:
             sys.path[0] = str(Path(self.name).resolve().parent)
         exit_if_library_is_hidden(sys.path[0])
 
+    def source_file(self) -> Path | None:
+        """Return the program's file, if it can be found without importing anything."""
+        paths = [Path(self.name)]
+        if self.is_module:
+            paths = [Path(directory, *self.name.split(".")).with_suffix(".py") for directory in sys.path]
+        return next((path for path in paths if path.is_file()), None)
+
     def run(self) -> None:
         """Run the program as `__main__`."""
         sys.argv = [self.name, *self.arguments]

@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial, wraps
@@ -20,10 +21,14 @@ from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.python_command import launcher_in, own_launcher, program_start
 from pipeline.core.startup import pause_gc, resume_gc
-from pipeline.core.trainer_program import mark_trainer_program
+from pipeline.core.trainer_program import divided_by_rank, mark_trainer_program
 from pipeline.errors import UserError
 
 _REMEDY = "it adapts transformers' Trainer and its subclasses; for a loop of your own, use heturun.Pipeline"
+_DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipelines
+    ("torch.utils.data.distributed", "__init__"): "DistributedSampler",
+    ("datasets.arrow_dataset", "shard"): "shard or split_dataset_by_node",
+}
 _has_trainer = threading.Event()
 
 
@@ -54,6 +59,12 @@ def adapting_trainers(name: str, arguments: Sequence[str]) -> Iterator[None]:
             f"--trainer: {name} has built no Trainer, and its process `{' '.join(_words(error.cmd)):.120}` has failed; "
             "if that one trains, give its command to heturun instead"
         ) from error
+    except ValueError as error:
+        frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+        divider = _DIVIDERS.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
+        if divider is None or int(os.environ.get("RANK", 0)) < int(os.environ.get("WORLD_SIZE", 1)):
+            raise
+        raise UserError(divided_by_rank(divider)) from error
     if not _has_trainer.is_set():
         raise UserError(f"--trainer: {name} has ended without building a Trainer; {_REMEDY}")
 

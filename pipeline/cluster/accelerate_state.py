@@ -8,14 +8,14 @@ itself. So in a worker, and nowhere else, the state is made that of a single pro
 from __future__ import annotations
 
 import os
-import socket
 import sys
 from contextlib import AbstractContextManager
 from functools import cache, wraps
 from types import ModuleType
 from typing import Any
 
-from pipeline.cluster.rank_info import identify
+from pipeline.cluster.hidden_group import adapt_queries
+from pipeline.cluster.rank_info import identify_quietly
 from pipeline.cluster.script_barriers import adapt_torch_distributed, connect_to_store, main_first, wait_for_everyone
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
@@ -36,6 +36,7 @@ def prepare_trainer_program() -> None:
     when_imported(STATE_MODULE, _adapt)
     when_imported(STATE_MODULE, _adapt_barrier)
     when_imported("torch.distributed", adapt_torch_distributed)
+    when_imported("torch.distributed", adapt_queries)
 
 
 def take_over() -> None:
@@ -49,7 +50,7 @@ def take_over() -> None:
 
     _adapt(module)
     if dist.is_initialized():
-        me = identify(os.environ, hostname=socket.gethostname())
+        me = identify_quietly(os.environ)
         adopt_store(me, dist.distributed_c10d._get_default_store())
         dist.destroy_process_group()
     _make_single(module.PartialState())
@@ -71,7 +72,7 @@ def _adapt(module: ModuleType) -> None:
             os.environ.update(hidden)
         _make_single(state)
         if is_trainer_program():
-            connect_to_store(identify(os.environ, hostname=socket.gethostname()))
+            connect_to_store(identify_quietly(os.environ))
 
     patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_single)
     patches.SCRIPT_BARRIERS.set(
@@ -86,7 +87,7 @@ def _adapt_barrier(module: ModuleType) -> None:
 
 
 def _make_single(state: Any) -> None:
-    me = identify(os.environ, hostname=socket.gethostname())
+    me = identify_quietly(os.environ)
     patches.SINGLE_PROCESS_STATE.set(
         state,
         distributed_type=type(state.distributed_type).NO,

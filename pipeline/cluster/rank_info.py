@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -26,6 +27,8 @@ from pipeline.errors import UserError
 from pipeline.placement import Placement
 
 MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
+# Under --trainer, a program reads the number of pipelines in the former, and the latter count the processes.
+TRUE_SIZES = {"WORLD_SIZE": "HETURUN_WORLD_SIZE", "LOCAL_WORLD_SIZE": "HETURUN_LOCAL_WORLD_SIZE"}
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ephemeral port range
 
@@ -69,6 +72,8 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
     Raises:
         UserError: the variables are inconsistent or not integers, or mpi4py is missing under mpirun.
     """
+    true_sizes = {name: environment[kept_in] for name, kept_in in TRUE_SIZES.items() if kept_in in environment}
+    environment = {**environment, **true_sizes}
     if "HETURUN_CONTROL" in environment:
         return _from_heturun(environment, hostname)
     if "RANK" in environment and "WORLD_SIZE" in environment and "MASTER_ADDR" in environment:
@@ -82,6 +87,16 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
     if tasks > 1:
         return replace(_from_slurm(environment, hostname, tasks), own_gpu=own_gpu)
     return RankInfo(launcher="nobody", rank=0, size=1, local_rank=0, local_size=1, host=hostname)
+
+
+def identify_quietly(environment: Mapping[str, str]) -> RankInfo:
+    """Return this process's ranks and sizes, without starting MPI unless only MPI knows them.
+
+    One process of a rank can start MPI, and that may be a child of this one.
+    """
+    if "WORLD_SIZE" in environment:
+        environment = {name: value for name, value in environment.items() if name not in MPI_VARIABLES}
+    return identify(environment, hostname=socket.gethostname())
 
 
 def under_mpi(environment: Mapping[str, str]) -> bool:

@@ -16,7 +16,7 @@ from typing import Any
 
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.progress import SharedValues
-from pipeline.cluster.rank_info import RankInfo, identify
+from pipeline.cluster.rank_info import RankInfo, identify_quietly
 from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR, started_for
 from pipeline.core.log import get_logger
@@ -86,7 +86,7 @@ def wait_for_everyone() -> None:
 
 def meet_at(key: str) -> None:
     """Return when all ranks have called this with `key`, which serves only once."""
-    me = identify(os.environ, hostname=socket.gethostname())
+    me = identify_quietly(os.environ)
     _mark(f"{key}/{me.rank}")
     _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
 
@@ -121,12 +121,15 @@ def adapt_torch_distributed(dist: Any) -> None:
         if dist.is_initialized():
             stock_destroy(group)
 
-    def rendezvous(url: str, *more: Any, **named: Any) -> Any:
+    def rendezvous(url: str, rank: int = -1, world_size: int = -1, **named: Any) -> Any:
         from pipeline.cluster.rendezvous import keep_serving, open_store
 
-        me = identify(os.environ, hostname=socket.gethostname())
+        me = identify_quietly(os.environ)
+        is_from_variable = url == "env://" and world_size == -1
+        if me.launcher != "nobody" and (is_from_variable or str(world_size) == os.environ.get("WORLD_SIZE")):
+            world_size = me.size  # the variable counts the pipelines
         if url != "env://" or me.launcher == "nobody" or me.external_store:
-            return stock_rendezvous(url, *more, **named)
+            return stock_rendezvous(url, rank, world_size, **named)
         control = control_channel()
         if control is None and STARTED_FOR in os.environ:
             raise UserError(

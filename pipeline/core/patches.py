@@ -214,6 +214,12 @@ SCRIPT_PROCESS_GROUP = Patch(
     "distributed_c10d.rendezvous distributed.barrier distributed.destroy_process_group",
     "A program for torchrun may start a process group or count on that of Accelerate, and destroy it at its end.",
 )
+HIDDEN_GROUP = Patch(
+    "torch",
+    "distributed.is_initialized distributed.get_rank distributed.get_world_size Trainer.train Trainer.evaluate "
+    "Trainer.predict",
+    "Samplers and losses would take the stages in heturun's process group for replicas, and divide the data.",
+)
 OTHER_TRAINING = Patch(
     "torch",
     "api.launch_agent spawn.start_processes Popen.__init__ os.system os.execv os.execve Accelerator.backward",

@@ -28,6 +28,7 @@ from transformers.trainer_utils import has_length
 
 from pipeline.api.hf_trainer.exchange import digest
 from pipeline.core.log import get_logger
+from pipeline.core.trainer_program import divided_by_rank
 from pipeline.models.global_rng import seeded
 
 logger = get_logger(__name__)
@@ -130,10 +131,7 @@ def _division_by_rank(ranks: Sequence[Mapping[str, Any]], *, are_disjoint: bool)
         return None
     if not (are_disjoint or all(share["is_certain"] for share in shares)):
         return None
-    return (
-        f"the training data are divided by rank ({shares[0]['by']}), so some would never be trained on; give every "
-        "rank all of them, whatever RANK and WORLD_SIZE are: heturun.Trainer divides each batch among the pipelines"
-    )
+    return divided_by_rank(shares[0]["by"])
 
 
 def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:

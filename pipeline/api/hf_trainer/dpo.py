@@ -16,6 +16,7 @@ from accelerate.utils import send_to_device
 from torch import Tensor, nn
 
 from pipeline.api.hf_trainer.forward_passes import ForwardPasses, NotInStages
+from pipeline.api.hf_trainer.precision import in_stock_precision
 from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.core import patches
 from pipeline.errors import UserError
@@ -105,7 +106,8 @@ class Reference:
         """Return the columns of a batch, from the trainer's `ref_model` if it has one."""
         trainer = self._trainer
         reference = model if trainer.ref_model is None else trainer.ref_model
-        return dict(zip(COLUMNS, trainer.compute_ref_log_probs(reference, dict(inputs)), strict=True))
+        with in_stock_precision(model, trainer.args):
+            return dict(zip(COLUMNS, trainer.compute_ref_log_probs(reference, dict(inputs)), strict=True))
 
     @contextmanager
     def supplying(self, model: nn.Module, inputs: dict[str, Any]) -> Iterator[None]:

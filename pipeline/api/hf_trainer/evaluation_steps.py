@@ -21,7 +21,6 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 import transformers
-from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
@@ -31,6 +30,7 @@ from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.loss_mean import Mean
 from pipeline.api.hf_trainer.microbatched import IN_16_BITS, IN_FLOAT32, Microbatched, MicrobatchSizes, Output
 from pipeline.api.hf_trainer.model_outputs import as_output, as_plain, from_output
+from pipeline.api.hf_trainer.precision import in_stock_precision
 from pipeline.api.hf_trainer.side_effects import SideEffects
 from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.lockstep import checksum
@@ -144,7 +144,7 @@ class EvaluationSteps:
             return None
 
         def predict(model: nn.Module, part: Mapping[str, Any]) -> Output:
-            reads_outputs = job.loss.is_custom or trainer.label_smoother is not None or not loss_only
+            reads_outputs = job.loss.reads_outputs or not loss_only
             with (
                 patches.EVALUATION_IN_PARTS.applied(
                     trainer,
@@ -153,7 +153,7 @@ class EvaluationSteps:
                     log=_refuse_log,
                 ),
                 self._as_main_process(),
-                self._in_stock_precision() if reads_outputs else nullcontext(),
+                in_stock_precision(model, trainer.args) if reads_outputs else nullcontext(),
             ):
                 loss, logits, labels = step(model, dict(part["inputs"]), loss_only, ignore_keys=ignore_keys)
                 if preprocess is not None and logits is not None:
@@ -191,7 +191,7 @@ class EvaluationSteps:
         def predict(model: nn.Module, part: Mapping[str, Any]) -> Output:
             values = part["inputs"]
             arguments = {name: values[name] for name in values if name not in ("labels", *NOT_FOR_THE_MODEL)}
-            with self._as_main_process(), self._in_stock_precision():
+            with self._as_main_process(), in_stock_precision(model, self._trainer.args):
                 logits = model(**arguments | {"use_cache": False}).logits
                 return Output(None, (preprocess(logits, values.get(label_key)), values.get(label_key)))
 
@@ -203,25 +203,6 @@ class EvaluationSteps:
             loss, _, _ = step(model, inputs, True)
         logits, labels = output.rest
         return loss, logits, labels
-
-    @contextmanager
-    def _in_stock_precision(self) -> Iterator[None]:
-        """Confine the stage's autocast to the model's forward, and convert its outputs, as Accelerate does."""
-        if self._amp is None:
-            yield
-            return
-        model = self._job.model
-        forward = model.forward
-
-        def mixed_forward(*args: Any, **kwargs: Any) -> Any:
-            with torch.autocast(self._device.type, dtype=self._amp):
-                return convert_to_fp32(forward(*args, **kwargs))
-
-        with (
-            torch.autocast(self._device.type, enabled=False),
-            patches.MODEL_METHODS.applied(model, forward=mixed_forward),
-        ):
-            yield
 
     @contextmanager
     def _as_main_process(self) -> Iterator[None]:

@@ -17,6 +17,7 @@ import transformers
 from torch import Tensor, nn
 
 from pipeline.api.hf_trainer.dpo import Reference, reference_of
+from pipeline.api.hf_trainer.precision import in_stock_precision
 from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
@@ -111,6 +112,12 @@ class TrainerLoss:
         return self._trainer.compute_loss_func is not None or not module.startswith(("transformers.", "trl."))
 
     @property
+    def reads_outputs(self) -> bool:
+        """Whether the loss is computed outside the model, which transformers' own `compute_loss` does not do."""
+        trainer = self._trainer
+        return self.is_custom or self.trl_metrics is not None or trainer.label_smoother is not None
+
+    @property
     def adds_router_loss(self) -> bool:
         """Whether one of TRL's trainers adds the auxiliary loss of a mixture of experts."""
         return self.trl_metrics is not None and bool(getattr(self._trainer, "aux_loss_enabled", False))
@@ -124,7 +131,8 @@ class TrainerLoss:
             return next(output for output in tensors_in(model(**inputs)) if output.is_floating_point()).mean()
         taking_metrics = nullcontext() if self.trl_metrics is None else self.trl_metrics.taking()
         with_reference = nullcontext() if self.reference is None else self.reference.supplying(model, inputs)
-        with with_reference, taking_metrics as metrics, trainer.compute_loss_context_manager():
+        precision = in_stock_precision(model, trainer.args) if self.reads_outputs else nullcontext()
+        with with_reference, taking_metrics as metrics, precision, trainer.compute_loss_context_manager():
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
         if metrics and self._collected is not None:
             self._collected[int(batch["number"])] = metrics

@@ -27,8 +27,11 @@ from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
+from pipeline.cluster.hidden_group import group_hidden
+from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.replan.job_identity import identify_trainer
 
@@ -58,7 +61,11 @@ class Trainer(PrecomputeMixin):
         if args is None:
             args = transformers.TrainingArguments(output_dir="tmp_trainer")
         before = set(vars(self))
-        super().__init__(model, args, *more, **named)
+        with group_hidden():
+            super().__init__(model, args, *more, **named)
+        if is_trainer_program():  # on the instance, so that it covers what a subclass does around `super()`
+            for name in ("train", "evaluate", "predict"):
+                patches.HIDDEN_GROUP.set(self, **{name: group_hidden()(getattr(self, name))})
         self._inherited = set(vars(self)) - before
         with logging_rank(self._world.rank):
             warn_if_untested("transformers", transformers.__version__)
@@ -98,7 +105,8 @@ def _adapted(kind: type) -> type:
         args: Any = arguments.get("args")
         if isinstance(arguments.get("model"), str) and hasattr(args, "model_init_kwargs"):
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
-        super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
+        with group_hidden():
+            super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
         if "_job" not in vars(self):
             raise UserError(
                 f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's; call "

@@ -17,6 +17,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils.memory import clear_device_cache, should_reduce_batch_size
 from torch import Tensor, nn
 from tqdm import tqdm
+from transformers.trainer_utils import has_length
 from typing_extensions import override
 
 from pipeline.api.hf_trainer import checks, gradients
@@ -28,9 +29,11 @@ from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
+from pipeline.cluster.hidden_group import group_hidden
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.core.trainer_program import divided_by_rank
 from pipeline.errors import UserError
 from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
@@ -225,6 +228,15 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         return int(settings.global_batch_size(self._world.num_pipelines) * args.gradient_accumulation_steps)
 
     @override
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, *more: Any, **named: Any) -> Any:
+        with group_hidden(with_ranks=True):
+            batches, items = super().get_batch_samples(epoch_iterator, num_batches, *more, **named)
+        ends_early = len(batches) < num_batches and has_length(self.callback_handler.train_dataloader)
+        if ends_early and self._is_started and self._running.data_differ:
+            raise UserError(divided_by_rank("a sampler that yields fewer samples than its length"))
+        return batches, items
+
+    @override
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
         """Return 0 for all batches of an update but the last, and for that the loss of them all."""
         rest_of_step = self._rest_of_step
@@ -269,7 +281,8 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         if is_scaled is None:
             is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
             is_scaled = is_counted or self.compute_loss_func is not None
-        loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
+        with group_hidden(with_ranks=True):
+            loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
         if self._is_first_loss_due:
             self._is_first_loss_due = False
             self._print_loss(loss)

@@ -108,6 +108,25 @@ def test_a_stream_gives_the_stock_result_or_a_warning_where_the_stock_class_carr
         assert_close(actual, expected)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_a_custom_loss_gets_float32_outputs_outside_autocast_in_every_call(dtype):
+    seen = set()
+
+    def noting(trainer, logits, labels):
+        seen.add((logits.dtype, torch.is_autocast_enabled("cpu")))
+        return per_label(trainer, logits, labels)
+
+    def model():
+        return bert(transformers.BertForTokenClassification, num_labels=3).to(dtype)
+
+    trainer = make(with_loss(heturun.Trainer, noting), model=model, arguments={"bf16": True, "max_steps": 1})
+    in_training = []
+    trainer.model.classifier.register_forward_hook(lambda _, __, logits: in_training.append(logits.dtype))
+    trainer.train()
+    assert seen == {(torch.float32, False)}
+    assert in_training[-1] is torch.bfloat16
+
+
 def test_a_mean_over_samples_is_recognised():
     found, expected = (trained(make(with_loss(base, per_sample))) for base in (heturun.Trainer, transformers.Trainer))
     assert_close(found, expected)

@@ -1,0 +1,77 @@
+"""The habits of frameworks under `heturun --trainer`, against one process; see helpers/framework_program.py."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+
+import pytest
+import torch
+from torch.testing import assert_close
+
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import heturun
+
+pytest.importorskip("accelerate")
+pytest.importorskip("transformers", minversion="5.15")
+pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("framework_programs")]
+
+from tests.helpers import framework_program  # noqa: E402
+
+SCENARIOS = ("asks_for_its_world",)
+LAUNCH = ("-w", "2", "--trainer", sys.executable)
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    """A layout -> the output directory and the process of its job."""
+
+    @cache
+    def run(layout):
+        folder = tmp_path_factory.mktemp("job")
+        program = (framework_program.__file__, ".", ",".join(SCENARIOS))
+        return folder, heturun(*LAUNCH, *program, "--placement", layout, cwd=folder)
+
+    return run
+
+
+@thorough(except_cases=["2x1-*"])
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("layout", ["2x1"])
+def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_path, layout, scenario):
+    folder, done = finished(layout)
+    assert done.returncode == 0, done.stderr[-5000:]
+    expected = getattr(framework_program, scenario)(tmp_path)
+    for rank in range(2):
+        assert_close(torch.load(folder / f"{scenario}-{rank}.pt"), expected, atol=1e-5, rtol=0)
+
+
+DIVIDING = """
+import os, torch, transformers
+from tests.helpers.framework_program import RANK, ROWS, WORLD_SIZE, build
+
+class Share(torch.utils.data.Sampler):
+    def __len__(self):
+        return len(ROWS)
+
+    def __iter__(self):
+        return iter(range(RANK, len(ROWS), WORLD_SIZE))
+
+class Dividing(transformers.Trainer):
+    def _get_train_sampler(self, *_):
+        return {sampler}
+
+build(Dividing, "out").train()
+"""
+
+
+@thorough
+@pytest.mark.parametrize(
+    ("layout", "sampler"),
+    [("2x1", "torch.utils.data.DistributedSampler(ROWS, WORLD_SIZE, RANK)"), ("1x2", "Share()")],
+    ids=["library", "own"],
+)
+def test_data_that_are_divided_by_the_variables_are_refused(tmp_path, layout, sampler):
+    (tmp_path / "dividing.py").write_text(DIVIDING.format(sampler=sampler))
+    done = heturun(*LAUNCH, "dividing.py", "--placement", layout, cwd=tmp_path)
+    assert done.returncode == 2 and "the training data are divided by rank" in done.stderr, done.stderr
