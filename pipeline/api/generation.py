@@ -36,6 +36,7 @@ class Call(IntEnum):
     GENERATE = 0
     EXPORT = 1
     OTHER = 2
+    FETCH = 3  # it needs the other stages' weights, which they send from `serve_lone_call`
 
 
 class CalledAlone(UserError):
@@ -82,9 +83,24 @@ class Generation:
         while True:
             rows = self._link.gather([call, 0])
             calls = {stage_call for stage_call, _ in rows}
-            if Call.GENERATE not in calls or Call.EXPORT in calls:
+            if Call.FETCH not in calls and (Call.GENERATE not in calls or Call.EXPORT in calls):
                 return
             self.serve_lone_call()
+
+    def announce_fetch(self) -> None:
+        """Wait until every other stage is about to fetch the weights too, or to serve this one.
+
+        Raises:
+            UserError: one does not come.
+        """
+        assert self._link is not None
+        try:
+            self._link.gather([Call.FETCH, 0], timeout_s=self._patience_s)
+        except PeerLost as error:
+            raise UserError(
+                f"a callback reads the weights on stage {self._link.rank}, but another stage does not send its own "
+                f"({error}); read them on all ranks, or raise --timeout"
+            ) from None
 
     def __call__(
         self,
@@ -141,9 +157,12 @@ class Generation:
                     f"{self._patience_s:g} s, raise --timeout"
                 ) from None
             calls, fingerprints = zip(*rows, strict=True)
-            if Call.EXPORT not in calls:
+            if Call.FETCH in calls:
+                self.serve_lone_call()
+            elif Call.EXPORT in calls:
+                join_export()
+            else:
                 break
-            join_export()
         if Call.OTHER in calls:
             raise CalledAlone(
                 f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}"

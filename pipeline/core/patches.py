@@ -282,8 +282,13 @@ GRADIENT_READS = Patch(
 )
 TRAINING_LOG = Patch(
     "transformers",
-    "Trainer.log",
+    "Trainer.log Trainer._maybe_log_save_evaluate",
     "What a subclass records or logs in compute_loss is of a part of the batch, and only on the last stage.",
+)
+CALLBACK_WEIGHTS = Patch(
+    "transformers",
+    "CallbackHandler.call_event",
+    "A callback may read weights that lie on other stages, which must be fetched first.",
 )
 LAST_STEP = Patch(
     "transformers",

@@ -98,11 +98,14 @@ class Reachable:
             if not isinstance(value, _GENERATORS):
                 yield from ((name, element) for element in _contents(value))
         elif isinstance(value, dict | list | tuple | set | deque):
-            if len(value) <= MAX_ITEMS:
+            base = _builtin_of(value)
+            if base.__len__(value) <= MAX_ITEMS:
                 self._hold(name, value)
-                items = value.items() if isinstance(value, dict) else enumerate(value)
+                items = base.items(value) if isinstance(value, dict) else enumerate(base.__iter__(value))
                 yield from (
-                    (f"{name}[{key!r:.40}]", element) for key, element in items if type(element) not in _SCALARS
+                    (f"{name}[{_describe(key):.40}]", element)
+                    for key, element in items
+                    if type(element) not in _SCALARS
                 )
             elif isinstance(value, list):
                 self.long_lists[id(value)] = name, value
@@ -176,7 +179,7 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
                 if isinstance(method, FunctionType):
                     if key != "__init__":
                         yield key, method
-                elif not key.startswith("__") and not hasattr(method, "__get__"):
+                elif not key.startswith("__") and not hasattr(type(method), "__get__"):
                     yield f"{base.__name__}.{key}", _Variable(base, key)
 
 
@@ -294,10 +297,26 @@ class PythonState:
                 holder.pop(key, None)
 
 
+def _builtin_of(container: Any) -> Any:
+    """Return the built-in class whose methods read a container. A subclass's own may load or compute its items."""
+    kind = type(container)
+    if kind in _TABLES:
+        return kind
+    return next(base for base in (OrderedDict, dict, list, tuple, set, deque) if issubclass(kind, base))
+
+
+def _describe(key: Any) -> str:
+    if type(key) is tuple:
+        return f"({', '.join(map(_describe, key))})"
+    return repr(key) if type(key) in _SCALARS else type(key).__name__
+
+
 def _contents(holder: Any) -> Any:
     """Return a shallow copy of a holder's contents, as a dict or a list."""
+    if type(holder) is dict:
+        return holder.copy()
     if isinstance(holder, dict):
-        return dict(holder)
+        return dict(_builtin_of(holder).items(holder))
     if type(holder) is _Variable:
         namespace = vars(holder.owner) if isinstance(holder.owner, type) else holder.owner
         return [namespace[holder.name]] if holder.name in namespace else []
@@ -305,20 +324,20 @@ def _contents(holder: Any) -> Any:
         return [] if holder == CellType() else [holder.cell_contents]
     if isinstance(holder, _GENERATORS):
         return [_GeneratorState(holder)]
-    return list(holder)
+    return list(_builtin_of(holder).__iter__(holder))
 
 
 def _fill(holder: Any, contents: Any) -> None:
-    if isinstance(holder, dict | set):
-        holder.clear()
-        for key in contents:  # not `update`, which a Counter takes for an addition
-            if isinstance(holder, set):
-                holder.add(key)
-            else:
-                holder[key] = contents[key]
-    elif isinstance(holder, list | deque):
-        holder.clear()
-        holder.extend(contents)
+    if isinstance(holder, dict | set | list | deque):
+        base = _builtin_of(holder)
+        base.clear(holder)
+        if isinstance(holder, dict):
+            for key, value in contents.items():
+                base.__setitem__(holder, key, value)
+        elif isinstance(holder, set):
+            base.update(holder, contents)
+        else:
+            base.extend(holder, contents)
     elif contents and isinstance(holder, CellType):
         holder.cell_contents = contents[0]
     elif contents and isinstance(holder, _GENERATORS):

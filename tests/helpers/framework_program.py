@@ -7,9 +7,11 @@ Every rank writes what it has seen in a scenario to DIR/SCENARIO-RANK.pt.
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 import time
+from collections import defaultdict
 from pathlib import Path
 
 import torch
@@ -37,11 +39,11 @@ class Net(nn.Module):
         return {"loss": F.cross_entropy(logits, labels), "logits": logits}
 
 
-def build(kind, folder, callbacks=None, **more):
+def build(kind, folder, callbacks=None, collator=None, **more):
     values = {"optim": "sgd", "learning_rate": 0.1, "num_train_epochs": 2, "logging_steps": 1, "save_strategy": "no"}
     values |= {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2 // WORLD_SIZE}
     args = transformers.TrainingArguments(str(folder), use_cpu=True, disable_tqdm=True, **values | more)
-    return kind(Net(), args, train_dataset=ROWS, eval_dataset=ROWS[:4], callbacks=callbacks)
+    return kind(Net(), args, collator, train_dataset=ROWS, eval_dataset=ROWS[:4], callbacks=callbacks)
 
 
 def results(trainer, *names):
@@ -70,10 +72,9 @@ def asks_for_its_world(folder):
             return OwnShare()
 
         def compute_loss(self, *more, **named):
-            replicas = torch.ones(())
             if dist.is_initialized():
-                dist.all_reduce(replicas)
-            return super().compute_loss(*more, **named) * replicas
+                dist.all_reduce(torch.ones(()))
+            return super().compute_loss(*more, **named)
 
         def evaluate(self, *more, **named):
             return super().evaluate(*more, **named) | {"has_group": dist.is_initialized()}
@@ -87,6 +88,127 @@ def asks_for_its_world(folder):
     if dist.is_initialized():
         dist.barrier()
     return seen | {"saved": load_file(folder / "model.safetensors")}
+
+
+def records_metrics(folder):
+    """The loss stores values for `log`, which needs them, and logs others itself."""
+
+    class Recording(transformers.Trainer):
+        def __init__(self, *more, **named):
+            super().__init__(*more, **named)
+            self.stored = defaultdict(list)
+            self.samples = 0
+
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            self.samples += len(inputs["x"])
+            outputs = model(**inputs)
+            self.stored["size"].append(outputs["logits"].abs().mean().item())
+            self.log({"inner": outputs["loss"].item()})
+            return outputs["loss"]
+
+        def log(self, logs, start_time=None):
+            if "loss" in logs:
+                sizes = self.stored.pop("size")
+                logs = logs | {"size": sum(sizes) / len(sizes)}
+                logs["samples"] = self.samples * WORLD_SIZE  # each pipeline counts its own
+            super().log(logs, start_time)
+
+    return results(build(Recording, folder), "size", "inner", "samples")
+
+
+def averages_weights(folder):
+    """Callbacks read the weights on all ranks and on one, change them as they read, and swap them to evaluate."""
+    seen = defaultdict(list)
+
+    class Average(transformers.TrainerCallback):
+        def on_train_begin(self, *_, model, **__):
+            self.average = [weight.detach().clone() for weight in model.parameters()]
+
+        def on_step_end(self, args, state, control, model, **_):
+            for average, weight in zip(self.average, model.parameters(), strict=True):
+                average.lerp_(weight.data, 0.5)
+                weight.data.lerp_(average, 0.2)
+
+        def on_epoch_end(self, *_, model, **__):
+            backup = copy.deepcopy(model)
+            self.on_train_end(model=model)
+            seen["average's loss"].append(trainer.evaluate()["eval_loss"])
+            model.load_state_dict(backup.state_dict())
+
+        def on_train_end(self, *_, model, **__):
+            for average, weight in zip(self.average, model.parameters(), strict=True):
+                weight.data.copy_(average)
+
+    class Norm(transformers.TrainerCallback):
+        def on_log(self, args, state, control, model, **_):
+            if state.is_world_process_zero:
+                with (folder / "norms").open("a") as file:
+                    print(sum(weight.norm() for weight in model.parameters()).item(), file=file)
+
+    trainer = build(transformers.Trainer, folder, callbacks=[Average(), Norm()])
+    result = results(trainer)
+    trainer.accelerator.wait_for_everyone()
+    return result | seen | {"norms": list(map(float, (folder / "norms").read_text().split()))}
+
+
+def has_own_plumbing(folder):
+    """As sentence-transformers: a collator with attributes, DDP's settings, and overrides that do not run."""
+
+    class Collator:
+        columns = ("x", "labels")
+
+        def __call__(self, rows):
+            return {name: torch.stack([row[name] for row in rows]) for name in self.columns}
+
+    class Plumbed(transformers.Trainer):
+        def get_train_dataloader(self):
+            self.data_collator.columns += self.data_collator.columns[:1]
+            return super().get_train_dataloader()
+
+        def _load_best_model(self):
+            raise NotImplementedError
+
+    collator = Collator()
+    stamped = folder / f"run-{RANK}"  # as with the time of day in its name
+    trainer = build(Plumbed, stamped, collator=collator, ddp_broadcast_buffers=False, save_strategy="epoch")
+    seen = results(trainer) | {"columns": len(collator.columns)}
+    return seen | {"checkpoint": load_file(folder / "run-0/checkpoint-2/model.safetensors")}
+
+
+def calls_the_model_twice(folder):
+    class Paired(transformers.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            return model(**inputs)["loss"] + model(-inputs["x"], inputs["labels"])["loss"]
+
+    return results(build(Paired, folder))
+
+
+def _of_trl(folder, kind, config, rows, names, **more):
+    from datasets import Dataset
+    from tests.helpers.trainer_scripts import llama, tokenizer
+
+    transformers.set_seed(0)
+    values = {"optim": "sgd", "learning_rate": 0.1, "max_steps": 2, "logging_steps": 1, "save_strategy": "no"}
+    args = config(str(folder), per_device_train_batch_size=4, use_cpu=True, bf16=False, disable_tqdm=True, **values)
+    data = Dataset.from_list(rows)
+    trainer = kind(llama(), args=args, train_dataset=data, processing_class=tokenizer(), **more)
+    return results(trainer, *names) | {"eval_loss": trainer.evaluate(data)["eval_loss"]}
+
+
+def orpo(folder):
+    from trl.experimental.orpo import ORPOConfig, ORPOTrainer
+
+    rows = [{"prompt": f"w{n} w1", "chosen": f" w2 w{n + 3}", "rejected": f" w{n + 9} w4"} for n in range(8)]
+    return _of_trl(folder, ORPOTrainer, ORPOConfig, rows, ["rewards/margins", "nll_loss", "logps/chosen"])
+
+
+def kto(folder):
+    import peft
+    import trl
+
+    rows = [{"prompt": f"w{n} w1", "completion": f" w2 w{n + 3}", "label": bool(n % 2)} for n in range(8)]
+    adapter = peft.LoraConfig(task_type="CAUSAL_LM")
+    return _of_trl(folder, trl.KTOTrainer, trl.KTOConfig, rows, ["kl", "rewards/chosen"], peft_config=adapter)
 
 
 if __name__ == "__main__":

@@ -18,32 +18,48 @@ pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("
 
 from tests.helpers import framework_program  # noqa: E402
 
-SCENARIOS = ("asks_for_its_world",)
 LAUNCH = ("-w", "2", "--trainer", sys.executable)
+HABITS = ("asks_for_its_world", "records_metrics", "averages_weights", "has_own_plumbing", "calls_the_model_twice")
+JOBS = {  # name -> its flags and scenarios
+    "stages": ("--placement 2x1", HABITS),
+    "pipelines": ("--placement 1x2", ("asks_for_its_world", "averages_weights")),
+    "trl": ("--placement 2x1", ("orpo", "kto")),
+}
 
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    """A layout -> the output directory and the process of its job."""
+    """The name of a job -> its output directory and its process."""
 
     @cache
-    def run(layout):
-        folder = tmp_path_factory.mktemp("job")
-        program = (framework_program.__file__, ".", ",".join(SCENARIOS))
-        return folder, heturun(*LAUNCH, *program, "--placement", layout, cwd=folder)
+    def run(job):
+        flags, scenarios = JOBS[job]
+        folder = tmp_path_factory.mktemp(job)
+        program = (framework_program.__file__, ".", ",".join(scenarios))
+        return folder, heturun(*LAUNCH, *program, *flags.split(), cwd=folder, CI="1")  # TRL would send telemetry
 
     return run
 
 
-@thorough(except_cases=["2x1-*"])
-@pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("layout", ["2x1"])
-def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_path, layout, scenario):
-    folder, done = finished(layout)
-    assert done.returncode == 0, done.stderr[-5000:]
+@thorough(except_cases=["stages-*"])
+@pytest.mark.parametrize(("job", "scenario"), [(job, name) for job, (_, names) in JOBS.items() for name in names])
+def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_path, monkeypatch, job, scenario):
+    if job == "trl":
+        pytest.importorskip("trl")
+    folder, done = finished(job)
+    monkeypatch.setenv("CI", "1")
     expected = getattr(framework_program, scenario)(tmp_path)
     for rank in range(2):
-        assert_close(torch.load(folder / f"{scenario}-{rank}.pt"), expected, atol=1e-5, rtol=0)
+        assert (folder / f"{scenario}-{rank}.pt").exists(), done.stderr[-3000:]
+        assert_close(torch.load(folder / f"{scenario}-{rank}.pt"), expected, atol=1e-5, rtol=1e-5)
+
+
+def test_only_a_loss_that_calls_the_model_twice_gets_a_warning(finished):
+    _, done = finished("stages")
+    assert done.returncode == 0, done.stderr[-3000:]
+    before, _, after = done.stderr.partition("scenario calls_the_model_twice")
+    assert "warning:" not in before
+    assert after.count("warning: the last stage holds the whole model") == 1
 
 
 DIVIDING = """

@@ -19,7 +19,9 @@ from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import torch
+from typing_extensions import override
 
+from pipeline.errors import UserError
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
 
@@ -33,15 +35,29 @@ class _Samples:
     samples: Sequence[Any]
 
 
-@dataclass(frozen=True)
 class KeepingCollator:
-    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers."""
+    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers.
 
-    collate: Callable[[Any], Any]
+    Its attributes are those of the collator, which subclasses read and set when they build their loaders.
+    """
+
+    _collate: Callable[[Any], Any]
+
+    def __init__(self, collate: Callable[[Any], Any]) -> None:
+        vars(self)["_collate"] = collate
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_collate" or name.startswith("__"):  # as while it is unpickled in a loader's process
+            raise AttributeError(name)
+        return getattr(self._collate, name)
+
+    @override
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._collate, name, value)
 
     def __call__(self, samples: Sequence[Any]) -> Any:
         copies = _copies(samples)
-        batch = self.collate(samples)
+        batch = self._collate(samples)
         if not isinstance(batch, Mapping):
             return batch
         rows = Rows(dict(batch)).samples(len(samples))
@@ -61,9 +77,17 @@ class GlobalBatch:
     Attributes:
         size: the number of its samples.
         is_divisible: whether some of them can be selected.
+
+    Raises:
+        UserError: it is no dict.
     """
 
     def __init__(self, inputs: Mapping[str, Any], collate: Callable[[Any], Any], prepare: Callable[[Any], Any]) -> None:
+        if not hasattr(inputs, "items"):
+            raise UserError(
+                f"the loader yields a {type(inputs).__name__}, but heturun can only divide a dict of tensors; let the "
+                "collator return one. Trainers that generate their batches, such as GRPO and RLOO, are not supported"
+            )
         self._kept = inputs.get(SAMPLES)
         self._collate = collate
         self._prepare = prepare

@@ -16,14 +16,17 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_N
 from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import resuming
+from pipeline.api.hf_trainer import checks, resuming
 from pipeline.api.hf_trainer.base import TrainerBase
 from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.api.model_files import learns_prompts, load_exported
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.core import patches
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import trains_once
+
+logger = get_logger(__name__)
 
 LAST_CHECKPOINT = "last checkpoint"  # the key under which the launcher learns of one
 
@@ -79,9 +82,12 @@ class CheckpointMixin(TrainerBase):
 
     @override
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        if not self.args.save_only_model:  # a signal or a callback may ask for one that the arguments do not
+            checks.check_overrides(type(self), ["_save_optimizer_and_scheduler"])
         job = self._ensure_started()
         job.synchronise()
         self._follow_main()
+        self._share_output_dir()
         directory = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
         if self.args.should_save:  # of an earlier run, which this one replaces as Trainer does
             for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
@@ -92,6 +98,15 @@ class CheckpointMixin(TrainerBase):
         self._share_best_checkpoint()
         if self.args.should_save and self._world.control is not None and self._shares_output_dir:
             self._world.control.publish(LAST_CHECKPOINT, str(directory))
+
+    def _share_output_dir(self) -> None:
+        """Adopt the main rank's `output_dir` if each rank has made up its own, as from the time of day."""
+        if self._attempt is not None:  # under --replan each host may have its own
+            return
+        main_path = self._running.peers.of_main(os.path.abspath(self.args.output_dir))
+        if os.path.isdir(main_path) and os.path.realpath(main_path) != os.path.realpath(self.args.output_dir):
+            logger.info(f"rank {self._world.rank} saves to the main rank's {main_path}, not {self.args.output_dir}")
+            self.args.output_dir = main_path
 
     def _share_best_checkpoint(self) -> None:
         """Adopt the main rank's best checkpoint. Each rank has looked for its directory, perhaps before it existed."""

@@ -19,6 +19,7 @@ from pipeline.core.shares import proportional_shares
 from pipeline.core.tested_versions import tested_range
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
+from pipeline.models.python_state import is_ours, names_in
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import FOR_TRAINER
 
@@ -51,22 +52,18 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_issue_warnings_after_load": "load_result",
     "_load_optimizer_and_scheduler": "checkpoint",
 }
-MUST_CALL_SUPER = (  # an override of these would bypass the pipeline otherwise
+IN_EVERY_TRAINING = (  # an override of these must call `super()`, or it would bypass the pipeline
     *("train", "_inner_training_loop", "_run_epoch", "training_step", "_maybe_log_save_evaluate"),
-    *("_clip_grad_norm", "_get_grad_norm", "_wrap_model", "_save_optimizer_and_scheduler", "_load_best_model"),
+    *("_get_grad_norm", "_wrap_model"),
 )
-TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer")
+_MAY_CALL_INSTEAD = {"_load_best_model": "_load_from_checkpoint"}
 
 _SHARDS = "heturun splits the model into stages instead"
-_OWN_GROUPS = "heturun connects and averages the pipelines itself"
 _NEEDS_OFF = {  # argument -> why it must not be set
     "deepspeed": _SHARDS,
     "deepspeed_plugin": _SHARDS,
     "fsdp": _SHARDS,
     "parallelism_config": _SHARDS,
-    "ddp_backend": _OWN_GROUPS,
-    "ddp_bucket_cap_mb": _OWN_GROUPS,
-    "ddp_static_graph": _OWN_GROUPS,
     "fp16_full_eval": "a stage's weights keep their precision",
     "bf16_full_eval": "a stage's weights keep their precision",
     "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
@@ -74,10 +71,8 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "debug": "its hooks read the weights of all layers",
     "activation_offloading": "it expects each backward right after its forward",
 }
-_TUNE_DDP = ("ddp_backend", "ddp_bucket_cap_mb", "ddp_static_graph")  # an unchanged program may keep them
 _NEEDS_ON = {
     "average_tokens_across_devices": "the loss is always a mean over the global batch",
-    "ddp_broadcast_buffers": _OWN_GROUPS,
     "dataloader_in_order": "all ranks must get their batches in the same order",
 }
 _NOT_WITH_REPLAN = {
@@ -159,32 +154,42 @@ def _warn_of_ignored_argument(method: str, parameter: str) -> None:
     )
 
 
-def check_class(kind: type, adapter: type) -> None:
-    """Raise `UserError` if a subclass of Trainer trains in a way that would bypass the methods of `adapter`."""
-    subclasses = [base for base in kind.__mro__ if base not in adapter.__mro__]
+def methods_of_training(args: Any) -> list[str]:
+    """Return the methods for `check_overrides` that a training with these arguments runs."""
+    names = list(IN_EVERY_TRAINING)
+    if args.max_grad_norm > 0:
+        names.append("_clip_grad_norm")
+    if args.save_strategy != "no" and not args.save_only_model:
+        names.append("_save_optimizer_and_scheduler")
+    if args.load_best_model_at_end:
+        names.append("_load_best_model")
+    return names
+
+
+def check_overrides(kind: type, names: Iterable[str]) -> None:
+    """Raise `UserError` if a subclass of Trainer overrides one of these methods so that it bypasses the pipeline."""
+    subclasses = [base for base in kind.__mro__ if not is_ours(base.__module__) and base is not transformers.Trainer]
     remedy = "put the change into compute_loss, or train with transformers' own class"
-    of_trl = [base.__name__ for base in subclasses if base.__module__.startswith("trl.") and "__init__" in vars(base)]
-    if of_trl and not of_trl[0].startswith("_") and of_trl[0] not in TRL_TRAINERS:
-        raise UserError(
-            f"TRL's {of_trl[0]} is not supported: it generates, or runs further models, in a training step of its own, "
-            f"which the pipeline would bypass; of TRL's trainers, {', '.join(TRL_TRAINERS)} work"
-        )
-    overrides = [(base, name) for base in subclasses for name in MUST_CALL_SUPER if name in vars(base)]
+    overrides = [(base, name) for name in names for base in subclasses if name in vars(base)]
     for base, name in overrides:
         method = inspect.unwrap(vars(base)[name])
         code = getattr(method, "__code__", None)
-        used = getattr(code, "co_names", (name,))  # a method without code to inspect is accepted
-        if name not in used or {"backward", "grad"} & set(used):
-            how = "uses the gradients" if name in used else f"does not call super().{name}"
-            raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
+        used = {name} if code is None else set(names_in(code))  # a method without code to inspect is accepted
+        if not used & {name, _MAY_CALL_INSTEAD.get(name)}:
+            how = f"does not call super().{name}"
+        elif code is not None and {"backward", "grad"} & set(code.co_names):
+            how = "uses the gradients"
+        else:
+            continue
+        raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
 
 
 def check_arguments(args: Any) -> None:
     """Raise `UserError` if `TrainingArguments` ask for something that a pipeline cannot do."""
     refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
     refused += [(name, why) for name, why in _NEEDS_ON.items() if getattr(args, name, None) is False]
-    if is_trainer_program():
-        refused = [(name, why) for name, why in refused if name not in _TUNE_DDP]
+    if is_trainer_program():  # in one process, which the program is to equal, it has no effect
+        refused = [(name, why) for name, why in refused if name != "average_tokens_across_devices"]
     problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
     if args.accelerator_config.dispatch_batches:
         problems.append(("dispatch_batches=True in accelerator_config", "every rank reads the global batch"))

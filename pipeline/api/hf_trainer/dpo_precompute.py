@@ -23,6 +23,7 @@ from pipeline.api.hf_trainer.batches import microbatch
 from pipeline.api.hf_trainer.differing_data import SEED_REMEDY
 from pipeline.api.hf_trainer.dpo import COLUMNS
 from pipeline.api.hf_trainer.job import TrainerJob
+from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.core import patches
 from pipeline.errors import UserError
@@ -40,7 +41,8 @@ class PrecomputeMixin(WholeModelMixin):
 
     def __init__(self, *more: Any, **named: Any) -> None:
         super().__init__(*more, **named)
-        self._must_precompute = bool(getattr(self.args, "precompute_ref_log_probs", False))
+        is_dpo = getattr(trl_class(self), "__name__", None) == "DPOTrainer"  # KTO has the argument too
+        self._must_precompute = is_dpo and bool(self.args.precompute_ref_log_probs)
         if self._must_precompute:
             patches.DPO_PRECOMPUTE.set(self, _precompute_ref_logps=self._with_reference)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -52,6 +52,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 # Not in `output_dir`: many scripts refuse to start, or to be relaunched, unless that is empty or has a checkpoint.
 PLAN_FILE = Path("heturun-plan.txt")
+WHOLE_MODEL_SHARE = 0.9  # of the parameters
 
 
 class TrainerJob:
@@ -169,13 +170,16 @@ class TrainerJob:
                     "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
                     "use the trainer's data_collator, or use one pipeline"
                 )
+            may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
             self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             if not hasattr(self.model, "generate"):
                 self.loop.started.generation = Generation(self.model, self.loop.worker, for_forward=True)
             self.state.connect()
             self.peers = Peers(self.loop)
-            mean = Mean[self.peers.of_main(mean.name)]
+            mean_name, self.loss.keeps_records = self.peers.of_main([mean.name, may_keep_records])
+            mean = Mean[mean_name]
+            self._warn_of_whole_last_stage()
             self.loss_kind = LossKind(mean=mean, count=test.count_of(mean), labels=test.labels, has_rows=batch.has_rows)
             self._updates = Updates(
                 self.loop,
@@ -194,6 +198,21 @@ class TrainerJob:
             self.peers.warn_once(
                 "the model was cut anew, so the optimiser's state starts again for any layer that has moved to another "
                 "stage; to keep it, resume from a checkpoint or give --partition"
+            )
+
+    def _may_keep_records(self, test: MeanTest, batch: GlobalBatch) -> bool:
+        loss = self.loss
+        return loss.has_own_log and loss.is_custom and not (loss.has_labels and test.depends_on_records(batch))
+
+    def _warn_of_whole_last_stage(self) -> None:
+        parameters = list(self.model.parameters())
+        total = sum(parameter.numel() for parameter in parameters)
+        local = sum(parameter.numel() for parameter in parameters if not isinstance(parameter, Released))
+        shares_layers = len(self.loop.worker.stage.ties) > 1  # tied embeddings may be most of a small model
+        if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
+            self.peers.warn_once(
+                "the last stage holds the whole model, since the loss calls the model more than once or reads its "
+                "weights; the result is right, but the stages save no memory unless you join the inputs into one call"
             )
 
     def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
@@ -219,7 +238,8 @@ class TrainerJob:
 
     def update(self, step: Step, data: TrainingData) -> float:
         """Make one update, and return the loss of the global batches; the same on all ranks."""
-        with self.loss.undoing_records(), self.call():
+        undoing_records = nullcontext() if self.loss.keeps_records else self.loss.undoing_records()
+        with undoing_records, self.call():
             update = self._updates.run(step, data, self.gradients)
         self.is_mid_training = True
         return self._updates.join(step, data, update)
@@ -228,6 +248,11 @@ class TrainerJob:
     def was_skipped(self) -> bool:
         """Whether the last update was left out after an overflow."""
         return self._updates.was_skipped
+
+    @property
+    def log_calls(self) -> list[dict[str, Any]]:
+        """What `compute_loss` has passed to `self.log` in the last update, once for each batch."""
+        return self._updates.log_calls
 
     @property
     def grad_norm(self) -> float | None:

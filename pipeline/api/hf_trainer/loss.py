@@ -1,18 +1,20 @@
 """A Trainer's `compute_loss` as the loss of a pipeline, and the values that it records for the log.
 
 Only the last stage runs it to its end, once per micro-batch, and start-up runs it several times. So what it leaves in
-the trainer's attributes would be wrong, and is undone. For the metrics of TRL's trainers, see `trl_metrics.py`.
+the trainer's attributes is undone, unless it is for the subclass's `log`; see `records.py` and `trl_metrics.py`.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import torch
 import transformers
 from torch import Tensor, nn
 
@@ -35,6 +37,14 @@ _OF_RUN = (
 )
 
 
+@dataclass
+class Collected:
+    """What the micro-batches that have ended on this rank in an update have recorded, by their numbers."""
+
+    metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # TRL's
+    log_calls: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
+
+
 class TrainerLoss:
     """The loss function; it takes the result of `batches.microbatch`.
 
@@ -42,18 +52,21 @@ class TrainerLoss:
         inherited: the attributes that transformers' own class has.
 
     Attributes:
-        left_out: the attributes, and "log" for calls of that method, in which `compute_loss` has recorded values.
+        recorded_in: the attributes in which `compute_loss` has stored values.
+        keeps_records: whether those stay on the last stage in training. The job sets it.
         has_labels: false if the model is cut on a batch for prediction, whose outputs then stand in for a loss.
         trl_metrics: those of one of TRL's trainers.
     """
 
     def __init__(self, trainer: Any, inherited: Collection[str]) -> None:
-        self.left_out: set[str] = set()
+        self.recorded_in: set[str] = set()
+        self.keeps_records = False
         self.has_labels = True
         self.trl_metrics = None if trl_class(trainer) is None else TrlMetrics(trainer)
         self._trainer = trainer
         self._inherited = inherited
-        self._collected: dict[int, dict[str, float]] | None = None
+        self._collected: Collected | None = None
+        self._log_calls: list[dict[str, Any]] = []  # of the latest call
 
     @cached_property
     def reference(self) -> Reference | None:
@@ -107,9 +120,16 @@ class TrainerLoss:
 
     @property
     def is_custom(self) -> bool:
-        """Whether the trainer computes the loss with code other than that of transformers and TRL."""
+        """Whether the trainer computes the loss with code other than that of transformers and `trl_class`."""
         module = str(getattr(self._trainer.compute_loss, "__module__", None))
-        return self._trainer.compute_loss_func is not None or not module.startswith(("transformers.", "trl."))
+        is_known = module.startswith("transformers.") or module == getattr(trl_class(self._trainer), "__module__", None)
+        return self._trainer.compute_loss_func is not None or not is_known
+
+    @property
+    def has_own_log(self) -> bool:
+        """Whether a subclass overrides `log`, and so may log what its loss has stored."""
+        library_class = trl_class(self._trainer) or transformers.Trainer
+        return type(self._trainer).log is not library_class.log
 
     @property
     def reads_outputs(self) -> bool:
@@ -123,6 +143,16 @@ class TrainerLoss:
         return self.trl_metrics is not None and bool(getattr(self._trainer, "aux_loss_enabled", False))
 
     def __call__(self, model: nn.Module, batch: Mapping[str, Any]) -> Tensor:
+        collected = self._collected
+        if collected is None or not self.keeps_records:
+            return self._compute(model, batch)
+        # An earlier stage leaves the loss midway, a backward may repeat it, and an idle pipeline's has no number.
+        ended_before = len(collected.log_calls)
+        with self.undoing_records(unless=lambda: len(collected.log_calls) > ended_before):
+            return self._compute(model, batch)
+
+    def _compute(self, model: nn.Module, batch: Mapping[str, Any]) -> Tensor:
+        self._log_calls = []
         trainer = self._trainer
         inputs = dict(batch["inputs"])
         if not self.has_labels:
@@ -134,15 +164,18 @@ class TrainerLoss:
         precision = in_stock_precision(model, trainer.args) if self.reads_outputs else nullcontext()
         with with_reference, taking_metrics as metrics, precision, trainer.compute_loss_context_manager():
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
-        if metrics and self._collected is not None:
-            self._collected[int(batch["number"])] = metrics
+        if self._collected is not None and (metrics or self._log_calls or self.keeps_records):
+            number = int(batch["number"])
+            if number >= 0:
+                self._collected.metrics[number] = metrics or {}
+                self._collected.log_calls[number] = self._log_calls
         scaled: Tensor = loss * batch["scale"]
         return scaled
 
     @contextmanager
-    def collecting_metrics(self) -> Iterator[dict[int, dict[str, float]]]:
-        """Yield a dict that gets TRL's metrics of the micro-batches that end on this rank, by their numbers."""
-        collected: dict[int, dict[str, float]] = {}
+    def collecting(self) -> Iterator[Collected]:
+        """Yield what the micro-batches of the update in the body record."""
+        collected = Collected()
         with replaced(self, _collected=collected):
             yield collected
 
@@ -156,29 +189,34 @@ class TrainerLoss:
         )
 
     @contextmanager
-    def undoing_records(self) -> Iterator[None]:
-        """Restore the attributes of the trainer's subclass after the body, and keep it from logging."""
-        attributes = vars(self._trainer)
-        reached = Reachable(None, self._attributes_of_subclass(), functions=False)
-        scalars = [
-            (name, tensor, tensor._version, tensor.detach().clone())
-            for name, tensor in reached.tensors.values()
-            if tensor.numel() == 1
-        ]
-        before = PythonState({"": attributes, **reached.holders})
+    def undoing_records(self, unless: Callable[[], bool] = lambda: False) -> Iterator[None]:
+        """Restore the attributes of the trainer's subclass after the body, and hold back its calls of `log`."""
+        with torch._C.DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
+            reached = Reachable(None, self._attributes_of_subclass(), functions=False)
+            scalars = [
+                (name, tensor, tensor._version, tensor.detach().clone())
+                for name, tensor in reached.tensors.values()
+                if tensor.numel() == 1
+            ]
+        before = PythonState({"": vars(self._trainer), **reached.holders})
         try:
-            with patches.TRAINING_LOG.applied(self._trainer, log=lambda *args, **kwargs: self.left_out.add("log")):
+            with patches.TRAINING_LOG.applied(self._trainer, log=self._hold_back):
                 yield
         finally:
             changed = list(before.changes())
-            before.restore()
-            for name, tensor, version, value in scalars:
-                if tensor._version != version:
-                    changed.append(name)
-                    tensor.detach().copy_(value)
-            if self.trl_metrics is not None and self.trl_metrics.has_unknown:
-                changed.append("_metrics")
-            self.left_out |= {re.split(r"\W", name)[0] for name in changed}
+            undoes = not unless()
+            if undoes:
+                before.restore()
+            with torch._C.DisableTorchFunction():
+                for name, tensor, version, value in scalars:
+                    if tensor._version != version:
+                        changed.append(name)
+                        if undoes:
+                            tensor.detach().copy_(value)
+            self.recorded_in |= {re.split(r"\W", name)[0] for name in changed}
+
+    def _hold_back(self, logs: Mapping[str, Any], *_: Any, **__: Any) -> None:
+        self._log_calls.append(dict(logs))
 
 
 def _is_model(value: Any) -> bool:

@@ -101,6 +101,7 @@ class _Setting:
         in_float32: whether 16-bit weights are converted.
         is_late: whether the loss is told that training is at its last step.
         padding: the ignored label, if the batch was padded with it for the comparison.
+        runs: how often it is computed, each time with what the earlier ones have stored in the trainer.
     """
 
     perturbation: float = PERTURBATION
@@ -108,6 +109,7 @@ class _Setting:
     is_late: bool = False
     padding: int | None = None
     seed: int = 0
+    runs: int = 1
 
 
 class MeanTest:
@@ -165,6 +167,15 @@ class MeanTest:
             from_values=self._adopt,
         )
         return mean
+
+    def depends_on_records(self, batch: GlobalBatch) -> bool:
+        """Return whether the loss changes by what its earlier calls have stored in the trainer."""
+        example = batch.subset(range(min(batch.size, 2))) if batch.is_divisible else batch
+        once = _Setting(perturbation=0.0, is_late=True)
+        first = self._whole_loss(example, once)
+        if not self._loss.recorded_in or not math.isfinite(first):
+            return False
+        return _difference(self._whole_loss(example, replace(once, runs=2)), first) > FLOAT32_TOLERANCE
 
     def _to_values(self, mean: Mean, *, samples: int) -> Any:
         if mean is Mean.UNTESTED and samples > 1:
@@ -335,7 +346,6 @@ class MeanTest:
     def _trial_loss(self, part: Mapping[str, Any], setting: _Setting) -> float:
         """Return the loss of a micro-batch without dropout, or NaN if that fails."""
         device = self._conditions.device
-        part = tree_map_only(Tensor, partial(Tensor.to, device=device, copy=True), part)
         probe = Probe(self._model, device, {"loss": self._loss})
         probe.in_float32 = setting.in_float32
         probe.change_trained = partial(_perturb, strength=setting.perturbation)
@@ -349,12 +359,16 @@ class MeanTest:
         try:
             with self._loss.undoing_records(), probe.open(), seeded(setting.seed), ExitStack() as stack:
                 trial = Trial(probe, self._conditions)
-                trial.reset(training=False)
-                trial.reseed(setting.seed)
                 if setting.is_late:
                     stack.enter_context(self._loss.at_last_step())
-                    self._model.training = True  # but not its layers
-                loss, _ = loss_and_metrics(run_trial(trial, watched_loss, part))
+                for _ in range(setting.runs):
+                    trial.reset(training=False)
+                    trial.reseed(setting.seed)
+                    if setting.is_late:
+                        self._model.training = True  # but not its layers
+                    inputs = tree_map_only(Tensor, partial(Tensor.to, device=device, copy=True), part)
+                    with seeded(setting.seed):
+                        loss = loss_and_metrics(run_trial(trial, watched_loss, inputs))[0]
                 return float(loss.detach())
         except Exception as error:  # the cut reports it if it matters
             logger.debug("the loss fails in %s: %r", setting, error)

@@ -73,7 +73,8 @@ class ModelMethods:
         self._methods.close()
         self._depth += 1
         try:
-            yield
+            with self._state.split_in_callback():
+                yield
         finally:
             self._depth -= 1
             if self._are_needed:

@@ -27,6 +27,10 @@ class _Compared(NamedTuple):
     value: Annotated[tuple[Any] | None, Fold.SAME]  # in a tuple, since the value itself may be None
 
 
+class _OnAnyRank(NamedTuple):
+    holds: Annotated[bool, Fold.ANY]
+
+
 class _Shared(NamedTuple):
     """A rank's value, in a tuple likewise."""
 
@@ -108,6 +112,9 @@ class Peers:
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""
         return self.agree(_Compared((value,))).value is not None
+
+    def on_any_rank(self, holds: bool) -> bool:
+        return self.agree(_OnAnyRank(holds)).holds
 
     def of_main(self, value: Any) -> Any:
         """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""

@@ -15,14 +15,15 @@ class StepReport(NamedTuple):
 
     Attributes:
         checksum: of the first batch that the ranks have loaded; None if they differ.
-        left_out: see `TrainerLoss`.
+        recorded_in: see `TrainerLoss`.
         live: the pipelines that have made the update.
         weighted_loss: the mean loss times its `weight`.
         metric_sums, metric_weights, metric_minima, metric_maxima: TRL's `MetricTerms`.
+        log_sums: see `records.add_log_calls`; the last stages give them.
     """
 
     checksum: Annotated[int | None, Fold.SAME]
-    left_out: Annotated[frozenset[str], Fold.UNION]
+    recorded_in: Annotated[frozenset[str], Fold.UNION]
     live: Annotated[frozenset[int], Fold.UNION]
     weighted_loss: Annotated[float, Fold.SUM]
     weight: Annotated[float, Fold.SUM]
@@ -30,3 +31,4 @@ class StepReport(NamedTuple):
     metric_weights: Annotated[ByBatch, Fold.SUM]
     metric_minima: Annotated[ByBatch, Fold.MIN]
     metric_maxima: Annotated[ByBatch, Fold.MAX]
+    log_sums: Annotated[ByBatch, Fold.SUM]

@@ -31,7 +31,6 @@ from pipeline.cluster.hidden_group import group_hidden
 from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
-from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.replan.job_identity import identify_trainer
 
@@ -57,15 +56,12 @@ class Trainer(PrecomputeMixin):
     def __init__(self, model: Any = None, args: Any = None, *more: Any, **named: Any) -> None:
         report_uncaught_errors()
         checks.check_transformers()
-        checks.check_class(type(self), Trainer)
         if args is None:
             args = transformers.TrainingArguments(output_dir="tmp_trainer")
         before = set(vars(self))
         with group_hidden():
             super().__init__(model, args, *more, **named)
-        if is_trainer_program():  # on the instance, so that it covers what a subclass does around `super()`
-            for name in ("train", "evaluate", "predict"):
-                patches.HIDDEN_GROUP.set(self, **{name: group_hidden()(getattr(self, name))})
+        self._wrap_calls()
         self._inherited = set(vars(self)) - before
         with logging_rank(self._world.rank):
             warn_if_untested("transformers", transformers.__version__)
@@ -78,12 +74,23 @@ class Trainer(PrecomputeMixin):
             lambda conditions: describe_trainer(self, TrainerLoss(self, self._inherited), conditions),
         )
 
+    def _wrap_calls(self) -> None:
+        """Wrap the instance's methods, which also covers what a subclass does around `super()`, or in its place."""
+
+        @wraps(self.train)
+        def train(*more: Any, **named: Any) -> Any:
+            checks.check_overrides(type(self), checks.methods_of_training(self.args))
+            return type(self).train(self, *more, **named)
+
+        calls: dict[str, Callable[..., Any]] = {"train": train, "evaluate": self.evaluate, "predict": self.predict}
+        patches.HIDDEN_GROUP.set(self, **{name: group_hidden()(call) for name, call in calls.items()})
+
 
 def adapt_trainer(kind: T) -> T:
     """Return a subclass of `transformers.Trainer`, such as TRL's `SFTTrainer`, as a `heturun.Trainer`.
 
     Raises:
-        UserError: it is no such class, or trains in a way that would bypass the pipeline.
+        UserError: it is no such class.
     """
     report_uncaught_errors()
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
@@ -97,7 +104,6 @@ def _adapted(kind: type) -> type:
         return Trainer
     if issubclass(kind, Trainer):
         return kind
-    checks.check_class(kind, Trainer)
 
     @wraps(kind.__init__)
     def build_on_host(self: Any, *more: Any, **named: Any) -> None:

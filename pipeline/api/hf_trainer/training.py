@@ -7,7 +7,7 @@ optimiser. After each update the ranks agree on whether to log, evaluate, save o
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from textwrap import shorten
 from typing import Any, NoReturn
 
@@ -20,13 +20,12 @@ from tqdm import tqdm
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks, gradients
+from pipeline.api.hf_trainer import checks, gradients, records
 from pipeline.api.hf_trainer.batches import GlobalBatch, Step
 from pipeline.api.hf_trainer.checkpoints import CheckpointMixin
 from pipeline.api.hf_trainer.differing_data import TrainingData
 from pipeline.api.hf_trainer.evaluation import EvaluationMixin
 from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
-from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
 from pipeline.cluster.hidden_group import group_hidden
@@ -55,6 +54,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         self._data_of_run = TrainingData(self)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
+        self._is_after_update = False  # whether the loop is logging, evaluating or saving
         self.current_gradient_accumulation_steps = 1
         super().__init__(*more, **named)
         self._adapt_accelerator()
@@ -99,6 +99,11 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         self._identify()
         make_loader = self.get_train_dataloader
         make_optimizer = self.create_optimizer
+        after_update = self._maybe_log_save_evaluate
+
+        def log_save_evaluate(*arguments: Any, **keywords: Any) -> Any:  # a subclass may log before `super()`
+            with replaced(self, _is_after_update=True):
+                return after_update(*arguments, **keywords)
 
         def get_train_dataloader() -> Any:  # the loop's first call after `model_init`
             with patches.ONE_OPTIMIZER.applied(self, create_optimizer=make_optimizer):
@@ -113,12 +118,29 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             patches.GLOBAL_LOADER.applied(self, get_train_dataloader=get_train_dataloader),
             patches.ONE_OPTIMIZER.applied(self, create_optimizer=lambda *_: self.optimizer),
             replaced(self, _data_of_run=TrainingData(self), _batches=[], _is_first_loss_due=True),
+            patches.TRAINING_LOG.applied(self, _maybe_log_save_evaluate=log_save_evaluate),
             self._guarding_gradients(),
+            self._lending_weights(),
         ):
             result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
             if self._is_started:
                 self._running.synchronise()
         return result
+
+    def _lending_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which the program's callbacks can read the weights of all stages."""
+        handler = self.callback_handler
+        call_stock = patches.CALLBACK_WEIGHTS.original(handler, "call_event")
+
+        def call_event(event: str, *more: Any, **named: Any) -> Any:
+            methods = (getattr(callback, event, None) for callback in handler.callbacks)
+            modules = (str(getattr(method, "__module__", None)) for method in methods)
+            if not self._is_started or all(module.startswith(("transformers.", "pipeline.")) for module in modules):
+                return call_stock(event, *more, **named)
+            with self._running.state.weights_on_demand():
+                return call_stock(event, *more, **named)
+
+        return patches.CALLBACK_WEIGHTS.applied(handler, call_event=call_event)
 
     @contextmanager
     def _guarding_gradients(self) -> Iterator[None]:
@@ -286,8 +308,10 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         if self._is_first_loss_due:
             self._is_first_loss_due = False
             self._print_loss(loss)
-        if job.loss.left_out:
-            patches.TRAINING_LOG.set(self, log=self._log_without_records)
+        if job.loss.recorded_in:
+            patches.TRAINING_LOG.set(self, log=self._log_with_records)
+        for logs in job.log_calls:
+            self._log_for_the_loss(logs)
         if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
             clear_device_cache()
         return loss
@@ -298,18 +322,25 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             with tqdm.external_write_mode(nolock=True):  # above Trainer's progress bar
                 logger.info(metrics_line(self.state.global_step + 1, {"loss": loss}))
 
-    def _log_without_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
-        """Stand in for the `log` of a subclass whose records of training are undone; those of evaluations are not."""
-        if self._will_share_metrics:
-            entries = len(self.state.log_history)
-            try:
-                return type(self).log(self, logs, *more, **named)
-            except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
-                if len(self.state.log_history) > entries:
-                    raise
-                logger.debug("the subclass's log() needs the records of training: %r", error)
-        library_class = trl_class(self) or transformers.Trainer
-        library_class.log(self, logs, *more, **named)
+    def _log_with_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
+        """Stand in for the `log` of a subclass whose loss stores values. Those of evaluations are on all ranks."""
+        job = self._running
+        is_of_loop = "train_runtime" in logs or ("loss" in logs and self._is_after_update)  # so all ranks log it
+        if self._will_share_metrics or (job.loss.keeps_records and not (is_of_loop and job.is_mid_training)):
+            records.log_alone(self, logs, *more, **named)
+        elif job.loss.keeps_records:
+            job.vote()  # a callback on another rank may be waiting for the weights
+            records.log_from_last_stages(self, job.peers, self._world.is_last_stage, logs, *more, **named)
+        else:
+            records.library_log(self, logs, *more, **named)
+
+    def _log_for_the_loss(self, logs: dict[str, float]) -> None:
+        job = self._running
+        if job.loss.keeps_records:
+            job.vote()
+            records.log_from_last_stages(self, job.peers, self._world.is_last_stage, logs)
+        else:
+            self.log(logs)
 
     @override
     def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:

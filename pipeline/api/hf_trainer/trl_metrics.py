@@ -2,7 +2,7 @@
 
 TRL's `compute_loss` appends one value per batch to each list in `trainer._metrics`, and its `log` averages the lists.
 Here it runs once per micro-batch, on the last stage of each pipeline. The values are means over different things, so
-each has its rule.
+each has its rule. One that a further subclass adds is taken for a mean over the samples.
 """
 
 from __future__ import annotations
@@ -66,11 +66,9 @@ class TrlMetrics:
 
     Attributes:
         names: of the metrics, in the order of the log; every rank learns them in the start-up's trials.
-        has_unknown: whether a metric without a rule was recorded, as a further subclass may do.
     """
 
     def __init__(self, trainer: Any) -> None:
-        self.has_unknown = False
         self._trainer = trainer
         self._rules = RULES[trl_class(trainer).__name__]
         self.names: dict[str, None] = {}
@@ -84,10 +82,9 @@ class TrlMetrics:
         with patches.TRL_RECORDS.applied(self._trainer, _metrics=records, _total_train_tokens=tokens):
             yield values
         for name, recorded in records["train"].items():
-            if name != TOKENS and name not in self._rules:
-                self.has_unknown = True
-            elif recorded:
+            if recorded and (name == TOKENS or name in self._rules):
                 self.names[name] = None
+            if recorded:
                 values[name] = float(sum(recorded) / len(recorded))
 
     def add(self, terms: MetricTerms, batch: int, sizes: Numbers, values: Numbers) -> None:
@@ -103,8 +100,8 @@ class TrlMetrics:
                 minima[name] = min(minima.get(name, value), value)
             elif rule == "max":
                 maxima[name] = max(maxima.get(name, value), value)
-            elif rule is not None:
-                weight = sizes.get(rule, sizes["samples"])
+            elif name != TOKENS:
+                weight = sizes.get(rule or "samples", sizes["samples"])
                 sums[name] = sums.get(name, 0.0) + weight * value
                 weights[name] = weights.get(name, 0) + weight
 
@@ -114,7 +111,9 @@ class TrlMetrics:
         metrics[TOKENS] = round(terms.sums[batch][TOKENS])
         for name, weight in terms.weights[batch].items():
             metrics[name] = terms.sums[batch][name] / (weight or 1)
-        return {name: metrics.get(name, 0.0) for name in self.names}  # TRL, too, logs 0 for a mean over nothing
+        of_subclass = {name: value for name, value in metrics.items() if name != TOKENS and name not in self._rules}
+        # TRL, too, logs 0 for a mean over nothing.
+        return {name: metrics.get(name, 0.0) for name in self.names} | of_subclass
 
     def record(self, metrics: Numbers) -> None:
         """Leave in the trainer what its `compute_loss` would have for a batch with these metrics."""

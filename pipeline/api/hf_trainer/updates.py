@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pipeline.api.hf_trainer.batches import Division, Part, Step, shares
 from pipeline.api.hf_trainer.differing_data import TrainingData, Verdict, judge
 from pipeline.api.hf_trainer.exchange import digest
 from pipeline.api.hf_trainer.forward_passes import ForwardPasses
 from pipeline.api.hf_trainer.gradients import UpdateGradients
-from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.hf_trainer.loss import Collected, TrainerLoss
 from pipeline.api.hf_trainer.loss_mean import LossKind, Mean
 from pipeline.api.hf_trainer.peers import Peers
+from pipeline.api.hf_trainer.records import add_log_calls, mean_log_calls
 from pipeline.api.hf_trainer.step_report import StepReport
-from pipeline.api.hf_trainer.trl_metrics import MetricTerms, Numbers, sizes_of
+from pipeline.api.hf_trainer.trl_metrics import ByBatch, MetricTerms, sizes_of
 from pipeline.api.lockstep import checksum
 from pipeline.api.loop_job import LoopJob
 from pipeline.cluster.world import World
@@ -33,11 +33,11 @@ _CHECKED_ELEMENTS = 1 << 16
 
 
 class LocalUpdate(NamedTuple):
-    """One pipeline's part of an update: its micro-batches, their mean loss, and TRL's metrics by micro-batch number."""
+    """One pipeline's part of an update: its micro-batches, their mean loss, and what they have recorded."""
 
     parts: list[Part]
     loss: float
-    metrics: Mapping[int, Numbers]
+    collected: Collected
 
 
 class Updates:
@@ -50,6 +50,7 @@ class Updates:
     Attributes:
         live: the pipelines that have made the last update.
         was_skipped: whether it was left out after an overflow.
+        log_calls: what its `compute_loss` would have passed to `self.log` for the whole batches.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Updates:
     ) -> None:
         self.live = list(range(loop.world.num_pipelines))
         self.was_skipped = False
+        self.log_calls: list[dict[str, Any]] = []
         self._loop = loop
         self._world = loop.world
         self._loss = loss
@@ -105,10 +107,10 @@ class Updates:
         gradients.keep_next()
         skipped_before = worker.stage.skipped_updates
         worker.begin_own_batches()
-        with self._loss.collecting_metrics() as metrics:
+        with self._loss.collecting() as collected:
             loss = worker.step(inputs, weights)["loss"]
         self.was_skipped = worker.stage.skipped_updates > skipped_before
-        return LocalUpdate(parts, loss, metrics)
+        return LocalUpdate(parts, loss, collected)
 
     def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:
         """Return the loss of the global batches, and give the trainer their records."""
@@ -156,7 +158,7 @@ class Updates:
         terms = self._metric_terms(step, update)
         return StepReport(
             checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
-            left_out=frozenset(self._loss.left_out),
+            recorded_in=frozenset(self._loss.recorded_in),
             live=frozenset({self._world.pipeline}),
             weighted_loss=update.loss * weight if weight else 0.0,  # the mean of nothing may be NaN
             weight=weight,
@@ -164,7 +166,17 @@ class Updates:
             metric_weights=terms.weights,
             metric_minima=terms.minima,
             metric_maxima=terms.maxima,
+            log_sums=self._log_sums(update),
         )
+
+    @staticmethod
+    def _log_sums(update: LocalUpdate) -> ByBatch:
+        sums: ByBatch = {}
+        if any(update.collected.log_calls.values()):
+            for part in update.parts:
+                calls = update.collected.log_calls.get(int(part.microbatch["number"]), [])
+                add_log_calls(sums, part.batch or 0, float(part.microbatch["weight"]), calls)
+        return sums
 
     def _metric_terms(self, step: Step, update: LocalUpdate) -> MetricTerms:
         """Return this pipeline's part of TRL's metrics on its first stage, and no terms on the others."""
@@ -172,7 +184,7 @@ class Updates:
         trl_metrics = self._loss.trl_metrics
         if trl_metrics is None:
             return terms
-        by_number = dict(self._loop.worker.collectives.from_last_stage(list(update.metrics.items())))
+        by_number = dict(self._loop.worker.collectives.from_last_stage(list(update.collected.metrics.items())))
         if self._world.stage != 0:
             return terms
         for part in update.parts:
@@ -194,13 +206,27 @@ class Updates:
             terms = MetricTerms(report.metric_sums, report.metric_weights, report.metric_minima, report.metric_maxima)
             for batch in sorted(terms.sums):
                 trl_metrics.record(trl_metrics.of_batch(terms, batch))
-        self._loss.left_out.update(report.left_out)
-        if report.left_out:
-            names = ", ".join(f"self.{name}" for name in sorted(report.left_out))
+        self.log_calls = mean_log_calls(report.log_sums)
+        self._loss.recorded_in.update(report.recorded_in)
+        if report.recorded_in:
+            self._explain_records(", ".join(f"self.{name}" for name in sorted(report.recorded_in)))
+
+    def _explain_records(self, names: str) -> None:
+        if self._loss.keeps_records:
+            self._peers.inform_once(
+                f"what compute_loss records in training ({names}) is logged from the last stage, where it runs once "
+                "per micro-batch; the loss must not depend on it"
+            )
+        elif self._loss.has_own_log:
             self._peers.warn_once(
-                f"what compute_loss records in training ({names}) is undone, and left out of the log with all else "
-                "that the subclass's log() adds in training, since it runs on parts of a batch and ends on the last "
-                "stage only"
+                f"the loss depends on what compute_loss records in training ({names}), which is undone, and left out "
+                "of the log, since it runs on parts of a batch and ends on the last stage only; use "
+                "self.state.global_step for a schedule"
+            )
+        else:
+            self._peers.warn_once(
+                f"what compute_loss records in training ({names}) is undone, since it runs on parts of a batch and "
+                "ends on the last stage only; to log it, pass it to self.log, or add it in an override of log()"
             )
 
     # --- data that differ between the ranks

@@ -7,6 +7,7 @@ change in place does nothing, since the script makes the same change on the stag
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -61,6 +62,9 @@ class Released(Tensor):
 
     @override
     def __deepcopy__(self, memo: Any) -> Tensor:
+        self.detach()  # in a Trainer's callback, a read gives it its value
+        if type(self) not in (Released, ReleasedParameter):
+            return copy.deepcopy(self, memo)
         twin = torch.empty(self.shape, dtype=self.dtype, device="meta")
         twin = nn.Parameter(twin, self.requires_grad) if isinstance(self, nn.Parameter) else twin
         return release(twin, self._location)

@@ -405,25 +405,56 @@ def test_what_a_subclass_records_in_an_evaluation_is_logged():
     assert trainer.evaluate([{"input_ids": [4, 5, 6], "labels": [0, 1, 2]}])["tokens"] == 3
 
 
-def test_what_compute_loss_records_is_left_out_with_one_warning():
+def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     def recording(trainer, logits, labels):
         trainer.seen.append(1.0)
         trainer.total += 1
-        trainer.log({"inner": 1.0})
         return per_sample(trainer, logits, labels)
 
-    class Logging(with_loss(heturun.Trainer, recording)):
+    trainer = make(with_loss(heturun.Trainer, recording))
+    trainer.seen = []
+    trainer.total = torch.zeros(())
+    with logged_lines() as lines:
+        trainer.train()
+    assert sum("(self.seen, self.total) is undone" in line for line in lines) == 1
+    assert not trainer.seen and not trainer.total
+
+
+def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
+    def growing(trainer, logits, labels):
+        trainer.seen.append(1.0)
+        return len(trainer.seen) * per_sample(trainer, logits, labels)
+
+    class Logging(with_loss(heturun.Trainer, growing)):
         def log(self, logs, start_time=None):
             super().log({**logs, "mean": sum(self.seen) / len(self.seen)}, start_time)
 
     trainer = make(Logging)
     trainer.seen = []
-    trainer.total = torch.zeros(())
     with logged_lines() as lines:
         trainer.train()
-    assert sum("(self.log, self.seen, self.total) is undone" in line for line in lines) == 1
-    assert not trainer.seen and not trainer.total and len(trainer.state.log_history) == 5
-    assert not any({"inner", "mean"} & each.keys() for each in trainer.state.log_history)
+    assert sum("warning: the loss depends on what compute_loss records" in line for line in lines) == 1
+    assert not trainer.seen and not any("mean" in entry for entry in trainer.state.log_history)
+
+
+def test_a_metric_that_a_subclass_adds_to_those_of_trl_is_logged(monkeypatch):
+    trl = pytest.importorskip("trl")
+    datasets = pytest.importorskip("datasets")
+    monkeypatch.setenv("CI", "1")  # TRL would send telemetry
+
+    class Counting(trl.SFTTrainer):
+        def compute_loss(self, model, inputs, *more, **named):
+            self._metrics["train"]["length"].append(inputs["attention_mask"].sum(1).float().mean().item())
+            return super().compute_loss(model, inputs, *more, **named)
+
+    def lengths(kind):
+        args = trl.SFTConfig("out", max_steps=2, logging_steps=1, save_strategy="no", use_cpu=True, bf16=False)
+        rows = datasets.Dataset.from_list([{"text": text(ids)} for ids in sequences(16, 0)])
+        trainer = kind(llama(), args, train_dataset=rows, processing_class=tokenizer())
+        trainer.train()
+        return [entry["length"] for entry in trainer.state.log_history[:2]]
+
+    assert lengths(heturun.adapt_trainer(Counting)) == pytest.approx(lengths(Counting))
 
 
 class Plain(torch.nn.Module):
@@ -501,7 +532,7 @@ def test_a_step_that_would_bypass_the_pipeline_is_refused():
             pass
 
     with pytest.raises(UserError, match=re.escape("Own.training_step does not call super().training_step")):
-        heturun.adapt_trainer(Own)
+        make(heturun.adapt_trainer(Own)).train()
     with pytest.raises(UserError, match="Twice makes a training step of its own"):
         make(Twice).train()
     with pytest.raises(UserError, match=r"Early\.on_pre_optimizer_step would run after the update"):
@@ -510,9 +541,22 @@ def test_a_step_that_would_bypass_the_pipeline_is_refused():
         heturun.adapt_trainer(make(transformers.Trainer))
 
 
-def test_grpo_is_refused():
-    with pytest.raises(UserError, match="TRL's GRPOTrainer is not supported: it generates"):
-        heturun.adapt_trainer(pytest.importorskip("trl").GRPOTrainer)
+def test_an_override_is_refused_only_if_it_will_run():
+    class Own(heturun.Trainer):
+        def _load_best_model(self):
+            raise NotImplementedError
+
+    assert make(Own, arguments={"max_steps": 1}).train().global_step == 1
+    best = {"load_best_model_at_end": True, "eval_strategy": "steps", "save_strategy": "steps"}
+    with pytest.raises(UserError, match=r"Own\._load_best_model does not call super"):
+        make(Own, arguments=best, eval_dataset=[]).train()
+
+
+def test_batches_that_are_lists_as_under_grpo_are_refused():
+    trainer = make(heturun.Trainer)
+    trainer.data_collator = list
+    with pytest.raises(UserError, match=r"the loader yields a list.*such as GRPO"):
+        trainer.train()
 
 
 def test_a_changed_method_of_transformers_is_named(monkeypatch):

@@ -10,24 +10,22 @@ from heturun.worker.program import Program
 from heturun.worker.world_size import count_pipelines_as_world
 from pipeline.cluster.rank_info import identify
 from pipeline.core.attempt import VARIABLE, Attempt
-from tests.helpers.log_capture import logged_lines
 
 READ = "import os\nworld = int(os.environ.get('WORLD_SIZE', 1))\n"
 
 
 @pytest.fixture
-def seen_by(tmp_path, monkeypatch):
+def seen_by(tmp_path, monkeypatch, capsys):
     """A script and the variables of a job of four workers -> the script's two sizes, and the lines about them."""
 
     def run(source, layout, **more):
         job = {"RANK": "0", "WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", **more}
         monkeypatch.setattr(os, "environ", job | {"HETURUN_ARGS": f"--placement {layout}"})
         (tmp_path / "script.py").write_text(source)
-        with logged_lines() as lines:
-            count_pipelines_as_world(Program(str(tmp_path / "script.py"), []))
+        count_pipelines_as_world(Program(str(tmp_path / "script.py"), []))
         me = identify(os.environ, hostname="w0")
         assert (me.size, me.local_size) == (4, 4)
-        return int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"]), " ".join(lines)
+        return int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"]), "".join(capsys.readouterr())
 
     return run
 

@@ -6,7 +6,7 @@ import json
 import secrets
 import zlib
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from typing import Annotated, Any, NamedTuple
@@ -16,6 +16,7 @@ from torch import nn
 
 from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage, patience_s
 from pipeline.api.hf_trainer.whole.call_vote import CallVote
+from pipeline.api.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.api.hf_trainer.whole.checksums import Checksums
 from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
 from pipeline.api.loop_job import LoopJob
@@ -23,6 +24,7 @@ from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
 from pipeline.core.io.atomic_write import first_line
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.offloading import offload_layers, stop_offloading
 from pipeline.models.quantised import move_attached
@@ -30,6 +32,8 @@ from pipeline.models.replay.released import before_release, give_value
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.replicas.collectives import Problem
+
+logger = get_logger(__name__)
 
 
 class _Start(NamedTuple):
@@ -73,6 +77,8 @@ class ModelState:
         self._baseline: dict[str, int] = {}
         self._vote: CallVote
         self._barriers = 0  # that the script has reached with a whole model
+        self._on_demand: WeightsOnDemand | None = None  # while callbacks run
+        self._has_lent = False
 
     @property
     def is_whole(self) -> bool:
@@ -158,6 +164,39 @@ class ModelState:
         problem = self._foreign.fetch()
         if problem is not None:
             raise UserError(f"{refusal}; it cannot run alone, since {problem}") from None
+        with self._shown():
+            yield
+
+    @contextmanager
+    def weights_on_demand(self) -> Iterator[None]:
+        """Let the callbacks in the body read the weights of a split model; needs no other rank unless they do."""
+        if self.is_whole or self.stays_split or self._world.num_stages == 1 or self._on_demand is not None:
+            yield
+            return
+        self._on_demand = WeightsOnDemand(self._model, self._lend)
+        try:
+            with self._on_demand.active():
+                yield
+        finally:
+            self._on_demand = None
+
+    def split_in_callback(self) -> AbstractContextManager[None]:
+        """Return the context of a call that a callback may make of the job, after it has read the weights."""
+        return nullcontext() if self._on_demand is None else self._on_demand.suspended()
+
+    def _lend(self, until_split: ExitStack) -> None:
+        self._loop.started.generation.announce_fetch()
+        problem = self._foreign.fetch()
+        if problem is None:
+            until_split.enter_context(self._shown())
+        if problem is not None and not self._has_lent:
+            logger.warning(f"warning: a callback finds no values in the other stages' weights, since {problem}")
+        elif not self._has_lent and self._loop.is_main:
+            logger.info("a callback reads the weights, so its ranks fetch those of the other stages each time")
+        self._has_lent = True
+
+    @contextmanager
+    def _shown(self) -> Iterator[None]:
         self._show()
         try:
             yield
