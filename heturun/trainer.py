@@ -14,24 +14,27 @@ from heturun.launch.script_options import without_layout_flags
 from heturun.worker.program import find_program
 from heturun.worker.trl_command import is_trl_command, trl_script
 from heturun.worker.world_size import count_pipelines_as_world
-from pipeline.cluster.exit_handler import report_failures
 from pipeline.core.extra_arguments import STARTED_FOR, USER_ARGS, arguments_in
 from pipeline.core.python_command import TRAINER_ENTRY
 from pipeline.core.registry import RegistryEntry, load
 
+FOLLOWER = RegistryEntry(entry_point="pipeline.api.following:Follower", help="part of the Python API")
 ADAPTING = RegistryEntry(entry_point="pipeline.api.unchanged:adapting_trainers", help="part of the Python API")
 
 
 def main(words: Sequence[str]) -> None:
-    with report_failures():
-        if STARTED_FOR not in os.environ:  # otherwise heturun has done so
+    follower, words = load(FOLLOWER).from_words(TRAINER_ENTRY, words)
+    with follower.reporting():
+        if STARTED_FOR not in os.environ and not follower.depth:  # otherwise heturun or the parent has done so
             words = _move_layout_flags(words)
         program = find_program(words)
         program.switch_interpreter(TRAINER_ENTRY)
         program.set_import_path()
+        if follower.is_child:
+            program.leave_to_python_if_missing()
         count_pipelines_as_world(program)
-        with load(ADAPTING)(program.name, program.arguments):
-            if is_trl_command(program):
+        with load(ADAPTING)(program.name, program.arguments, follower):
+            if is_trl_command(program) and not follower.is_child:
                 program = trl_script(program)
             program.run()
 

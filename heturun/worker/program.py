@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import runpy
-import shlex
 import shutil
 import sys
 from collections.abc import Sequence
@@ -13,10 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from heturun.name_clash import exit_if_library_is_hidden
-from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, is_python
+from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, interpreter_of, is_this_python
 from pipeline.errors import UserError
-
-_HEADER_BYTES = 8192
 
 
 @dataclass(frozen=True)
@@ -43,9 +40,7 @@ class Program:
                 f"{self.name} needs {self.interpreter[0]}, which this host lacks; install the program again"
             )
         options = self.interpreter[1:]
-        # Virtual environments link to one file, and differ in the directory of the link.
-        is_same = Path(python).parent == Path(sys.executable).parent and Path(python).samefile(sys.executable)
-        if options or not is_same:
+        if options or not is_this_python(python):
             os.execv(python, [python, *options, "-m", entry, self.name, *self.arguments])
 
     def set_import_path(self) -> None:
@@ -64,6 +59,11 @@ class Program:
         if self.is_module:
             paths = [Path(directory, *self.name.split(".")).with_suffix(".py") for directory in sys.path]
         return next((path for path in paths if path.is_file()), None)
+
+    def leave_to_python_if_missing(self) -> None:
+        """Replace this process by Python's own search for a module that is missing, and so its message and status."""
+        if self.is_module and find_spec(self.name.partition(".")[0]) is None:
+            os.execv(sys.executable, [sys.executable, "-m", self.name, *self.arguments])
 
     def run(self) -> None:
         """Run the program as `__main__`."""
@@ -99,28 +99,13 @@ def _executable(name: str, arguments: Sequence[str]) -> Program:
         raise UserError(f"cannot start {name!r}: it is not an executable on PATH; write python3 {name}")
     if path is None:
         raise UserError(f"cannot start {name!r}: no such script or program; check the path, on every host")
-    interpreter = _interpreter_of(path)
+    interpreter = interpreter_of(path)
     if not interpreter:
         raise UserError(
             f"--trainer: {name} is not a Python program; give the Python command that it runs, or leave out --trainer "
             f"and write python3 -m {TRAINER_ENTRY} SCRIPT in that command"
         )
     return Program(path, arguments, interpreter=interpreter)
-
-
-def _interpreter_of(path: str) -> list[str]:
-    """Return the Python in a file's #! line, with its options; nothing if there is none."""
-    with open(path, "rb") as file:
-        lines = os.fsdecode(file.read(_HEADER_BYTES)).splitlines()
-    if not lines or not lines[0].startswith("#!"):
-        return []
-    words = lines[0].removeprefix("#!").split()
-    if len(lines) > 1 and lines[1].startswith("'''exec'"):  # pip's form for a path that is long or has spaces
-        words = shlex.split(lines[1])[1:2]
-    for position, word in enumerate(words):  # `env` may come first
-        if is_python(word):
-            return words[position:]
-    return []
 
 
 def _has_module(name: str) -> bool:

@@ -30,6 +30,7 @@ ELASTIC_WAIT_S = 60.0  # an elastic job may have lost the rank that is waited fo
 _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
+_scope = ""  # tells the processes of one rank apart
 _listeners: list[Callable[[], None]] = []
 _closers: list[Callable[[], None]] = []  # of the jobs that use the default process group
 _group_stores: list[Any] = []  # torch keeps no reference to a store that is written in Python
@@ -152,9 +153,15 @@ def restart_numbering() -> None:
     _calls = count()
 
 
+def name_barriers(scope: str) -> None:
+    """Keep this process's barriers apart from those of the one that has started it."""
+    global _scope
+    _scope = f" of {scope}"
+
+
 def _next_key() -> str:
     restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives the workers
-    return f"script barrier/{restart}/{next(_calls)}"
+    return f"script barrier{_scope}/{restart}/{next(_calls)}"
 
 
 def _shared_values() -> SharedValues | None:

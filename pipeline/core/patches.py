@@ -222,8 +222,13 @@ HIDDEN_GROUP = Patch(
 )
 OTHER_TRAINING = Patch(
     "torch",
-    "api.launch_agent spawn.start_processes Popen.__init__ os.system os.execv os.execve Accelerator.backward",
-    "Every worker would start the program's own launcher or loop, and train the whole model on all data.",
+    "spawn.start_processes Accelerator.backward",
+    "Every worker would start the program's own processes or loop, and train the whole model on all data.",
+)
+FOLLOWED_COMMANDS = Patch(
+    "torch",
+    "api.launch_agent Popen.__init__ os.system os.execv os.execve",
+    "A command may train in a child process or through a launcher, where the stock class would run on every rank.",
 )
 
 # --- a Trainer's training

@@ -9,9 +9,12 @@ The result is an ordinary command, so no launcher needs to know of --trainer.
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+import sys
 from collections.abc import Sequence
-from pathlib import PurePath
+from pathlib import Path, PurePath
 
 from pipeline.errors import UserError
 
@@ -19,6 +22,7 @@ TRAINER_ENTRY = "heturun.trainer"
 PRELOAD_ENTRY = "heturun.preload"
 EXECUTABLE = "--executable"  # the program is looked up on each host's PATH, and names its own interpreter
 
+_HEADER_BYTES = 8192
 _MODULE_OPTION = re.compile(r"-([bBdEIOPqsSuv]*)m(.*)")  # as in -m, -um and -mNAME
 _OPTIONS_WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
 _LAUNCHER_PROGRAMS = ("torchrun", "accelerate-launch", "deepspeed", "mpirun", "mpiexec", "srun", "horovodrun")
@@ -32,6 +36,30 @@ _LAUNCHER_MODULES = (
 
 def is_python(word: str) -> bool:
     return re.fullmatch(r"python[\d.]*t?", PurePath(word).name) is not None
+
+
+def is_this_python(path: str | None) -> bool:
+    """Whether a file is this process's interpreter. Virtual environments link to one file from their directories."""
+    if path is None:
+        return False
+    return Path(path).parent.samefile(Path(sys.executable).parent) and Path(path).samefile(sys.executable)
+
+
+def interpreter_of(path: str) -> list[str]:
+    """Return the Python in a file's #! line, with its options; nothing if there is none."""
+    if not os.access(path, os.R_OK):
+        return []
+    with open(path, "rb") as file:
+        lines = os.fsdecode(file.read(_HEADER_BYTES)).splitlines()
+    if not lines or not lines[0].startswith("#!"):
+        return []
+    words = lines[0].removeprefix("#!").split()
+    if len(lines) > 1 and lines[1].startswith("'''exec'"):  # pip's form for a path that is long or has spaces
+        words = shlex.split(lines[1])[1:2]
+    for position, word in enumerate(words):  # `env` may come first
+        if is_python(word):
+            return words[position:]
+    return []
 
 
 def program_start(command: Sequence[str]) -> int | None:
@@ -69,7 +97,7 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     Raises:
         UserError: the command is a launcher, or gives Python neither a script nor a module.
     """
-    command = _with_plain_module_option(command)
+    command = with_plain_module_option(command)
     launcher = launcher_in(command)
     if launcher is not None:
         raise own_launcher(launcher)
@@ -86,7 +114,7 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     return [*command[:start], "-m", TRAINER_ENTRY, *program]
 
 
-def _with_plain_module_option(command: Sequence[str]) -> Sequence[str]:
+def with_plain_module_option(command: Sequence[str]) -> Sequence[str]:
     """Make Python's -m a word of its own."""
     start = program_start(command)
     if start is None or start >= len(command):
@@ -103,7 +131,7 @@ def _with_plain_module_option(command: Sequence[str]) -> Sequence[str]:
 
 def with_preload_entry(command: Sequence[str]) -> list[str]:
     """Return a command whose Python imports heturun before the program's first line, if it names an interpreter."""
-    command = _with_plain_module_option(command)
+    command = with_plain_module_option(command)
     start = program_start(command)
     if start is None or "-c" in command[start : start + 1] or module_of(command) == PRELOAD_ENTRY:
         return list(command)

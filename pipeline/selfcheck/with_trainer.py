@@ -9,9 +9,11 @@ import torch
 from tokenizers import Tokenizer, models
 from typing_extensions import override
 
+from pipeline.api.following import Follower
 from pipeline.api.hf_trainer.trainer import Trainer
 from pipeline.api.unchanged import adapting_trainers
 from pipeline.cluster.script_barriers import restart_numbering
+from pipeline.core.python_command import TRAINER_ENTRY
 from pipeline.selfcheck.experiment import BATCH_SIZE, STEPS, Experiment, Outcome, trained_weights, updates_between
 from pipeline.selfcheck.tiny_model import VOCABULARY_SIZE, four_bits, hf, language_model, token_rows, with_lora
 
@@ -101,7 +103,7 @@ class QuantisedSft(Float32):
     def run(self) -> Outcome:
         self._save_base()
         restart_numbering()  # rank 0 alone has passed TRL's barriers, in the reference
-        with adapting_trainers("the check", []):
+        with adapting_trainers("the check", [], Follower(TRAINER_ENTRY)):
             return self._program(BATCH_SIZE)
 
     def _save_base(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 from functools import cache
 
@@ -26,6 +27,16 @@ JOBS = {  # name -> its flags and scenarios
     "trl": ("--placement 2x1", ("orpo", "kto")),
 }
 
+# As `llamafactory-cli train` on a host with two GPUs, after a child that builds no Trainer and fails.
+COMMAND = """
+import subprocess, sys
+helper = subprocess.run([sys.executable, "helper.py", "--placement", "mine"], capture_output=True, text=True)
+assert (helper.returncode, helper.stdout) == (1, "__main__ ['--placement', 'mine']\\n"), helper
+assert helper.stderr.endswith("KeyError: 'its own affair'\\n"), helper
+subprocess.run(["torchrun", "--nnodes", "1", "--nproc_per_node", "2", *sys.argv[1:]], check=True)
+"""
+HELPER = "import sys; print(__name__, sys.argv[1:]); raise KeyError('its own affair')"
+
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
@@ -35,7 +46,9 @@ def finished(tmp_path_factory):
     def run(job):
         flags, scenarios = JOBS[job]
         folder = tmp_path_factory.mktemp(job)
-        program = (framework_program.__file__, ".", ",".join(scenarios))
+        (folder / "command.py").write_text(COMMAND)
+        (folder / "helper.py").write_text(HELPER)
+        program = ("command.py", framework_program.__file__, ".", ",".join(scenarios))
         return folder, heturun(*LAUNCH, *program, *flags.split(), cwd=folder, CI="1")  # TRL would send telemetry
 
     return run
@@ -60,6 +73,34 @@ def test_only_a_loss_that_calls_the_model_twice_gets_a_warning(finished):
     before, _, after = done.stderr.partition("scenario calls_the_model_twice")
     assert "warning:" not in before
     assert after.count("warning: the last stage holds the whole model") == 1
+
+
+SIGNALLED = """
+import os, signal, transformers
+from tests.helpers.framework_program import build
+
+class Preempts(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == 1:
+            os.kill(int(os.environ["OUTERMOST"]), signal.SIGTERM)
+
+build(transformers.Trainer, "out", callbacks=[Preempts()], num_train_epochs=1000).train()
+"""
+CHAIN = {  # each starts the next in another way, and the first ignores the status
+    "first.py": "import os, sys; os.environ['OUTERMOST'] = str(os.getpid()); os.system(f'{sys.executable} second.py')",
+    "second.py": "import os; os.execvp('accelerate', 'accelerate launch --num_processes 2 -m third'.split())",
+    "third.py": SIGNALLED,
+}
+
+
+@thorough
+@pytest.mark.forkable(enabled=False)
+def test_a_signal_to_the_command_lets_its_child_save(tmp_path):
+    for name, source in CHAIN.items():
+        (tmp_path / name).write_text(source)
+    done = heturun(*LAUNCH, "first.py", "--placement", "2x1", cwd=tmp_path)
+    assert done.returncode == 128 + signal.SIGTERM, done.stderr
+    assert len(list(tmp_path.glob("out/checkpoint-*/model.safetensors"))) == 1
 
 
 DIVIDING = """

@@ -134,9 +134,9 @@ def test_a_script_may_import_heturun_after_its_arguments(output_of, tmp_path):
     ("code", "message"),
     [
         ("raise SystemExit(0)", "has ended without building a Trainer"),
-        ("import subprocess; subprocess.run(['torchrun', 'absent.py'])", "launcher of its own (torchrun)"),
-        ("import os; os.system('A=1 accelerate launch absent.py')", "launcher of its own (accelerate launch)"),
-        ("import os; os.execvp('torchrun', ['torchrun', 'absent.py'])", "launcher of its own (torchrun)"),
+        ("import subprocess; subprocess.run(['deepspeed', 'absent.py'])", "launcher of its own (deepspeed)"),
+        ("import os; os.system('A=1 accelerate launch $SCRIPT')", "launcher of its own (accelerate launch)"),
+        ("import os; os.execvp('torchrun', ['torchrun', '--no-python', 'tune'])", "launcher of its own (torchrun)"),
         ("import torch; torch.multiprocessing.spawn(print)", "launcher of its own (torch.multiprocessing.spawn)"),
         ("import accelerate; accelerate.Accelerator(cpu=True).backward(0)", "trains with Accelerate"),
         ("from transformers import Trainer; Trainer.training_step = print; Trainer()", "has replaced Trainer."),
