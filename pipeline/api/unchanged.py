@@ -19,6 +19,7 @@ from pipeline.api.mapped_loading import install_hooks
 from pipeline.cluster.accelerate_state import prepare_trainer_program
 from pipeline.cluster.script_barriers import name_barriers
 from pipeline.core import patches
+from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.python_command import own_launcher
 from pipeline.core.startup import pause_gc, resume_gc
@@ -56,8 +57,10 @@ def adapting_trainers(name: str, arguments: Sequence[str], follower: Follower) -
     except SystemExit as stop:
         if stop.code not in (None, 0) or {"-h", "--help"} & set(arguments):
             raise
-    except subprocess.CalledProcessError as error:
-        if follower.has_trained or follower.is_child:
+    except (subprocess.CalledProcessError, RuntimeError) as error:
+        if problem := missing_compiler(error):
+            raise UserError(problem) from error
+        if isinstance(error, RuntimeError) or follower.has_trained or follower.is_child:
             raise
         raise UserError(f"--trainer: {name} has built no Trainer, and a process of it has failed: {error}") from error
     except ValueError as error:

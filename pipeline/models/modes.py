@@ -66,8 +66,11 @@ def _saved_modes(modules: Sequence[nn.Module]) -> Callable[[], None]:
 
     def restore() -> None:
         for part, training in zip(modules, modes, strict=True):
-            if part.training != training:
-                part.training = training
+            if part.training == training:
+                continue
+            if training and vars(part).get("_use_kernels"):  # transformers' `eval` has chosen kernels for inference
+                part.train()  # its parts come later in the list, and get their own modes back
+            part.training = training
 
     return restore
 

@@ -286,6 +286,30 @@ def quantise_on_meta(layer: Any, dtype: torch.dtype) -> None:
     set_value(weight, empty(packed_size, 1, dtype=weight.quant_storage))
 
 
+def warn_if_mostly_unquantised(model: nn.Module) -> None:
+    """Warn, once, if bitsandbytes has left most frozen bytes as they are. Embeddings and heads always stay so."""
+    packed = {id(layer.weight): layer.weight.nbytes for _, layer in quantised_layers(model)}
+    if not packed:
+        return
+    vocabularies = {module.num_embeddings for module in model.modules() if isinstance(module, nn.Embedding)}
+    unquantised = {}
+    for name, weight in model.named_parameters():
+        is_table = weight.dim() == 2 and len(weight) in vocabularies
+        if not weight.requires_grad and id(weight) not in packed and not is_table:
+            unquantised[name] = weight.nbytes
+    share = sum(unquantised.values()) / (sum(unquantised.values()) + sum(packed.values()))
+    if share > 0.5:
+        _warn_of_unquantised(max(unquantised, key=unquantised.__getitem__), round(100 * share))
+
+
+@cache
+def _warn_of_unquantised(largest: str, percent: int) -> None:
+    logger.warning(
+        f"warning: {percent} % of the layers' frozen bytes are not quantised, such as {largest}: bitsandbytes replaces "
+        "only linear layers, and not fused experts; plan for that much memory, as --dry-run estimates it"
+    )
+
+
 def prepare_for_training(model: nn.Module) -> None:
     """Bring the quantised layers into the form that they keep, whatever forwards follow.
 

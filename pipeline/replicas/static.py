@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.core.sections import Sections
 from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource
 from pipeline.loading.epochs import OpenSegments, Segments
@@ -85,7 +86,8 @@ class StaticReplicas:
             return NoReducer()
         world = self._collectives.world
         for each in self._sections if world.uses_nccl else ():  # NCCL sets up now, not amid the transfers of a step
-            dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(each))
+            with starting_nccl():
+                dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(each))
         is_by_stage = all(set(each.workers) == {each.number} for each in self._all_sections)
         held = {each.section.number: each for each in self._sections}
         reduced = []

@@ -92,7 +92,7 @@ class Qlora(Fit):
     def reference(self) -> Outcome:
         self._build().save_pretrained(self.base)
         options = {"quantization_config": four_bits(), "device_map": {"": self.device}}
-        model = self._with_adapters(hf.AutoModelForCausalLM.from_pretrained(self.base, **options))
+        model = self._with_adapters(hf.AutoModelForCausalLM.from_pretrained(self.base, use_kernels=False, **options))
         updates = self._train_in_a_loop(model)
         return Outcome(updates, self._generated_logits(model.eval().generate, self.device))
 

@@ -89,7 +89,10 @@ class Resume(Float32):
 
 
 class QuantisedSft(Float32):
-    """One QLoRA program for TRL runs as it is, and then as under `heturun --trainer`."""
+    """One QLoRA program for TRL runs as it is, and then as under `heturun --trainer`.
+
+    It keeps the libraries' defaults, so on a GPU it runs the Hub's kernels and TRL's Triton loss, as a user's job does.
+    """
 
     arguments: ClassVar[Mapping[str, Any]] = {"optim": "paged_adamw_8bit", "bf16": False, "learning_rate": 0.05}
     base = "sft-base"

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.errors import UserError
 from pipeline.legacy.renamed import renamed_keywords
 from pipeline.transport.device_wait import DeviceWaiter
@@ -138,5 +139,6 @@ def _nccl(host: Transport, world: World, who: WorkerId, peers: dict[int, NcclPee
     from pipeline.transport.nccl import NcclTransport
 
     transport = NcclTransport(host, peers, who=who, device=world.device, timeout_s=world.timeout_s)
-    transport.warm_up()
+    with starting_nccl():
+        transport.warm_up()
     return transport

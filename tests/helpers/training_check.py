@@ -31,7 +31,7 @@ def check_command(*only: str) -> list[str]:
 
 def run_check(directory: Path, *only: str, prepare: str = "") -> subprocess.CompletedProcess[str]:
     """Run the check. `prepare` is a line of Python that its processes with torch run first."""
-    environment = clean_environment(**NO_GPUS)
+    environment = clean_environment(**NO_GPUS, HF_HUB_OFFLINE="1", USE_HUB_KERNELS="NO")  # no real GPU
     if prepare:
         (directory / "sitecustomize.py").write_text(f"import sys\nif 'heturun.preload' in sys.orig_argv: {prepare}\n")
         environment["PYTHONPATH"] = f"{directory}{os.pathsep}{ROOT}"

@@ -24,10 +24,9 @@ from pipeline.placement import Device, Placement
 from pipeline.selfcheck.scenarios import MICROBATCHES, SCENARIOS
 
 MAX_LAUNCHES = 3  # a fault that hangs every scenario would otherwise cost a timeout for each
-# No downloads, and no progress bars in the output that a failure shows.
+# No progress bars in the output that a failure shows. The Hub stays reachable, for the kernels of `QuantisedSft`.
 VARIABLES = (
-    "HF_HUB_OFFLINE=1",
-    "USE_HUB_KERNELS=NO",
+    "HF_HUB_DISABLE_TELEMETRY=1",
     "HF_HUB_DISABLE_PROGRESS_BARS=1",
     "HF_DATASETS_DISABLE_PROGRESS_BARS=1",
 )

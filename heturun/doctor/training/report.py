@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from heturun.compare.runner import last_line
+from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.placement import Device
 from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
 
@@ -84,7 +85,8 @@ class Report:
         scenario = SCENARIOS[name]
         if "reference_error" in message:
             self._keep_output(scenario.help)
-            self.add_scenario(NOT_TRIED, name, f"it fails without heturun too: {message['reference_error']}")
+            error = message["reference_error"]
+            self.add_scenario(FAILED, name, f"it fails without heturun too: {missing_compiler(error) or error}")
             return
         layout = scenario.layout(self._devices)
         difference = message["difference"]

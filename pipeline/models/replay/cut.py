@@ -21,7 +21,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import enter_training_mode, saved_modes
-from pipeline.models.quantised import prepare_for_training
+from pipeline.models.quantised import prepare_for_training, warn_if_mostly_unquantised
 from pipeline.models.replay.batch import BatchFormat, Loss, check_loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import check_copy_is_private, check_cut
@@ -147,6 +147,7 @@ def cut(
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example)
     loss = loss or default_loss
     prepare_for_training(model)
+    warn_if_mostly_unquantised(model)
     if options.split:
         check_is_cuttable(model)
     else:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.core.host_data import is_host_data
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
@@ -194,6 +195,8 @@ def explained(what: str, remedy: str) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:
+        if problem := missing_compiler(error):  # no fault of the model
+            raise UserError(problem) from error
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         place = users_line(traceback.extract_tb(error.__traceback__))
         raise UserError(f"{what} ({reason:.200}, at {place}); {remedy}") from error

@@ -121,13 +121,19 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
     fewest = max(settings.num_microbatches, _fewest(settings, workers))
     most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
     most = min(most, _most(settings, task, most))
+    first = min(most, max(fewest, workers))
+    # On a GPU, short samples may take longer in several small matrix products than the bubble does.
+    if device == "cuda" and not schedule_of(settings.pipeline).delayed and not depends_on_batch(task):
+        first = 1
     strategy = strategy_of(settings)
     count = fastest_count(
         batch,
-        range(min(most, max(fewest, workers)), most + 1),
+        range(first, most + 1),
         steps=lambda count: replace(strategy, microbatches=count).steps(workers),
         overhead=overhead_samples(task.model, device),
     )
+    if count < min(most, workers):
+        return count, "since smaller ones would cost more time than they save"
     return count, f"to keep {workers} stages busy"
 
 

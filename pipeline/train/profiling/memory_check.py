@@ -38,7 +38,10 @@ logger = get_logger(__name__)
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 SHAPE_ESTIMATE_ERROR = 0.15  # shapes may overestimate by this fraction
-REMEDY = "take more stages, another --partition, more --microbatches, --recompute or a smaller --batch-size"
+REMEDY = (
+    "take more stages (--placement auto makes one of each device), another --partition, more --microbatches, "
+    "--recompute or a smaller --batch-size"
+)
 
 
 class KnownMemory(NamedTuple):

@@ -13,6 +13,7 @@ import heturun
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ValidationSampler
 from pipeline.planning.microbatch_count import fitting_count
+from pipeline.train.choices.microbatches import _for_speed
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import llama, train_threads
 
@@ -149,6 +150,21 @@ def test_two_stages_get_enough_to_overlap(make, batch_size, count):
     with logged_lines() as lines:
         train_threads(*make(), stages=2, batch_size=batch_size)
     assert any(line.startswith(f"{count} micro-batches a batch, to keep 2 stages busy") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("middle", "options", "count"),
+    [((), {}, 1), ((nn.BatchNorm1d(8),), {}, 4), ((), {"pipeline": "pipedream"}, 4)],
+    ids=["flushed", "BatchNorm", "not flushed"],
+)
+def test_on_gpus_short_samples_may_stay_in_one_micro_batch(monkeypatch, middle, options, count):
+    def as_on_gpus(settings, task, *, workers, device):
+        return _for_speed(settings, task, workers=workers, device="cuda")
+
+    monkeypatch.setattr("pipeline.train.choices.microbatches._for_speed", as_on_gpus)
+    with logged_lines() as lines:
+        train_threads(small(*middle), pairs(8), stages=2, batch_size=8, **options)
+    assert any(line.startswith(f"{count} micro-batch") for line in lines), lines
 
 
 def test_the_loss_is_chunked_only_if_the_smallest_micro_batches_do_not_fit(limit_memory, capfd):

@@ -18,9 +18,10 @@ from pipeline.checkpointing import dcp
 from pipeline.errors import UserError
 from pipeline.models import stand_ins
 from pipeline.models.layered import build_blocks
-from pipeline.models.quantised import scale_bytes
+from pipeline.models.quantised import scale_bytes, warn_if_mostly_unquantised
 from pipeline.models.replay.units import copy_modules
 from tests.conftest import thorough
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.qlora_script import (
     RATE,
     ROWS,
@@ -261,3 +262,15 @@ def test_an_initialisation_that_changes_the_base_is_refused():
         model = peft.get_peft_model(on_meta(), peft.LoraConfig(**LORA, init_lora_weights="pissa"))
     with pytest.raises(UserError, match="changes the base weight; build this model with its weights"):
         heturun.fit(model, ROWS, init="base", **SGD)
+
+
+@pytest.mark.parametrize(("experts", "warnings"), [(8, 1), (0, 0)])
+def test_fused_experts_that_stay_unquantised_get_a_warning(experts, warnings):
+    sizes = {"vocab_size": 999, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = hf.MixtralConfig(num_local_experts=experts, **sizes) if experts else hf.LlamaConfig(**sizes)
+    with torch.device("meta"):
+        model = heturun.quantize(hf.AutoModelForCausalLM.from_config(config), quantisation("nf4"))
+    with logged_lines() as lines:
+        warn_if_mostly_unquantised(model.requires_grad_(False))
+    assert sum("not quantised, such as model.layers.0.mlp.experts" in line for line in lines) == len(lines) == warnings

@@ -1,0 +1,78 @@
+"""What the libraries do only on GPUs, imitated: kernels that follow the mode, Triton's compiler, cuDNN and NCCL."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+
+import pytest
+import torch
+from torch import nn
+
+from heturun.doctor.training.report import Report
+from pipeline.api.generation import Generation
+from pipeline.api.options import resolve_options
+from pipeline.core.gpu_setup_errors import starting_nccl
+from pipeline.errors import UserError
+from pipeline.models.replay.trial import explained
+from pipeline.placement import cpu
+from pipeline.selfcheck.scenarios import RESULT_MARK
+
+NO_GCC = RuntimeError("Failed to find C compiler. Please specify via CC environment variable")
+NO_HEADERS = subprocess.CalledProcessError(1, ["/usr/bin/gcc", "/tmp/tmp1/cuda_utils.c", "-O3", "-shared"])
+
+
+class Kernelised(nn.Sequential):
+    """As a model of transformers with the Hub's kernels."""
+
+    def train(self, mode=True):
+        self.has_training_kernels = mode
+        return super().train(mode)
+
+    def generate(self):
+        return self.has_training_kernels
+
+
+def test_generate_gives_back_the_kernels_for_training_and_the_modes_of_the_parts():
+    model = Kernelised(nn.Linear(1, 1), nn.Dropout()).train()
+    model._use_kernels = True
+    model[1].eval()
+    assert Generation(model)((), {}) is False
+    assert (model.has_training_kernels, model[0].training, model[1].training) == (True, True, False)
+
+
+@pytest.mark.parametrize("error", [NO_GCC, NO_HEADERS], ids=["compiler", "headers"])
+def test_a_missing_compiler_is_not_blamed_on_the_model(error):
+    with pytest.raises(UserError, match=r"^Triton's .* apt install gcc python3-dev$"), explained("no trace", "remedy"):
+        raise error
+
+
+def test_the_doctor_fails_if_a_reference_cannot_run(capsys):
+    report = Report([cpu(0)])
+    report.read(RESULT_MARK + json.dumps({"scenario": "trainer", "difference": 0.0}) + "\n")
+    assert report.has_passed
+    report.read(RESULT_MARK + json.dumps({"scenario": "sft", "reference_error": str(NO_GCC)}) + "\n")
+    assert not report.has_passed
+    assert "apt install gcc" in capsys.readouterr().out
+
+
+def test_nccl_that_cannot_start_gets_its_remedy_and_a_lost_peer_does_not():
+    with pytest.raises(UserError, match=r"/dev/shm/nccl-x.*--shm-size"), starting_nccl():
+        raise RuntimeError("NCCL error: unhandled system error\nError while creating segment /dev/shm/nccl-x")
+    with pytest.raises(RuntimeError, match="ncclRemoteError"), starting_nccl():
+        raise RuntimeError("ncclRemoteError: a remote process has exited")
+
+
+@pytest.mark.parametrize(
+    ("of_script", "flags", "expected"), [(False, "", "off"), (True, "", "on"), (False, "--cudnn-benchmark on", "on")]
+)
+def test_cudnns_benchmark_follows_an_unchanged_script(tmp_path, monkeypatch, of_script, flags, expected):
+    pytest.importorskip("accelerate")
+    transformers = pytest.importorskip("transformers", minversion="5.15")
+    from pipeline.api.hf_trainer import checks
+
+    monkeypatch.setattr(checks, "is_trainer_program", lambda: True)
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", of_script)
+    monkeypatch.setenv("HETURUN_ARGS", flags)
+    args = transformers.TrainingArguments(str(tmp_path), use_cpu=True)
+    assert resolve_options(checks.options_of(args), []).settings.cudnn_benchmark == expected
