@@ -148,7 +148,7 @@ def averages_weights(folder):
     trainer = build(transformers.Trainer, folder, callbacks=[Average(), Norm()])
     result = results(trainer)
     trainer.accelerator.wait_for_everyone()
-    return result | seen | {"norms": list(map(float, (folder / "norms").read_text().split()))}
+    return result | dict(seen) | {"norms": list(map(float, (folder / "norms").read_text().split()))}
 
 
 def has_own_plumbing(folder):
@@ -191,8 +191,8 @@ def _of_trl(folder, kind, config, rows, names, **more):
     values = {"optim": "sgd", "learning_rate": 0.1, "max_steps": 2, "logging_steps": 1, "save_strategy": "no"}
     args = config(str(folder), per_device_train_batch_size=4, use_cpu=True, bf16=False, disable_tqdm=True, **values)
     data = Dataset.from_list(rows)
-    trainer = kind(llama(), args=args, train_dataset=data, processing_class=tokenizer(), **more)
-    return results(trainer, *names) | {"eval_loss": trainer.evaluate(data)["eval_loss"]}
+    trainer = kind(llama(), args=args, train_dataset=data, eval_dataset=data, processing_class=tokenizer(), **more)
+    return results(trainer, *names) | {"eval_loss": trainer.evaluate()["eval_loss"]}
 
 
 def orpo(folder):

@@ -103,7 +103,7 @@ class CheckpointMixin(TrainerBase):
         """Adopt the main rank's `output_dir` if each rank has made up its own, as from the time of day."""
         if self._attempt is not None:  # under --replan each host may have its own
             return
-        main_path = self._running.peers.of_main(os.path.abspath(self.args.output_dir))
+        main_path = self._running.peers.of_main(os.fspath(self.args.output_dir))
         if os.path.isdir(main_path) and os.path.realpath(main_path) != os.path.realpath(self.args.output_dir):
             logger.info(f"rank {self._world.rank} saves to the main rank's {main_path}, not {self.args.output_dir}")
             self.args.output_dir = main_path

@@ -73,8 +73,12 @@ class WeightsOnDemand(TorchFunctionMode):
         name = function_name(function)
         if name == "device" and isinstance(args[0], Released) and args[0]._stage_device is not None:
             return args[0]._stage_device  # what is moved to the meta device loses its values
-        if name == "is_meta" and not str(sys._getframe(1).f_globals.get("__name__")).startswith(_LIBRARIES):
-            self._may_fetch = False  # this callback was written for a split model
+        if name == "is_meta":
+            caller = sys._getframe(1)
+            if caller.f_code.co_name == "_load_from_state_dict" and isinstance(args[0], Released):
+                return False  # torch would warn of a write that the weight's owner makes
+            if not str(caller.f_globals.get("__name__")).startswith(_LIBRARIES):
+                self._may_fetch = False  # this callback was written for a split model
         if self._may_fetch and not self._has_fetched and name not in _WITHOUT_VALUES:
             read = tensors_in((args[1:] if writes_in_place(function) else args, kwargs))
             if any(id(tensor) in self._state_ids for tensor in read):
