@@ -31,10 +31,12 @@ class Habits(NamedTuple):
     Attributes:
         divides: it divides something by it, into a whole number such as a batch size.
         meets: it reads it, and has a barrier or a process group of its own, which may depend on it.
+        guards: one of those stands in an `if` that asks for it.
     """
 
     divides: bool = False
     meets: bool = False
+    guards: bool = False
 
 
 def count_pipelines_as_world(program: Program) -> None:
@@ -60,7 +62,7 @@ def count_pipelines_as_world(program: Program) -> None:
 def _explain(name: str, habits: Habits, size: int) -> None:
     if not habits.divides:
         logger.info(f"WORLD_SIZE counts all {size} workers, not the pipelines, since {name} has barriers or a group")
-    elif size == 1:
+    elif size == 1 and habits.guards:
         logger.warning(
             f"warning: WORLD_SIZE is 1, the number of pipelines, since {name} divides by it; a barrier that only runs "
             "if it is larger is skipped, so call that without the condition"
@@ -83,7 +85,7 @@ def habits_of(source: str | bytes) -> Habits:
     """Return the habits of a script; none if it cannot be parsed, which Python reports when it runs.
 
     >>> habits_of("n = int(os.environ['WORLD_SIZE']); steps = 16 // n")
-    Habits(divides=True, meets=False)
+    Habits(divides=True, meets=False, guards=False)
     """
     try:
         tree = ast.parse(source)
@@ -97,11 +99,16 @@ def habits_of(source: str | bytes) -> Habits:
             variables |= {_name_of(part) for target in node.targets for part in ast.walk(target)} - {"", "self"}
         elif isinstance(node, ast.AnnAssign) and node.value and _has_world_size(node.value, variables):
             variables.add(_name_of(node.target))
-    called = {_name_of(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)}
+    conditions = [node for node in ast.walk(tree) if isinstance(node, ast.If) and _has_world_size(node.test, variables)]
     return Habits(
         divides=any(_has_world_size(divisor, variables) for divisor in _whole_divisors(tree)),
-        meets=bool(called & _MEETINGS),
+        meets=_has_meeting(tree),
+        guards=any(map(_has_meeting, conditions)),
     )
+
+
+def _has_meeting(tree: ast.AST) -> bool:
+    return any(isinstance(node, ast.Call) and _name_of(node.func) in _MEETINGS for node in ast.walk(tree))
 
 
 def _whole_divisors(tree: ast.AST) -> Iterator[ast.expr]:

@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import transformers
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn import functional as F
 
@@ -152,7 +152,7 @@ def averages_weights(folder):
 
 
 def has_own_plumbing(folder):
-    """As sentence-transformers: a collator with attributes, DDP's settings, and overrides that do not run."""
+    """As sentence-transformers: a collator with attributes, DDP's settings, its own files, an unused override."""
 
     class Collator:
         columns = ("x", "labels")
@@ -164,6 +164,11 @@ def has_own_plumbing(folder):
         def get_train_dataloader(self):
             self.data_collator.columns += self.data_collator.columns[:1]
             return super().get_train_dataloader()
+
+        def _save(self, output_dir=None, state_dict=None):
+            os.makedirs(output_dir, exist_ok=True)
+            weights = {name: weight.clone() for name, weight in self.model.state_dict().items()}
+            save_file(weights, Path(output_dir, "model.safetensors"))
 
         def _load_best_model(self):
             raise NotImplementedError

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -47,8 +48,10 @@ class CheckpointMixin(TrainerBase):
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Let every caller wait for the files; earlier versions of transformers call `_save` on the main rank only."""
         saves_before = self._saves
-        super().save_model(output_dir, _internal_call)
         is_inherited = type(self)._save is CheckpointMixin._save  # an override may rely on being the only writer
+        may_read_weights = self._is_started and not is_inherited
+        with self._running.state.weights_on_demand() if may_read_weights else nullcontext():
+            super().save_model(output_dir, _internal_call)
         if self._saves == saves_before and is_inherited and (self._is_started or self._has_replaced_model):
             self._save(output_dir)
 

@@ -194,8 +194,9 @@ class ModelMethods:
         options.pop("is_main_process", None)
         given = [name for name, value in options.items() if value is not None and name != "safe_serialization"]
         if not self._state.is_whole:
-            if given:
-                raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
+            refused = [name for name in given if not self._export_honours(name, options[name])]
+            if refused:
+                raise UserError(f"save_pretrained({refused[0]}=) of a model that is split into stages; leave it out")
             with self._call():
                 self._loop.export(directory, processing_class=False)
             self._saving.has_saved = True
@@ -203,6 +204,12 @@ class ModelMethods:
             self._saving.save_pretrained(self._loop.model, save, *args, **kwargs)
         else:  # the same files as while it is split
             self._saving.export(self._loop.model, Path(directory))
+
+    def _export_honours(self, option: str, value: Any) -> bool:
+        """Whether an export loads as the files would that `save_pretrained` writes with this option."""
+        if option == "selected_adapters":
+            return set(value) == set(getattr(self._loop.model, "peft_config", ()))
+        return option == "max_shard_size"
 
     # --- the script's barriers
 

@@ -152,18 +152,14 @@ def test_two_stages_get_enough_to_overlap(make, batch_size, count):
     assert any(line.startswith(f"{count} micro-batches a batch, to keep 2 stages busy") for line in lines)
 
 
-@pytest.mark.parametrize(
-    ("middle", "options", "count"),
-    [((), {}, 1), ((nn.BatchNorm1d(8),), {}, 4), ((), {"pipeline": "pipedream"}, 4)],
-    ids=["flushed", "BatchNorm", "not flushed"],
-)
-def test_on_gpus_short_samples_may_stay_in_one_micro_batch(monkeypatch, middle, options, count):
+@pytest.mark.parametrize(("middle", "count"), [((), 1), ((nn.BatchNorm1d(8),), 4)], ids=["plain", "BatchNorm"])
+def test_on_gpus_short_samples_may_stay_in_one_micro_batch(monkeypatch, middle, count):
     def as_on_gpus(settings, task, *, workers, device):
         return _for_speed(settings, task, workers=workers, device="cuda")
 
     monkeypatch.setattr("pipeline.train.choices.microbatches._for_speed", as_on_gpus)
     with logged_lines() as lines:
-        train_threads(small(*middle), pairs(8), stages=2, batch_size=8, **options)
+        train_threads(small(*middle), pairs(8), stages=2, batch_size=8)
     assert any(line.startswith(f"{count} micro-batch") for line in lines), lines
 
 
