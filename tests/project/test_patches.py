@@ -23,6 +23,7 @@ FUNCTION_MAKERS = ("partial", "partialmethod", "MethodType", "property", "static
 NO_PATCHES = {
     # of heturun's own objects
     "api/hf_trainer/batches.py": "*",
+    "api/hf_trainer/checks.py": "*",
     "api/hf_trainer/evaluation_steps.py": "*",
     "api/hf_trainer/forward_passes.py": "*",
     "api/hf_trainer/loss_mean.py": "change_trained",
