@@ -30,6 +30,7 @@ from pipeline.errors import PeerOverdue
 from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.loading.sampler import TrainSampler
 from pipeline.placement import Place
+from pipeline.simulation.events.checked_averages import Averages, CheckedCommunicator
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator, VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.nccl import VirtualNccl
@@ -173,7 +174,7 @@ class JobRun:
                 "seed": job.seed,
                 "wait": "adaptive" if sync.timing == "blocking" else "hidden",
                 "heartbeat_timeout_s": 0.5,
-                "hosts": tuple(("host",) * job.pipelines for _ in range(job.stages)),
+                "hosts": (job.pipeline_hosts,) * job.stages,
                 "servers": servers,
                 "server_replicas": job.server_replicas,
                 "depths": depths if len(set(depths)) > 1 else (),
@@ -196,6 +197,7 @@ class JobRun:
         self.segments = Segments(
             step_schedule=step_schedule, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
         )
+        self._averages: defaultdict[int, Averages] = defaultdict(dict)  # by section
         self.links = self._make_links()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
         self.coordinator = self._make_coordinator()
@@ -228,11 +230,14 @@ class JobRun:
         return Pipe(self.engine, self._delay_s)
 
     def _make_worker(self, pipeline: int, stage: int, pipe: Pipe, incarnation: int) -> VirtualWorker:
-        return VirtualWorker(self, Place(pipeline, stage, "host"), pipe, incarnation)
+        return VirtualWorker(self, Place(pipeline, stage, self.job.pipeline_hosts[pipeline]), pipe, incarnation)
 
     def make_communicator(self, machine: Machine, place: Place, address: str) -> VirtualCommunicator:
         """Create a peer-to-peer communicator of a new worker; `place.stage` is the number of its section."""
-        return VirtualCommunicator(self.links, machine, place.pipeline, address, timeout_s=self.job.timeout_s)
+        averages = self._averages[place.stage]
+        p2p = CheckedCommunicator(self.links, machine, place.pipeline, address, averages, timeout_s=self.job.timeout_s)
+        p2p.hosts = self.job.pipeline_hosts
+        return p2p
 
     def _delay_s(self) -> float:
         return self.job.delay_s * (draw(self.job.seed, self.engine.count) % 1000) / 1000

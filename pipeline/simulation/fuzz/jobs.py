@@ -10,6 +10,7 @@ The invariants:
 - The stages of a pipeline end each segment at the same batch.
 - All workers agree on where a segment has ended early, and the last checkpoint is written.
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
+- An average gives all members the same bits, of the mean of their vectors; a broken one changes no slice of them.
 - Replicas that share gradients do not drift apart.
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
 - Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
@@ -18,7 +19,8 @@ The invariants:
 
 Jobs with checkpoints have segments that end early, and pipelines that leave after a signal. A third of the jobs have
 blocking sends, and most of those mix over NCCL, whose rules are checked too (`ordered_transport.py`). A
-quarter have unequal pipelines, whose replicas are checked by section.
+quarter have unequal pipelines, whose replicas are checked by section. Most have several hosts, whose replicas combine
+before they send.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ from pipeline.sync.protocol import BaseSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
-ONE_ELEMENT = 8  # bytes: half of the jobs average their weights in slices of this size
+ONE_ELEMENT = 8  # bytes: half of the jobs average their weights in slices of this size, and on a thread
+HOST_PATTERNS = ("a", "ab", "aab", "abb", "aabb", "aaab", "aabc", "abcab")
 SERVERS = 3  # in jobs with replicated shards
 LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
 SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
@@ -190,6 +193,9 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
     faults = (*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count)))
     if draw(seed, 14) % 2:
         case = case.but(min_slice_bytes=ONE_ELEMENT)
+    case = case.but(host_pattern=HOST_PATTERNS[draw(seed, 21) % len(HOST_PATTERNS)])
+    if case.job.schedule == "1f1b" and case.sync in SYNCS and not unequal and draw(seed, 22) % 2:
+        case = case.but(schedule="2bw", microbatches=4)  # whole batches run beside a blocking round
     if case.job.checkpoint_every is not None:
         case = case.but(interruptible=True)
         faults += tuple(_interrupt(case.job, number) for number in range(draw(seed, 12) % 4))
@@ -454,7 +460,7 @@ def smaller(case: Case) -> Iterator[Case]:
         yield case.but(pipelines=len(fewer), partitions=fewer, stages=max(map(len, fewer)))
     usual = Case.of()
     options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
-    for name in (*options, "replica_transport", "ordered", "interruptible", "min_slice_bytes"):
+    for name in (*options, "replica_transport", "ordered", "interruptible", "min_slice_bytes", "host_pattern"):
         if name in overrides:
             yield case.but(**{name: DEFAULTS.get(name, getattr(usual.job, name))})
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):

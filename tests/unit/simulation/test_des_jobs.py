@@ -16,6 +16,7 @@ from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 from pipeline.replicas.mixers import DirectMixer, Mixer
+from pipeline.replicas.p2p import allreduce
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.simulation.events.spec import COORDINATOR
@@ -146,12 +147,33 @@ def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     case = random_case(seed)
     faults = tuple(fault for fault in case.job.faults if fault.pipeline != COORDINATOR)
     as_found = {"ordered": False, "replica_transport": "tcp", "interruptible": False, "min_slice_bytes": 1 << 20}
+    as_found["host_pattern"] = "a"
     assert not first_violation(case.but(**as_found, faults=faults))
 
 
 @pytest.mark.parametrize("seed", [52002838, 52003125, 52003581, 52003853, 52003936])
 def test_seeds_whose_segments_once_ended_inside_an_update_pass(seed: int) -> None:
     assert not first_violation(random_case(seed))
+
+
+SLICED_ON_TWO_HOSTS = {"pipelines": 4, "host_pattern": "aaab", "min_slice_bytes": 8, "delay_s": 0.001, "samples": 64}
+
+
+@pytest.mark.parametrize("sync", ["local-sgd", "preduce"])
+def test_losing_a_hosts_sender_breaks_a_round_and_no_invariant(sync: str) -> None:
+    def has_broken_round(case: Case) -> bool:
+        assert not first_violation(case)
+        workers = JobRun(case.job).run(LONGEST_S).workers.values()
+        return any(worker.elastic_group.stats.now().broken for worker in workers)
+
+    deaths = (Fault(milliseconds / 1000, "killed", 2, 0, float("inf")) for milliseconds in range(20, 60, 3))
+    assert any(has_broken_round(Case.of(sync=sync, faults=(death,), **SLICED_ON_TWO_HOSTS)) for death in deaths)
+
+
+def test_the_fuzzer_notices_hosts_that_are_not_weighted_by_their_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    mean_of = allreduce.mean_of
+    monkeypatch.setattr(allreduce, "mean_of", lambda parts, result, divisor: mean_of(parts, result))
+    assert "gave no mean" in first_violation(Case.of(sync="local-sgd", **SLICED_ON_TWO_HOSTS))
 
 
 @pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
