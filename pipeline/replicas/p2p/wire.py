@@ -3,8 +3,8 @@
     handshake of `pipeline.cluster.channel` ──► `Hello` and its acknowledgement, both encrypted ──► messages
 
 A message is a frame's header or its payload. The receiver always knows its length, so lengths are not sent, and a
-changed byte cannot make it wait for more. An encrypted message is a sequence of AES-GCM records, and no byte of a
-record reaches the receiver's buffer before its tag is verified.
+changed byte cannot make it wait for more. An encrypted message is a sequence of AES-GCM records. They are decrypted
+straight into the receiver's buffer, which is handed on only once the tags of all of them are verified.
 """
 
 from __future__ import annotations
@@ -84,6 +84,18 @@ class Wire:
                 view = view[count:]
 
 
+class _RecordBuffer:
+    """The memory of one record at a time; it grows to the largest so far."""
+
+    def __init__(self) -> None:
+        self._memory = View(bytearray())
+
+    def for_plaintext(self, nbytes: int) -> View:
+        if len(self._memory) < nbytes + TAG_BYTES:
+            self._memory = View(bytearray(nbytes + TAG_BYTES))
+        return self._memory[: nbytes + TAG_BYTES]
+
+
 class EncryptedWire(Wire):
     """A connection with one key per direction; a record that fails authentication raises `RecordRejected`."""
 
@@ -93,15 +105,19 @@ class EncryptedWire(Wire):
         server = Cipher(keys.server, algorithm=AESGCM)
         self._sends = client if is_client else server
         self._receives = server if is_client else client
+        self._outgoing = _RecordBuffer()
+        self._incoming = _RecordBuffer()
 
     @override
     def send(self, head: bytes, payload: Sequence[View | bytes]) -> int:
-        first = self._sends.encrypt(head)
-        records = map(self._sends.encrypt, _records(payload))
-        total = super().send(first, [next(records, b"")])
-        for record in records:
-            total += super().send(record, ())
-        return total
+        unsent = self._sends.encrypt(head)  # it leaves together with the first record
+        total = 0
+        for plaintext in _records(payload):
+            record = self._outgoing.for_plaintext(len(plaintext))
+            self._sends.encrypt_into(plaintext, record)
+            total += super().send(unsent, [record])
+            unsent = b""
+        return total + super().send(unsent, ())
 
     @override
     def send_without_waiting(self, head: bytes) -> None:
@@ -109,13 +125,12 @@ class EncryptedWire(Wire):
 
     @override
     def receive_into(self, view: View) -> None:
-        buffer = View(bytearray(min(len(view), RECORD_BYTES) + TAG_BYTES))
         for start in range(0, len(view), RECORD_BYTES):
             target = view[start : start + RECORD_BYTES]
-            record = buffer[: len(target) + TAG_BYTES]
+            record = self._incoming.for_plaintext(len(target))
             super().receive_into(record)
             try:
-                target[:] = self._receives.decrypt(record)
+                self._receives.decrypt_into(record, target)
             except ValueError as error:
                 logger.warning(f"warning: closing the connection to a replica or server: {error}")
                 raise RecordRejected(str(error)) from None
@@ -147,17 +162,16 @@ def leaves_host(sock: socket.socket) -> bool:
     """Whether the other end of a connection is on another host."""
     if sock.family == socket.AF_UNIX:  # the relay's gateway, which encrypts whatever it forwards
         return False
-    own = plain_address(sock.getsockname()[0])
+    local = plain_address(sock.getsockname()[0])
     peer = plain_address(sock.getpeername()[0])
-    return peer != own and not ipaddress.ip_address(peer).is_loopback
+    return peer != local and not ipaddress.ip_address(peer).is_loopback
 
 
 def _records(pieces: Iterable[View | bytes]) -> Iterator[View | bytes]:
     """Cut the concatenation of the pieces into records; only a record that spans pieces is copied."""
     parts: list[View] = []
     room = RECORD_BYTES
-    for each in pieces:
-        piece = View(each)
+    for piece in map(View, pieces):
         while len(piece) >= room:
             yield b"".join([*parts, piece[:room]]) if parts else piece[:room]
             parts = []
