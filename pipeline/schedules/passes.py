@@ -22,9 +22,9 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 
 ALWAYS = repeat(True)
 _BESIDE_A_ROUND = frozenset(
-    {Op.LOAD, Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS, Op.RECV_TIED_WEIGHT, Op.RECV_NORM}
-    | {op for op in Op if op.traits.hop or op.traits.is_exchange}
+    {Op.LOAD, Op.RECV_TIED_WEIGHT, Op.RECV_NORM} | {op for op in Op if op.traits.hop or op.traits.is_exchange}
 )
+_PASSES = frozenset({Op.FORWARD, Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS})
 
 
 def with_updates(order: Iterable[Action], ends_update: Callable[[int], bool], *, stages: int = 1) -> Program:
@@ -79,16 +79,19 @@ def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first
 def with_late_rounds(order: Iterable[Action]) -> Program:
     """Wait for each round of mixing only before the first action that needs the newest weights.
 
-    Transfers, loads and backwards do not need them, nor do forwards that use a kept version, as under 2BW:
+    Transfers and loads do not need them, nor do the batches that use a kept version, as under 2BW:
 
         U5 W5 X5 RA9 L9 F9           ->  U5 W5 X5 RA9 L9 C9 F9
         K5 U5 W5 X5 F6 B6 K7 U7      ->  K5 U5 W5 X5 F6 B6 C7 K7 U7
+
+    Under PipeDream a backward precedes the next forward only while the pipeline drains. It waits too, since its
+    gradients take the memory of the mean.
     """
     unfinished: Action | None = None
     keeps_version = False
     for action in order:
         op = action.op
-        if unfinished is not None and op not in _BESIDE_A_ROUND and not (op is Op.FORWARD and keeps_version):
+        if unfinished is not None and op not in _BESIDE_A_ROUND and not (keeps_version and op in _PASSES):
             yield Action(Op.PACE, action.microbatch)
             unfinished = None
         yield action

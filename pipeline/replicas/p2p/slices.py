@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import cached_property
 from math import ceil
 
 import torch
@@ -51,17 +52,25 @@ class SlicedVector:
         overwrites: the mean replaces x, which holds garbage if the round fails.
 
     Attributes:
-        result: the mean, once every slice has been written and the vector is closed.
-        inputs, outputs: the slices of x and of `result`.
+        inputs: the slices of x.
     """
 
     def __init__(self, x: Tensor, memory: BufferPool, *, count: int = 1, overwrites: bool = False) -> None:
         self.x = x
         self._memory = memory
+        self._count = count
         self.overwrites = overwrites
-        self.result = x.detach() if overwrites else self._new_result()
         self.inputs = _split(x.detach(), count)
-        self.outputs = _split(self.result, count)
+
+    @cached_property
+    def result(self) -> Tensor:
+        """The mean, once every slice has been written and the vector is closed. It takes no memory before its use."""
+        return self.x.detach() if self.overwrites else self._new_result()
+
+    @cached_property
+    def outputs(self) -> Sequence[Tensor]:
+        """The slices of `result`."""
+        return _split(self.result, self._count)
 
     def _new_result(self) -> Tensor:
         return self._memory.like(self.x)
@@ -82,7 +91,7 @@ class SlicedVector:
     def buffer(self, number: int) -> Tensor:
         """Return host memory for a slice's mean. It is no part of x, since a broken round may write to it late."""
         if self.overwrites:
-            return self._memory.like(self.outputs[number])
+            return self._memory.like(self.inputs[number])
         return self.outputs[number]
 
     def write(self, number: int, mean: Tensor) -> None:
@@ -95,7 +104,7 @@ class SlicedVector:
 
 
 class SlicedGpuVector(SlicedVector):
-    """A vector on a GPU. Its copies wait only for the work that was queued when it was created."""
+    """A vector on a GPU. Its copies to the host wait only for the work that was queued when it was created."""
 
     def __init__(
         self, x: Tensor, memory: BufferPool, copier: HostCopier, *, count: int = 1, overwrites: bool = False
@@ -106,14 +115,15 @@ class SlicedGpuVector(SlicedVector):
         self._to_host = copier.stream(x.device, "out")
         self._to_gpu = copier.stream(x.device, "in")
         self._to_host.wait_stream(self._compute)
-        self._to_gpu.wait_stream(self._compute)  # the memory of `result` may be in use until then
         self._batches = deque(_batches(self.inputs))
         self._downloads: deque[Download] = deque()
         self._arrived: deque[Tensor] = deque()
 
     @override
     def _new_result(self) -> Tensor:
-        return torch.empty_like(self.x)
+        result = torch.empty_like(self.x)
+        self._to_gpu.wait_stream(self._compute)  # its memory may be in use until then
+        return result
 
     @override
     def prefetch(self) -> None:
@@ -133,12 +143,13 @@ class SlicedGpuVector(SlicedVector):
 
     @override
     def buffer(self, number: int) -> Tensor:
-        return self._memory.like(self.outputs[number])
+        return self._memory.like(self.inputs[number])
 
     @override
     def write(self, number: int, mean: Tensor) -> None:
+        target = self.outputs[number]  # allocated for the compute stream
         with torch.cuda.stream(self._to_gpu):
-            self.outputs[number].copy_(mean, non_blocking=True)
+            target.copy_(mean, non_blocking=True)
 
     @override
     def close(self) -> None:

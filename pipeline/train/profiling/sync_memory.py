@@ -11,6 +11,7 @@ from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.carrier import mixes_on_device
+from pipeline.schedules.orders import schedule_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
@@ -18,6 +19,7 @@ from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCH
 
 RING_NEIGHBOURS = 2  # the footprints in the registry are those of a ring
 NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
+MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 ROUND_VECTORS = 4  # copies of a fragment while its round runs
 OUTCOME_VECTORS = 3  # and from then until it is applied
@@ -47,6 +49,8 @@ def sync_footprint(
         footprint = IN_PLACE
     if name == "local_sgd" and settings.team > 1:
         footprint = AVERAGING
+    if footprint == IN_PLACE and schedule_of(settings.pipeline).delayed:
+        footprint = footprint.plus(MEAN_BESIDE_A_BATCH, 1)
 
     averaged_moments = moments if settings.sync_momentum == "average" else 0
     if name in GOSSIPING:

@@ -28,6 +28,7 @@ from pipeline.replicas.p2p import routes
 from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.schedules.passes import with_late_rounds
+from pipeline.settings import Settings
 from pipeline.stage import executor
 from pipeline.sync.comm_ops import Average, ReplicaContext
 from pipeline.sync.model_averaging import outer_optimizers
@@ -36,6 +37,7 @@ from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimise
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.protocol import begin_anew
 from pipeline.train.loop import build_replicas
+from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.helpers.pipeline_harness import Job
 from tests.helpers.tiny_task import even_cut
 from tests.unit.replicas.test_group_mean_mixer import MATCHED, trained
@@ -192,6 +194,13 @@ def test_hosts_count_by_their_members_and_send_the_weights_once(hosts: str, shar
         assert sent == pytest.approx(4 * size * 2 * (num_hosts - 1) / num_hosts, rel=0.002)
 
 
+@pytest.mark.parametrize("sync", ["preduce", "local_sgd"])
+def test_the_memory_estimate_counts_a_mean_that_arrives_during_a_batch(sync: str) -> None:
+    flushed = sync_footprint(Settings(sync=sync, pipeline="1f1b"), 4, moments=1, on_gpu=True)
+    delayed = sync_footprint(Settings(sync=sync, pipeline="2bw"), 4, moments=1, on_gpu=True)
+    assert delayed == flushed._replace(kept=flushed.kept + 1)
+
+
 def test_the_next_slice_is_combined_while_one_is_still_being_sent() -> None:
     xs = random_models((0, 1), 55_001)
     has_read_second = threading.Event()
@@ -230,7 +239,7 @@ def test_rounds_beside_the_computation_change_no_weight(tmp_path: Path, schedule
     ("program", "expected"),
     [
         ("U5 W5 X5 RA9 L9 F9 SA9 B6", "U5 W5 X5 RA9 L9 C9 F9 SA9 B6"),
-        ("U5 W5 X5 RG6 B6 SG6 J6 U6 W6 X6", "U5 W5 X5 RG6 B6 SG6 C6 J6 U6 W6 X6 C6"),
+        ("U5 W5 X5 RG6 B6 SG6 J6 U6 W6 X6", "U5 W5 X5 RG6 C6 B6 SG6 J6 U6 W6 X6 C6"),
         ("K5 U5 W5 X5 F6 B6 K7 U7 D7 X7 F8", "K5 U5 W5 X5 F6 B6 C7 K7 U7 D7 X7 C8 F8"),
         ("U5 W5 X5 SW5", "U5 W5 X5 C5 SW5"),
     ],
