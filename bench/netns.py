@@ -51,8 +51,8 @@ def why_not() -> str | None:
 
 
 @contextmanager
-def network(*, burst: str = BURST) -> Iterator[Callable[[str], Host]]:
-    """Create a switch; yield a function that adds a host with a link of the given `tc` rate in both directions.
+def network(*, burst: str = BURST) -> Iterator[Callable[[str | None], Host]]:
+    """Create a switch; yield a function that adds a host with a link of the given `tc` rate each way, or None.
 
     Args:
         burst: what an idle link passes at once, at no cost in time.
@@ -63,7 +63,7 @@ def network(*, burst: str = BURST) -> Iterator[Callable[[str], Host]]:
         switch.shell("ip link set switch up")
         hosts: list[Host] = []
 
-        def add_host(rate: str) -> Host:
+        def add_host(rate: str | None) -> Host:
             pid, host = _namespace(processes, f"host{len(hosts)}")
             port = f"port{len(hosts)}"
             address = f"10.0.0.{len(hosts) + 1}"
@@ -72,8 +72,9 @@ def network(*, burst: str = BURST) -> Iterator[Callable[[str], Host]]:
             host.shell(f"ip addr add {address}/24 dev cable")
             host.shell("ip link set cable up")
             host.shell(f"ip route change 10.0.0.0/24 dev cable src {address} congctl {CONGESTION}")
-            for end, name in ((switch, port), (host, "cable")):
-                end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {burst} latency {LATENCY}")
+            if rate is not None:
+                for end, name in ((switch, port), (host, "cable")):
+                    end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {burst} latency {LATENCY}")
             hosts.append(Host(address, host.enter))
             return hosts[-1]
 
