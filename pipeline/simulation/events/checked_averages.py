@@ -61,6 +61,8 @@ class CheckedCommunicator(VirtualCommunicator):
         except GroupBroken:
             assert vector.overwrites or _same_bits(vector.x, before), f"broken round {round} has changed a vector"
             raise
+        if not len(before):  # a stage without weights waits for nobody
+            return
         if observed.mean is None:
             observed.mean = vector.result.clone()
             expected = torch.stack([observed.inputs[member] for member in members]).mean(0)
