@@ -287,10 +287,10 @@ def _text_of(frames: list[bytes]) -> bytes:
 def _resolve(address: str) -> str:
     """Resolve a host name to an IP address, preferring one that is not the loopback."""
     try:
-        found = [str(entry[4][0]) for entry in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
+        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
     except OSError as error:
         raise UserError(f"the coordinator cannot listen at {address}: {error}; give an address of its host") from error
-    return next((number for number in found if not number.startswith("127.")), found[0])
+    return next((number for number in addresses if not number.startswith("127.")), addresses[0])
 
 
 def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes], str]:

@@ -76,7 +76,8 @@ class SharedBuffers:
         values = self._read()
         leads = context.pipeline == leader
         mine = _describe(values)
-        pairs = [self._with_peer(peer, group, values, mine) for peer in (followers if leads else [leader])]
+        peers = followers if leads else [leader]
+        pairs = [self._with_peer(peer, group, values, mine) for peer in peers]
         done = [drive_generator(pair, context) for pair in pairs]  # one by one: a lost follower holds up no other
         return all(done)
 
@@ -102,7 +103,7 @@ class SharedBuffers:
 
     def _read(self) -> Values:
         values = read_homes(self._homes())
-        return {name: each for name, each in values.items() if each is None or each.layout is torch.strided}
+        return {name: value for name, value in values.items() if value is None or value.layout is torch.strided}
 
     def _to_send(self, everyone: Sequence[Description]) -> list[str]:
         """Return the names whose values may differ, given the descriptions of all replicas, the leader's first.
@@ -112,10 +113,11 @@ class SharedBuffers:
         homes = self._homes()
         names = []
         for name, first in everyone[0].items():
-            if all(name in each for each in everyone):
-                found = [each[name] for each in everyone]
-                differs = any(each != first for each in found) or (first is not None and first[2] is None)
-                if differs and (homes[name].is_persistent or _is_alike(found)):
+            if all(name in description for description in everyone):
+                layouts = [description[name] for description in everyone]
+                lacks_checksum = first is not None and first[2] is None
+                differs = lacks_checksum or any(layout != first for layout in layouts)
+                if differs and (homes[name].is_persistent or _is_alike(layouts)):
                     names.append(name)
         return names
 
@@ -123,11 +125,15 @@ class SharedBuffers:
         device = self._stage.device
         parts = [_bytes(value).to(device) for name in names if (value := values[name]) is not None]
         padding = torch.zeros(ALIGNMENT, dtype=torch.uint8, device=device)
-        return torch.cat([padding[:0], *(each for part in parts for each in (part, padding[: -len(part) % ALIGNMENT]))])
+        pieces = [padding[:0]]
+        for part in parts:
+            pieces += [part, padding[: -len(part) % ALIGNMENT]]
+        return torch.cat(pieces)
 
     def _write(self, message: Tensor, leader: Description, names: Sequence[str]) -> None:
         values: dict[str, Tensor | None] = dict.fromkeys(names)
-        for name, part in zip(names, torch.split(message, _sizes(leader, names)) if names else (), strict=True):
+        parts = torch.split(message, _sizes(leader, names)) if names else ()
+        for name, part in zip(names, parts, strict=True):
             if leader[name] is not None:
                 dtype, shape, _ = leader[name]
                 values[name] = part.view(dtype_named(dtype))[: math.prod(shape)].view(shape)
@@ -135,13 +141,13 @@ class SharedBuffers:
 
 
 def _is_alike(layouts: Sequence[Any]) -> bool:
-    return all(each is not None and each[:2] == layouts[0][:2] for each in layouts)
+    return all(layout is not None and layout[:2] == layouts[0][:2] for layout in layouts)
 
 
 def _sizes(description: Description, names: Sequence[str]) -> list[int]:
     """Return the bytes that each value takes in a message."""
     layouts = (description[name] for name in names)
-    sizes = (0 if each is None else dtype_named(each[0]).itemsize * math.prod(each[1]) for each in layouts)
+    sizes = (0 if layout is None else dtype_named(layout[0]).itemsize * math.prod(layout[1]) for layout in layouts)
     return [size + -size % ALIGNMENT for size in sizes]
 
 

@@ -162,15 +162,17 @@ class ReplicaBuilder:
         mixes = "parameters" in sync.acts_on
         threads = SectionThreads([self.runtime.section_thread("mixing a section") for _ in self.sections[1:]])
         sections = list(zip(self.sections, self.healths, strict=True))
-        mixers = [self._make_mixer(*each) for each in sections if mixes]
+        mixers = [self._make_mixer(section, health) for section, health in sections] if mixes else []
         mixer = self._combine(mixers, threads)
-        reducers = [self._make_reducer(*each, mixer, segments) for each in sections if "gradients" in sync.acts_on]
+        reducers = []
+        if "gradients" in sync.acts_on:
+            reducers = [self._make_reducer(section, health, mixer, segments) for section, health in sections]
         reducer = reducers[0] if reducers else NoReducer()
         if len(reducers) > 1:
             reducer = SectionReducer(reducers, threads, stats=group.stats, now=self.runtime.now)
-        for each in self.sections:
-            each.sync.attach_stage(
-                unused=each.vector.unused, copies_results=mixes and isinstance(mixers[0], DirectMixer)
+        for section in self.sections:
+            section.sync.attach_stage(
+                unused=section.vector.unused, copies_results=mixes and isinstance(mixers[0], DirectMixer)
             )
         in_lockstep = cast(list[SynchroniserReducer], reducers if not mixes and options.team == 1 else [])
         return ElasticReplicas(
@@ -181,13 +183,13 @@ class ReplicaBuilder:
             dispatcher=BatchDispatcher(
                 group.client, self.transport, stage=group.stage, stages=stages, accumulate=options.accumulate
             ),
-            sections=[self._replica_section(*each) for each in sections],
+            sections=[self._replica_section(section, health) for section, health in sections],
             threads=threads,
             reducer=reducer,
             mixer=mixer,
             probe=ConsensusProbe(
                 group.client.gather,
-                {group.context_of(each.endpoint).stage: each.vector.flat_weights for each in self.sections},
+                {group.context_of(section.endpoint).stage: section.vector.flat_weights for section in self.sections},
                 every=options.consensus_every,
                 pipeline=group.pipeline,
                 stages=group.comm_context.stages,
@@ -201,7 +203,7 @@ class ReplicaBuilder:
             interruptible=options.interruptible,
             compares_state=options.replans or self.sections[0].sync.timing == "delayed",
             compares_frozen=options.replans,
-            take_groups=lambda: [each.take_group() for each in in_lockstep],
+            take_groups=lambda: [reducer.take_group() for reducer in in_lockstep],
             now=self.runtime.now,
             pause=self.runtime.pause,
         )
@@ -217,7 +219,9 @@ class ReplicaBuilder:
         if not self.options.checks_finite or self.sync.overlaps_push or self.sync.server_side_optimizer:
             return [NO_CHECKS] * len(self.sections)
         name = f"stage {self.group.stage} of pipeline {self.group.pipeline}"
-        return [ReplicaHealth(self.group.client, weights=each.vector.weights, name=name) for each in self.sections]
+        return [
+            ReplicaHealth(self.group.client, weights=section.vector.weights, name=name) for section in self.sections
+        ]
 
     def _replica_section(self, section: SectionParts, health: ReplicaHealth) -> ReplicaSection:
         sync = section.sync

@@ -159,10 +159,13 @@ class StaticCollectives:
             return
         self._connected = True
         pipelines = range(world.num_pipelines)
-        is_rectangle = world.placement.is_rectangle
-        for stage in range(world.num_stages) if is_rectangle else ():
-            self.replica_group([stage] * world.num_pipelines)
-        for end in (0, -1) if is_rectangle and world.num_stages > 1 else (-1,):
+        ends = [-1]
+        if world.placement.is_rectangle:
+            for stage in range(world.num_stages):
+                self.replica_group([stage] * world.num_pipelines)
+            if world.num_stages > 1:
+                ends = [0, -1]
+        for end in ends:
             self._end_rows[end % world.num_stages] = world.group([world.rank_of(p, end) for p in pipelines])
 
     def replica_group(self, workers: Sequence[int]) -> Any:

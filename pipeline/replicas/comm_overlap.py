@@ -67,7 +67,8 @@ class EarlyGradients:
 
         Two buffers alternate, because the previous update's gradient may still be in use.
         """
-        self._open, self._missing = True, set(range(len(self._parts)))
+        self._open = True
+        self._missing = set(range(len(self._parts)))
         self._flat, self._previous = self._previous, self._flat
         self._views = self._vector.parameters(self._flat)
         self._sent = self._flat.numel()
@@ -93,13 +94,18 @@ class EarlyGradients:
         for slot, gradient in zip(slots, gradients, strict=True):
             if self._indices[slot.name] in self._missing:
                 view = self._views[slot.name]
-                view.zero_() if gradient is None else view.copy_(gradient)
+                if gradient is None:
+                    view.zero_()
+                else:
+                    view.copy_(gradient)
         self.wait()
         return self._flat
 
     def wait(self) -> None:
         """Wait for the pending sends, for callers that do not need the flat gradient."""
-        self._open, pending, self._pending = False, self._pending, []
+        self._open = False
+        pending = self._pending
+        self._pending = []
         for sent in pending:
             sent.result()
 

@@ -72,11 +72,13 @@ class DelayedMixer(NullMixer):
     def mix(self) -> None:
         started = self._now()
         oldest = self.step - self._sync.schedule.overlap
-        self._finish(lambda each: each.step <= oldest)
+        self._finish(lambda running: running.step <= oldest)
         if (fragment := self._sync.due(self.step)) is not None:
-            self._finish(lambda _: any(each.fragment is fragment for each, _ in self._running))  # only after a rejoin
+            self._finish(
+                lambda _: any(running.fragment is fragment for running, _ in self._running)
+            )  # only after a rejoin
             self._start(fragment)
-            self._finish(lambda each: each.step <= oldest)
+            self._finish(lambda running: running.step <= oldest)
         self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
     @override

@@ -163,9 +163,7 @@ class ElasticReplicas:
         self._states: list[ReplicaState]  # of each section
         self._last_batch_index = 0  # the global index of the last batch trained here
         self._live: Sequence[int] = ()
-        self._local_weights: list[Tensor] | None = (
-            None  # this replica's weights by section, while the mean is swapped in
-        )
+        self._local_weights: list[Tensor] | None = None  # by section, while the mean is swapped in
         self._writes_alone = False  # whether the coordinator is gone
 
     # --- joining and rejoining
@@ -175,7 +173,8 @@ class ElasticReplicas:
 
         If the first pipeline is lost meanwhile, all start again with the next one.
         """
-        self._state, elastic_group = state, self._group
+        self._state = state
+        elastic_group = self._group
         numbers = [section.endpoint.section for section in self._sections]
         self._states = [state if number is None else state.of_section(number) for number in numbers]
         for position, section in enumerate(self._sections):
@@ -205,8 +204,8 @@ class ElasticReplicas:
                 section.sync.load_values({})
         if restored or self._begins_after_copy:
             self._reset_sync()
-        for section, own in zip(self._sections, self._states, strict=True):
-            section.health.begin(own.read())
+        for section, section_state in zip(self._sections, self._states, strict=True):
+            section.health.begin(section_state.read())
         # It counts from the start of the whole run, so that after a resume periodic schedules continue and random
         # draws do not repeat.
         self.mixer.step = self._segments.updates_before(0)
@@ -301,9 +300,8 @@ class ElasticReplicas:
             self._reset_sync()
         self.segment = welcome.segment
         self.k = welcome.k
-        self.mixer.step = max(
-            self._segments.updates_before(self.segment), welcome.step
-        )  # in step with the other replicas
+        # in step with the other replicas
+        self.mixer.step = max(self._segments.updates_before(self.segment), welcome.step)
         self._state.weights_replaced(self.k * self._microbatches)
         self._on_rejoin()
         self._group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
@@ -339,8 +337,8 @@ class ElasticReplicas:
         tensors, values = self._states[position].state_dict()
         paused_s = self._now() - started
         self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
-        own = {"sync": dict(self._sections[position].sync.values())} if self._group.sections else {}
-        description = {"states": values, "segment": self.segment, **own}
+        sync_values = {"sync": dict(self._sections[position].sync.values())} if self._group.sections else {}
+        description = {"states": values, "segment": self.segment, **sync_values}
         common_frozen = self._common_frozen
         if common_frozen:
             tensors = {name: tensor for name, tensor in tensors.items() if name not in common_frozen}
@@ -354,14 +352,15 @@ class ElasticReplicas:
             return f"pipeline {source} is still starting"
         try:
             pulled = [
-                each.p2p.pull_state(source, at) for each, at in zip(self._group.endpoints, addresses, strict=True)
+                endpoint.p2p.pull_state(source, at)
+                for endpoint, at in zip(self._group.endpoints, addresses, strict=True)
             ]
         except GroupBroken:
             return f"pipeline {source} went away"
         except PeerLost as error:
             return str(error)
         # What several sections have, such as a tied weight, is taken from the first.
-        tensors = {name: tensor for given, _ in reversed(pulled) for name, tensor in given.items()}
+        tensors = {name: tensor for section_tensors, _ in reversed(pulled) for name, tensor in section_tensors.items()}
         states = {name: state for _, values in reversed(pulled) for name, state in values["states"].items()}
         if any(values.get("without_frozen") for _, values in pulled):
             if not self._common_frozen:  # this replica had no part in the comparison
@@ -449,7 +448,8 @@ class ElasticReplicas:
         sections = self._sections
         states = self._states
         local = [
-            each.health.before_round(own.read(), self.mixer.step) for each, own in zip(sections, states, strict=True)
+            section.health.before_round(state.read(), self.mixer.step)
+            for section, state in zip(sections, states, strict=True)
         ]
         means, members = self._average(local)
         for endpoint in self._group.endpoints:
@@ -479,11 +479,11 @@ class ElasticReplicas:
         for attempt in count():
             tried = self._threads.map(partial(self._try_average, local, attempt), range(len(local)))
             stop = self._learn_end() if self._interruptible else None
-            means = [each.mean for each in tried if each.mean is not None]
+            means = [result.mean for result in tried if result.mean is not None]
             lost = client.lost_servers
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
             # spans all stages: none begins the next segment while another still averages.
-            complete = len(means) == len(tried) and all(each.lost_servers == lost for each in tried)
+            complete = len(means) == len(tried) and all(result.lost_servers == lost for result in tried)
             conditions = (stop, sorted(lost)) if complete else None
             common = self._group.agree(_FinalAverage(conditions), key=f"final/{segment}/{attempt}")
             if complete and common.conditions is not None:

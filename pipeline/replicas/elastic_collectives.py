@@ -182,7 +182,7 @@ class ElasticCollectives:
         self.elastic_group = ElasticGroup(
             p2p, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, event_log=event_log
         )
-        self.elastic_group.client = client = self._client = Client(
+        client = Client(
             address,
             key,
             self._rules(),
@@ -198,6 +198,8 @@ class ElasticCollectives:
             on_silent=None if world.control is None else partial(report_silence, world.control.publish),
             progressed=lambda: not self.elastic_group.has_begun and self._startup.renew(),
         )
+        self._client = client
+        self.elastic_group.client = client
         if world.control is not None:
             following = (world.control.lookup, client)
             DeviceThread(target=follow_successors, args=following, name="failover").start()
@@ -244,10 +246,10 @@ class ElasticCollectives:
         return rules
 
     def _find_servers(self, key: bytes) -> None:
-        found, self._server = find_servers(self.world, key)
-        self._server_hosts = [host for host, _ in found]
+        servers, self._server = find_servers(self.world, key)
+        self._server_hosts = [host for host, _ in servers]
         self.elastic_group.copies = self.settings.server_replicas
-        self.elastic_group.servers = {server(number): address for number, (_, address) in enumerate(found)}
+        self.elastic_group.servers = {server(number): address for number, (_, address) in enumerate(servers)}
         if self.world.placement.is_rectangle:  # else the replicas of a section are not known yet
             self._share_out_servers()
 
@@ -257,19 +259,22 @@ class ElasticCollectives:
         kind = self.settings.server_balance
         group = self.elastic_group
         servers = self._server_hosts
+        if not servers:
+            return
         local = [server(number) for number, host in enumerate(servers) if host == world.host]
-        for endpoint in group.endpoints if servers else ():
+        for endpoint in group.endpoints:
             hosts = self._hosts_of(endpoint)
             workers = [place.host for place in world.places]
-            given = sharding.shares(kind, servers=servers, stage=hosts, workers=workers)
-            name, number = ("section", endpoint.section) if group.sections else ("stage", world.stage)
-            if given is None and world.pipeline == 0 and (kind == "local" or number == 0):
+            shares = sharding.shares(kind, servers=servers, stage=hosts, workers=workers)
+            name = "section" if group.sections else "stage"
+            number = endpoint.section if group.sections else world.stage
+            if shares is None and world.pipeline == 0 and (kind == "local" or number == 0):
                 what = f"{name} {number}" if kind == "local" else f"every {name}"
                 logger.warning(
                     f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
                     extra=STDOUT,
                 )
-            endpoint.shares = given or sharding.even(len(servers))
+            endpoint.shares = shares or sharding.even(len(servers))
             if local and not self.settings.no_shared_memory:
                 endpoint.local_servers = LocalServers(endpoint.p2p, local, report=self._report_no_shared_memory)
 

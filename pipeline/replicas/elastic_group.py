@@ -105,10 +105,10 @@ class ElasticGroup:
 
     def hold(self, sections: Sections, make_p2p: Callable[[], TcpCommunicator]) -> None:
         """Give each of this worker's sections an endpoint; the last keeps the one that the worker started with."""
-        held = sections.held_by(self.pipeline, self.stage)
+        local_sections = sections.held_by(self.pipeline, self.stage)
         with self._peers_lock:
-            p2ps = [*(make_p2p() for _ in held[1:]), self.p2p]
-            self.endpoints = [Endpoint(p2p, section.number) for p2p, section in zip(p2ps, held, strict=True)]
+            p2ps = [*(make_p2p() for _ in local_sections[1:]), self.p2p]
+            self.endpoints = [Endpoint(p2p, section.number) for p2p, section in zip(p2ps, local_sections, strict=True)]
             self.sections = sections
             for p2p in p2ps:
                 p2p.on_broken = self.client.suspect
@@ -117,7 +117,7 @@ class ElasticGroup:
         """Tell the coordinator this worker's endpoints, and learn those that other workers have declared so far."""
         if self.sections:
             workers = tuple(section.workers for section in self.sections)
-            self.client.hold_sections(workers, tuple(each.p2p.address for each in self.endpoints)).result()
+            self.client.hold_sections(workers, tuple(endpoint.p2p.address for endpoint in self.endpoints)).result()
             self.update_peers()
 
     @property
@@ -140,7 +140,7 @@ class ElasticGroup:
             self.stage if section is None else section,
             self.pipeline,
             stages=len(self.sections) or self.stages,
-            workers=tuple(each.workers for each in self.sections),
+            workers=tuple(section.workers for section in self.sections),
             shares=endpoint.shares,
             copies=self.copies,
             local_servers=endpoint.local_servers,
@@ -149,12 +149,12 @@ class ElasticGroup:
 
     def current_round(self) -> tuple[tuple[int, ...], float, int | None]:
         """Return the members, the age and the section of this worker's oldest open round; safe from any thread."""
-        rounds = ((*each.p2p.current_round(), each.section) for each in self.endpoints)
-        return max(rounds, key=lambda each: (bool(each[0]), each[1]))
+        rounds = ((*endpoint.p2p.current_round(), endpoint.section) for endpoint in self.endpoints)
+        return max(rounds, key=lambda current: (bool(current[0]), current[1]))  # an open one, and then the oldest
 
     @property
     def sent(self) -> SentBytes:
-        return reduce(SentBytes.plus, (each.p2p.sent for each in self.endpoints))
+        return reduce(SentBytes.plus, (endpoint.p2p.sent for endpoint in self.endpoints))
 
     def release_buffers(self) -> None:
         """Free the memory that rounds keep for reuse; no round may be running."""

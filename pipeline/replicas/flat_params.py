@@ -19,10 +19,14 @@ from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_see
 from pipeline.stage.optim.state import momenta
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import averaged_homes, floating_buffers
+from pipeline.stage.state_dict import Home, averaged_homes, floating_buffers
 from pipeline.stage.weights import spans_of
 from pipeline.sync.compression.ops.chunking import PIECE
 from pipeline.sync.protocol import Part
+
+
+def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]:
+    return section.statistics if section else averaged_homes(stage.modules)
 
 
 class StageVector:
@@ -55,7 +59,7 @@ class StageVector:
             optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
         self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
-        self._statistics = () if not buffers else section.statistics if section else averaged_homes(stage.modules)
+        self._statistics = _statistics_of(stage, section) if buffers else ()
         self.slot_numbers = range(len(stage.weights.slots)) if section is None else section.slots
         slots = [stage.weights.slots[number] for number in self.slot_numbers]
         self._spans = spans_of(slots)
@@ -141,7 +145,9 @@ class StageVector:
         """Return a copy of these parameters, or ranges of their rows, side by side in host memory."""
         sizes = [part.shape.numel() for part in parts]
         x = torch.empty(sum(sizes), dtype=self._dtype, device="cpu")
-        for (live, _), values in zip(self._live_parts(parts), torch.split(x, sizes) if parts else (), strict=True):
+        if not parts:
+            return x
+        for (live, _), values in zip(self._live_parts(parts), torch.split(x, sizes), strict=True):
             values.copy_(live)
         return x
 
@@ -194,8 +200,8 @@ class StageVector:
     def parts(self) -> tuple[Part, ...]:
         """The name, shape and offset of each parameter in the vector."""
         starts = dict(zip(self._sizes, accumulate(self._sizes.values(), initial=0), strict=False))
-        found = [Part(slot.name, slot.shape, starts[slot.dtype] + slot.offset) for slot in self._slots]
-        return tuple(sorted(found, key=lambda part: part.start))
+        parts = [Part(slot.name, slot.shape, starts[slot.dtype] + slot.offset) for slot in self._slots]
+        return tuple(sorted(parts, key=lambda part: part.start))
 
     def unused(self) -> list[Part]:
         """Return the parameters that got no gradient in the last update, if parameter servers make the updates."""
@@ -218,22 +224,23 @@ class StageVector:
     @torch.no_grad()
     def distance(self, x: Tensor) -> float:
         """Return the L2 distance to `x`, (n,), without allocating another vector."""
-        found = [
+        distances = [
             torch.dist(mine.to(theirs.dtype), theirs)
             for live, part in self._pairs(x)
             for mine, theirs in zip(torch.split(live.flatten(), PIECE), torch.split(part, PIECE), strict=True)
         ]
-        return hypot(*torch.stack(found).tolist()) if found else 0.0
+        return hypot(*torch.stack(distances).tolist()) if distances else 0.0
 
     def _optimizer_state(self) -> list[Tensor]:
         """Return the momenta, with zeros for a parameter that was not used here yet but may have been elsewhere."""
         every_leaf = self._stage.weights.newest.leaves
         states = self._stage.optimizer_states
         leaves = [every_leaf[number] for number in self.slot_numbers]
-        found = [momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
-        count = max(map(len, found), default=0)
+        by_slot = [momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
+        count = max(map(len, by_slot), default=0)
         filled = (
-            own or [torch.zeros_like(leaf) for _ in range(count)] for own, leaf in zip(found, leaves, strict=True)
+            slot_momenta or [torch.zeros_like(leaf) for _ in range(count)]
+            for slot_momenta, leaf in zip(by_slot, leaves, strict=True)
         )
         return [tensor for tensors in filled for tensor in tensors]
 
@@ -253,4 +260,4 @@ class StageVector:
     def _pairs(self, x: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Pair each live tensor with its slice of `x`."""
         live = [*self._flats().values(), *self._extras()]
-        return list(zip(live, torch.split(x, [each.numel() for each in live]), strict=True)) if live else []
+        return list(zip(live, torch.split(x, [tensor.numel() for tensor in live]), strict=True)) if live else []

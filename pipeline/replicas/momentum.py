@@ -71,8 +71,8 @@ class QuasiGlobalMomentum:
     def before(self) -> None:
         self._vector.read_into(self._x)
         states = self._stage.optimizer_states
-        found = [states[number].get(BUFFER) for number in self._vector.slot_numbers]
-        self._m = [None if m is None else m.clone() for m in found]
+        buffers = [states[number].get(BUFFER) for number in self._vector.slot_numbers]
+        self._m = [None if m is None else m.clone() for m in buffers]
 
     @torch.no_grad()
     def mixed(self, learning_rate: float) -> None:

@@ -94,7 +94,7 @@ class GradientReducer:
         sections = (
             group if isinstance(group, Sequence) else [ReducedSection(everything, group, description, rendezvous)]
         )
-        last = next(each.group for each in reversed(sections) if each.group is not None)
+        last = next(section.group for section in reversed(sections) if section.group is not None)
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._weights = weights
         self._group = weakref.ref(last)
@@ -106,7 +106,7 @@ class GradientReducer:
         self.uses_shared_memory = False
         for section in reversed(sections):
             self._connect(section, _make_buckets(weights.slots, section.slots, late, bucket_bytes), timeout_s)
-        self._buckets.sort(key=lambda each: each[0].indices[0] in self._late)
+        self._buckets.sort(key=lambda entry: entry[0].indices[0] in self._late)
         self._location = {
             index: (number, offset)
             for number, (bucket, _, _) in enumerate(self._buckets)
@@ -165,7 +165,7 @@ class GradientReducer:
         if gradient is None:  # a section's last bucket leaves after its others, so its flags are still here
             view.zero_()
             self._unused.append(index)
-            used, positions = next(each for each in self._flags if index in each[1])
+            used, positions = next(flags for flags in self._flags if index in flags[1])
             used[positions[index]] = 0
         elif gradient.is_sparse or not gradient.is_set_to(view):
             with torch.no_grad():
@@ -226,9 +226,14 @@ class GradientReducer:
             self._all_reduces.pop().close()
 
 
-def _make_buckets(slots: Sequence[Slot], own: Sequence[int], late: frozenset[str], bucket_bytes: int) -> list[_Bucket]:
-    """Group the `own` slots, last first, into buckets of one dtype and about `bucket_bytes`; late ones alone, last."""
-    backwards = [i for i in reversed(own) if slots[i].name not in late]
+def _make_buckets(
+    slots: Sequence[Slot], indices: Sequence[int], late: frozenset[str], bucket_bytes: int
+) -> list[_Bucket]:
+    """Group the slots at `indices`, last first, into buckets of one dtype and about `bucket_bytes`.
+
+    Late ones get a bucket each, at the end.
+    """
+    backwards = [i for i in reversed(indices) if slots[i].name not in late]
     pieces: list[list[int]] = []
     free_bytes = 0
     for index in backwards:
@@ -237,8 +242,8 @@ def _make_buckets(slots: Sequence[Slot], own: Sequence[int], late: frozenset[str
             free_bytes = bucket_bytes
         pieces[-1].append(index)
         free_bytes -= slots[index].size * slots[index].dtype.itemsize
-    pieces += [[index] for index in own if slots[index].name in late]
-    return [_make_bucket(piece, slots, flags=len(own) if piece is pieces[-1] else 0) for piece in pieces]
+    pieces += [[index] for index in indices if slots[index].name in late]
+    return [_make_bucket(piece, slots, flags=len(indices) if piece is pieces[-1] else 0) for piece in pieces]
 
 
 def _make_bucket(indices: list[int], slots: Sequence[Slot], *, flags: int) -> _Bucket:
@@ -414,16 +419,16 @@ class SynchroniserReducer:
         generator = sync.combine(flat, self._step, group)
         if not self._parts:
             return drive_generator(generator, self._comm_context), unused
-        found = UnusedParameters(self._parts, {part.name for part in unused})
+        tracker = UnusedParameters(self._parts, {part.name for part in unused})
         gossips = "parameters" in sync.acts_on
         if not gossips:
-            found.save_state(sync)
-        combined = drive_generator(found.attach(generator), self._comm_context)
+            tracker.save_state(sync)
+        combined = drive_generator(tracker.attach(generator), self._comm_context)
         if not gossips:
-            found.restore_state(sync)
+            tracker.restore_state(sync)
         elif combined is not None:  # gradient tracking learns of the others' gradients by gossip, not in `combine`
-            found.keep_zeros_of(combined)
-        return combined, found.parts
+            tracker.keep_zeros_of(combined)
+        return combined, tracker.parts
 
     def _combine_in_background(
         self, generator: CommGenerator[Tensor], flat: Tensor, background_runner: BackgroundRunner

@@ -74,9 +74,9 @@ class StaticReplicas:
         self._all_sections = sections if self._pipelines > 1 else Sections()
         for section in self._all_sections:
             collectives.replica_group(section.workers)
-        held = self._all_sections.held_by(world.pipeline, world.stage)
-        self._sections = split_stage(stage, held) if held else ()
-        self._buffers = [SharedBuffers(stage, each) for each in self._sections]
+        local_sections = self._all_sections.held_by(world.pipeline, world.stage)
+        self._sections = split_stage(stage, local_sections) if local_sections else ()
+        self._buffers = [SharedBuffers(stage, section) for section in self._sections]
         self.unaveraged: dict[str, Tensor] = {}
         self.reducer = self._make_reducer(late)
         self.mixer = NoMixer()
@@ -85,27 +85,29 @@ class StaticReplicas:
         if self._pipelines == 1:
             return NoReducer()
         world = self._collectives.world
-        for each in self._sections if world.uses_nccl else ():  # NCCL sets up now, not amid the transfers of a step
-            with starting_nccl():
-                dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(each))
-        is_by_stage = all(set(each.workers) == {each.number} for each in self._all_sections)
-        held = {each.section.number: each for each in self._sections}
+        if world.uses_nccl:  # NCCL sets up now, not amid the transfers of a step
+            for part in self._sections:
+                with starting_nccl():
+                    dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(part))
+        is_by_stage = all(set(section.workers) == {section.number} for section in self._all_sections)
+        by_number = {part.section.number: part for part in self._sections}
         reduced = []
-        for number in held if is_by_stage else range(len(self._all_sections)):  # each is a rendezvous of all ranks
-            own = held.get(number)
-            rendezvous = HostRendezvous.of(world, stage=number if own else -1, enabled=self._shared_memory)
+        numbers = list(by_number) if is_by_stage else range(len(self._all_sections))
+        for number in numbers:  # each is a rendezvous of all ranks
+            local = by_number.get(number)
+            rendezvous = HostRendezvous.of(world, stage=number if local else -1, enabled=self._shared_memory)
             reduced.append(
                 ReducedSection(
-                    own.slots if own else (),
-                    self._group(own) if own else None,
+                    local.slots if local else (),
+                    self._group(local) if local else None,
                     f"{'stage' if is_by_stage else 'section'} {number} of the other pipelines",
                     None if world.uses_nccl else rendezvous,
                 )
             )
         return GradientReducer(self._stage.weights, reduced, late=late, timeout_s=world.timeout_s)
 
-    def _group(self, held: StageSection) -> dist.ProcessGroup:
-        group: dist.ProcessGroup = self._collectives.replica_group(held.section.workers)
+    def _group(self, local: StageSection) -> dist.ProcessGroup:
+        group: dist.ProcessGroup = self._collectives.replica_group(local.section.workers)
         return group
 
     def initial_sync(self, state: ReplicaState) -> None:

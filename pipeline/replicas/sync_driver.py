@@ -286,10 +286,10 @@ class CommContext:
                     raise
                 failure = f"{peer_name(broken.pipeline)} does not answer"
             self.communicator.pause(backoff.pause_s(failure, self.communicator.now()))
-        given = [answer for answer in answers if answer is not None]
-        if len(given) < len(answers):
+        replies = [answer for answer in answers if answer is not None]
+        if len(replies) < len(answers):
             raise Fenced("the servers have fenced this pipeline, which was declared lost")
-        return [given[at] for at in first]
+        return [replies[at] for at in first]
 
     def record_group(self, requested: Future[Group]) -> Group:
         """Wait for a requested group, record it in the statistics and return it."""

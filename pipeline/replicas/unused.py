@@ -73,8 +73,10 @@ class UnusedParameters:
 
     def _exchange(self, request: Exchange) -> CommGenerator[Mapping[int, Any]]:
         """Appends the indices of the unused parameters, which are usually none."""
-        own = torch.tensor(sorted(self._unused), dtype=torch.int32)
-        answers = yield request._replace(payloads={peer: (*each, own) for peer, each in request.payloads.items()})
+        unused_here = torch.tensor(sorted(self._unused), dtype=torch.int32)
+        answers = yield request._replace(
+            payloads={peer: (*payload, unused_here) for peer, payload in request.payloads.items()}
+        )
         for answer in answers.values():
             self._unused.intersection_update(answer[-1].tolist())
         return {peer: answer[:-1] for peer, answer in answers.items()}

@@ -16,6 +16,8 @@ def all_gather(group: Group, payload: Payload, stream: str, *, mine: int) -> Com
     """
     others = {member: payload for member in group.members if member != mine}
     by_member = {mine: payload, **(yield from exchange(others, stream, group.round, generations=group.generations))}
-    gathered = [each for each in map(by_member.__getitem__, group.members) if each is not None]
+    gathered = [
+        member_payload for member_payload in map(by_member.__getitem__, group.members) if member_payload is not None
+    ]
     assert len(gathered) == len(group.members), "a numbered exchange cannot be declined"
     return gathered

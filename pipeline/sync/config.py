@@ -100,10 +100,14 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         ignored = self.ignored_options()
         if self.unequal_batches or self.microbatch_counts:
             self._check_shares()
-        for each in flags_of(type(self)):
-            given = each.requires_sync and getattr(self, each.field) != each.default and each.field not in ignored
-            if given and sync not in each.requires_sync and not is_plugin(sync):
-                raise UserError(f"{option(each.field)} needs {_selecting_options(each.requires_sync)}")
+        for declared in flags_of(type(self)):
+            is_changed = (
+                declared.requires_sync
+                and getattr(self, declared.field) != declared.default
+                and declared.field not in ignored
+            )
+            if is_changed and sync not in declared.requires_sync and not is_plugin(sync):
+                raise UserError(f"{option(declared.field)} needs {_selecting_options(declared.requires_sync)}")
 
     @property
     def synchroniser(self) -> str:
@@ -133,13 +137,13 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     def _check_shares(self) -> None:
         sync = self.synchroniser
         if sync not in WEIGHTED:
-            given = f"--sync {sync}"
+            selection = f"--sync {sync}"
         elif self.team > 1 and sync != ALLREDUCE:
-            given = f"--sync {sync} --team {self.team}"
+            selection = f"--sync {sync} --team {self.team}"
         else:
             return
         raise UserError(
-            f"{self.shares_option} with {given}: only all-reduce and local SGD without teams weight pipelines by "
+            f"{self.shares_option} with {selection}: only all-reduce and local SGD without teams weight pipelines by "
             "their samples; give one number for all pipelines, or choose one of these"
         )
 
@@ -487,10 +491,10 @@ class ServerConfig(ReplicaConfig):
             f"--accumulate {self.accumulate}": self.accumulate > 1,
             f"--macrobatch-size {self.macrobatch_size}": self.macrobatch_size > 0,
         }
-        for given, conflicting in conflicts.items():
+        for name, conflicting in conflicts.items():
             if conflicting:
                 raise UserError(
-                    f"{given} with hetpipe: it makes an update after every batch, and adds up --wave of them"
+                    f"{name} with hetpipe: it makes an update after every batch, and adds up --wave of them"
                 )
         if self.async_rule.startswith("dc-asgd"):
             raise UserError(
@@ -522,8 +526,8 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
 
     def _streaming_options(self) -> list[str]:
         fields = [name for name in ("fragments", "overlap_steps", "compressor") if name not in self.ignored_options()]
-        given = [f"{option(name)} {getattr(self, name)}" for name in fields if getattr(self, name) is not None]
-        return ["--outer sparseloco"] if self.outer == "sparseloco" else given
+        options = [f"{option(name)} {getattr(self, name)}" for name in fields if getattr(self, name) is not None]
+        return ["--outer sparseloco"] if self.outer == "sparseloco" else options
 
     @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
@@ -535,19 +539,21 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         return ignored
 
     def _check_streaming(self) -> None:
-        given = self._streaming_options()[0]
+        streaming_option = self._streaming_options()[0]
         steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.outer not in ("diloco", "sparseloco"):
-            raise UserError(f"{given} with --local-sgd needs --outer diloco or --outer sparseloco")
+            raise UserError(f"{streaming_option} with --local-sgd needs --outer diloco or --outer sparseloco")
         for name in ("fragments", "overlap_steps"):
             if (value := getattr(self, name) or 0) > steps:
                 raise UserError(
                     f"{option(name)} {value} with --local-steps {steps}: expected at most {steps}; give a smaller "
                     f"number, or --local-steps {4 * value}"
                 )
-        for each in flags_of(type(self)):
-            if each.field in NOT_WITH_STREAMING and getattr(self, each.field) != each.default:
-                raise UserError(f"{option(each.field)} does not work with {given}; leave one of them out")
+        for declared in flags_of(type(self)):
+            if declared.field in NOT_WITH_STREAMING and getattr(self, declared.field) != declared.default:
+                raise UserError(
+                    f"{option(declared.field)} does not work with {streaming_option}; leave one of them out"
+                )
 
     def _check_sparseloco(self) -> None:
         if self.outer_momentum is not None:
@@ -577,8 +583,8 @@ def selecting_option(synchroniser: str) -> str:
 def _selecting_options(synchronisers: Iterable[str]) -> str:
     """Return the options that select any of these synchronisers, with the values of --sync joined by "|"."""
     options = list(map(selecting_option, synchronisers))
-    joined = "--sync " + "|".join(each.removeprefix("--sync ") for each in options if each.startswith("--sync "))
-    return " or ".join(dict.fromkeys(joined if each.startswith("--sync ") else each for each in options))
+    joined = "--sync " + "|".join(text.removeprefix("--sync ") for text in options if text.startswith("--sync "))
+    return " or ".join(dict.fromkeys(joined if text.startswith("--sync ") else text for text in options))
 
 
 def _check_averages_every_step(field: str, steps: int) -> None:

@@ -102,7 +102,9 @@ def momentum_before_compression(settings: SyncConfig) -> bool:
 def hetpipe(settings: SyncConfig) -> BaseSynchroniser:
     """Build HetPipe. `--wave reference` follows SDPipe: D is infinite for ResNets and 0 for BERT."""
     reference = settings.wave == "reference"
-    default_staleness = (0.0 if settings.task == "bert" else inf) if reference else 1.0
+    default_staleness = 1.0
+    if reference:
+        default_staleness = 0.0 if settings.task == "bert" else inf
     return HetPipe(
         _client(settings, {"async": settings.async_rule}),
         length=REFERENCE_WAVE if reference else settings.wave,  # type: ignore[arg-type]

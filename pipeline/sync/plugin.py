@@ -59,14 +59,16 @@ def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:
     problem = _inconsistency(sync, defined)
     if problem:
         raise UserError(f"--sync {name} {problem} (see pipeline/sync/protocol.py)")
-    if defined.keys() != MEMBERS or not all(_is_same(sync, member, found) for member, found in defined.items()):
+    if defined.keys() != MEMBERS or not all(
+        _is_same(sync, member, defined_as) for member, defined_as in defined.items()
+    ):
         sync = _WithDefaults(sync, defined, BaseSynchroniser if "mix" in defined else GradientSynchroniser)
     return cast(BaseSynchroniser, sync)
 
 
-def _is_same(sync: object, member: str, found: str) -> bool:
+def _is_same(sync: object, member: str, defined_as: str) -> bool:
     """Return whether both names are known to give the same member of `sync`."""
-    return member == found or getattr_static(sync, member, member) is getattr_static(sync, found, found)
+    return member == defined_as or getattr_static(sync, member, member) is getattr_static(sync, defined_as, defined_as)
 
 
 def _inconsistency(sync: Any, defined: Mapping[str, str]) -> str:

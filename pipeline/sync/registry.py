@@ -418,7 +418,8 @@ def resolve_local_steps(name: str, given: int | None = None) -> int:
     >>> [resolve_local_steps(name) for name in ("local_sgd", "d_psgd", "preduce")], resolve_local_steps("sgp", 8)
     ([4, 1, 1], 8)
     """
-    return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
+    default = LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1
+    return given or default
 
 
 def sync_for_kvstore(kvstore: str, *, compressed: bool = False) -> str:
@@ -444,7 +445,7 @@ def chosen(given: Given) -> str:
         return "adpsgd" if "adpsgd" in switches else switches[0]
     if kvstore:
         return sync_for_kvstore(str(kvstore), compressed=given("gc_type") not in (None, "none"))
-    return next((name for name, each in SYNCHRONISERS.items() if schedule and each.schedule == schedule), ALLREDUCE)
+    return next((name for name, entry in SYNCHRONISERS.items() if schedule and entry.schedule == schedule), ALLREDUCE)
 
 
 def is_elastic(name: str, *, script: Path | None = None) -> bool:

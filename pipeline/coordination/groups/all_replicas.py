@@ -60,7 +60,9 @@ class AllReplicasPolicy:
                 counting = [pipeline for pipeline in meeting if waiting[pipeline] == COUNTS]
                 if counting:
                     forms.append(self._form(counting, "all who count labels are here"))
-        for host in hosts if "host" in waiting.values() else ():
+        if "host" not in waiting.values():
+            return forms
+        for host in hosts:
             expected = [
                 pipeline
                 for pipeline in stage.working

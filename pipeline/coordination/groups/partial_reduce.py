@@ -18,6 +18,7 @@ has computed its part.
 from __future__ import annotations
 
 from array import array
+from math import ceil
 
 from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, SharedState, StageMembers
@@ -127,7 +128,7 @@ class PartialReducePolicy:
         """Return how many components a group must join for the remaining rounds to suffice."""
         apart = self._components.count - 1
         left = max(1, self._limit - self._rounds)
-        return min(1 + -(-apart // left), self._max_group)
+        return min(1 + ceil(apart / left), self._max_group)
 
     def _connecting(self) -> list[int]:
         """Return a group that joins enough components, or [] if the waiting replicas cannot form one."""
@@ -147,7 +148,8 @@ class PartialReducePolicy:
     def _even_size(self) -> int:
         """Return the size that splits the waiting replicas evenly into as few groups as possible."""
         count = len(self.waiting)
-        return -(-count // -(-count // self._max_group))
+        num_groups = ceil(count / self._max_group)
+        return ceil(count / num_groups)
 
     def _pick(self, candidates: list[int], *, size: int = 0, start: int = 0) -> list[int]:
         """Return a group of the replicas that have been apart the longest, including the first `start` candidates."""
@@ -160,7 +162,10 @@ class PartialReducePolicy:
         if not group:  # start with the replica that has been alone the longest
             group = [min(pool, key=lambda pipeline: self._met[pipeline][pipeline])]
         rows = [self._met[member] for member in group]
-        last_met = [max(row[other] for row in rows) for other in pool] if start else [rows[0][other] for other in pool]
+        if start:
+            last_met = [max(row[other] for row in rows) for other in pool]
+        else:
+            last_met = [rows[0][other] for other in pool]
         for member in group:
             last_met[pool.index(member)] = never
         while len(group) < size:

@@ -117,7 +117,8 @@ class _History:
         self.late_s = 0.0  # compute time after which it is no longer expected
         self.credit_s = 0.0  # how long it may wait
         self.asked_at = self.wait_s = 0.0  # its last request, and how long that waited
-        self.usual_wait, self.usual_period = 0.0, 1.0  # in units of its compute time
+        self.usual_wait = 0.0  # in units of its compute time
+        self.usual_period = 1.0  # likewise
         self.began: float | None = None  # when its compute time began: at the reply, or earlier if waits are hidden
         self.since: float | None = None  # waiting since
         self.there = True
@@ -189,10 +190,15 @@ class AdaptiveWait:
                 self._expect(pipeline, began, worker if worker.typical_s else known)
 
     def _expect(self, pipeline: int, began: float, like: _History) -> None:
-        turn = self._workers[pipeline].turn = self._workers[pipeline].turn + 1
+        self._workers[pipeline].turn += 1
+        turn = self._workers[pipeline].turn
         heappush(self._expected, (began + like.typical_s, began + like.late_s, pipeline, turn))
         if len(self._expected) > 4 * len(self._workers):  # `deadline` drops outdated entries, but may never be called
-            self._expected = sorted(each for each in self._expected if self._workers[each[2]].turn == each[3])
+            self._expected = sorted(
+                (typical, late, expected, its_turn)
+                for typical, late, expected, its_turn in self._expected
+                if self._workers[expected].turn == its_turn
+            )
 
     def answered(self, pipeline: int, now: float, *, size: int, held: bool) -> None:
         worker = self._workers[pipeline]
@@ -200,7 +206,8 @@ class AdaptiveWait:
         if not held:
             worker.credit_s = max(0.0, worker.credit_s - delay_s)
         self._stop_waiting(worker)
-        worker.wait_s, worker.began = now - worker.asked_at, worker.asked_at + delay_s
+        worker.wait_s = now - worker.asked_at
+        worker.began = worker.asked_at + delay_s
         like = worker if worker.typical_s else self._latest
         if like is not None:
             self._expect(pipeline, worker.began, like)
@@ -239,7 +246,12 @@ class AdaptiveWait:
         if not expected:
             return Deadline(now, "nobody else is expected soon")
         if self._worth_end is None:
-            gain_factor = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
+            if self._waiting == 1 or missing == 1:
+                gain_factor = 2.0
+            elif full:
+                gain_factor = 0.25
+            else:
+                gain_factor = 1.0
             self._worth_end = now + GAIN * gain_factor / (self._rate * self._delay.part)
         end = min(self._worth_end, self._budget_end)
         comes, late, pipeline, _ = expected[0]

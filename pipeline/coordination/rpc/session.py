@@ -230,7 +230,8 @@ class Session:
 
     def once(self, name: str) -> RequestHeader:
         """Return the header of an untracked request, for a caller with a reliable connection that takes the reply."""
-        number = self._asked = self._asked + 1
+        self._asked += 1
+        number = self._asked
         done = self._done
         self._done = None
         return RequestHeader(name, number, self.generation, next(iter(self._waiting), number), None, done)
@@ -384,7 +385,8 @@ class Session:
         self.generation = reply.generation
         self.fenced = reply.late
         self._stale = False
-        self.live, self.peers = reply.live, _by_pipeline(reply.peers)
+        self.live = reply.live
+        self.peers = _by_pipeline(reply.peers)
         self.generations = _numbered(reply.generations)
         self._catch_up_with_servers(reply)
         self._forget_generation()
@@ -428,7 +430,8 @@ class Session:
             live.add(pipeline)
             peers[pipeline] = notification.address
         self.generations = {**self.generations, pipeline: notification.generation}
-        self.live, self.peers = tuple(sorted(live)), dict(sorted(peers.items()))
+        self.live = tuple(sorted(live))
+        self.peers = dict(sorted(peers.items()))
         self._events.append(notification)
 
     def _catch_up(self, present: CurrentMembership) -> None:

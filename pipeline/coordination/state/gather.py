@@ -151,7 +151,8 @@ class Gathers:
             del self._names[requester]
         rows = {rank: gather.values[rank] for rank in sorted(gather.members)}
         fold = FOLDS[name.fold]
-        value = self._finished[name] = fold.value(list(rows.values()))
+        value = fold.value(list(rows.values()))
+        self._finished[name] = value
         if len(self._finished) > HISTORY_SIZE:
             del self._finished[next(iter(self._finished))]
         requesters = tuple(gather.requesters.items())
@@ -175,5 +176,5 @@ class FirstValues:
 
     def keep(self, segments: Iterable[int]) -> None:
         """Drop all segments but these and -1, which late joiners need."""
-        kept = {-1, *segments}
-        self._values = {segment: values for segment, values in self._values.items() if segment in kept}
+        retained = {-1, *segments}
+        self._values = {segment: values for segment, values in self._values.items() if segment in retained}

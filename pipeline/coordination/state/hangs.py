@@ -42,20 +42,20 @@ def hung_workers(waits: Sequence[Wait], membership: Membership, now: float) -> l
         active_at = max(worker.waited_at, membership.pipeline_of(worker).active_at)
         return worker not in waiting and now - active_at >= IDLE * worker.timeout_s
 
-    idle = dict.fromkeys(each for wait in waits for each in wait.awaited if is_idle(each))
+    idle = dict.fromkeys(other for wait in waits for other in wait.awaited if is_idle(other))
     excused = {
         worker.pipeline
         for worker, _, awaited, drained in waits
-        if not drained and not any(each in idle and each.pipeline == worker.pipeline for each in awaited)
+        if not drained and not any(other in idle and other.pipeline == worker.pipeline for other in awaited)
     }
     if hung := [worker for worker in idle if worker.pipeline not in excused]:
         return hung
     oldest_first = sorted(waits, key=lambda wait: wait.began)
-    suspects = [each for wait in oldest_first for each in wait.awaited if each in idle]
+    suspects = [other for wait in oldest_first for other in wait.awaited if other in idle]
     absent = [
-        each
+        other
         for worker, _, awaited, _ in oldest_first
-        for each in awaited
-        if len(each.endpoints) > 1 and each.pipeline in worker.partners and not each.partners
+        for other in awaited
+        if len(other.endpoints) > 1 and other.pipeline in worker.partners and not other.partners
     ]
     return (absent or suspects)[:1] if suspects else []

@@ -55,7 +55,8 @@ OVER = "the job is over: the other pipelines finished it while this one was away
 REPLACED = "another incarnation of this process has taken its place, or it never said hello"
 LEFT_OUT = "; its share of the data is left out until it returns"
 LAST_REPLICA_TIMEOUTS = 10  # heartbeat timeouts for which an indispensable pipeline may be silent
-MAX_RECOVERIES, RECOVERY_BATCHES = 3, 1000  # a pipeline may diverge this often within so many of its batches
+MAX_RECOVERIES = 3  # a pipeline may diverge this often
+RECOVERY_BATCHES = 1000  # within so many of its batches
 
 
 class JobState:
@@ -267,13 +268,13 @@ class JobState:
                 self.reply(Requester(member, asked), Refusal("replaced", REPLACED))
         self.membership.renew(pipeline, incarnation)
         teammates = [
-            each for each in self.membership.team_of(pipeline) if each is not pipeline and each.phase == "away"
+            other for other in self.membership.team_of(pipeline) if other is not pipeline and other.phase == "away"
         ]
         for teammate in teammates:  # teammates must copy state again, together with it
             self._fence(teammate, f"pipeline {pipeline.index} of its team was started again")
         early = self._scheduler is None and all(map(self.membership.there, teammates))
-        for each in (pipeline, *teammates):
-            each.take("enrol" if early else "restart")
+        for renewed in (pipeline, *teammates):
+            renewed.take("enrol" if early else "restart")
 
     def _start(self) -> None:
         """Start the job once every pipeline that can still arrive is complete."""
@@ -301,11 +302,13 @@ class JobState:
         stages = [set(range(rules.depth(index))) for index in range(rules.pipelines)]
         if any(len(row) != rules.pipelines for row in workers) or [*map(set, zip(*workers, strict=True))] != stages:
             raise Malformed(f"the sections {workers} do not match the job's workers")
-        held = [section for section, row in enumerate(workers) if row[member.pipeline] == member.stage]
-        if len(held) != len(endpoints):
-            raise Malformed(f"{len(endpoints)} endpoints for {len(held)} sections")
+        sections = [section for section, row in enumerate(workers) if row[member.pipeline] == member.stage]
+        if len(sections) != len(endpoints):
+            raise Malformed(f"{len(endpoints)} endpoints for {len(sections)} sections")
         if not membership.sections and self._scheduler is not None and self.segment.segment < 0:
-            membership.sections, membership.servers.stages, self.clock = workers, len(workers), WaveClock(len(workers))
+            membership.sections = workers
+            membership.servers.stages = len(workers)
+            self.clock = WaveClock(len(workers))
             hosts = rules.hosts and [[rules.hosts[stage][index] for index, stage in enumerate(row)] for row in workers]
             self._scheduler = self._make_scheduler(
                 len(workers), rules.pipelines, rules.groups, hosts=hosts, live=membership.live
@@ -313,7 +316,7 @@ class JobState:
         if workers != membership.sections:
             text = f"{listed([(member.stage, member.pipeline)])} has other partitions than the job"
             return Refusal("refused", f"{text}; give every process the same flags")
-        member.endpoints = dict(zip(held, endpoints, strict=True))
+        member.endpoints = dict(zip(sections, endpoints, strict=True))
         return None
 
     def welcome(self, member: Member, present: CurrentMembership | None = None) -> WelcomeReply:
@@ -356,11 +359,11 @@ class JobState:
         if now - began < PATIENCE * member.timeout_s or now < self._check_hangs_at or self.stopped is not None:
             return
         self._check_hangs_at = now + member.timeout_s / HANG_CHECKS
-        workers = {(each.stage, each.pipeline): each for each in self.membership.live_members()}
+        workers = {(worker.stage, worker.pipeline): worker for worker in self.membership.live_members()}
         waits = [
-            Wait(each, since, [workers[place] for place in places if place in workers], drained)
-            for each in workers.values()
-            for since, places, drained in self._waits(each)
+            Wait(worker, since, [workers[place] for place in places if place in workers], drained)
+            for worker in workers.values()
+            for since, places, drained in self._waits(worker)
         ]
         for hung in hung_workers(waits, self.membership, now):
             pipeline = self.membership.pipeline_of(hung)
@@ -427,13 +430,13 @@ class JobState:
         before = pipeline.phase
         if before == "finished":
             return
-        lost = [each for each in self.membership.team_of(pipeline) if each.phase != "finished"]
-        for each in lost:
-            self._fence(each, why if each is pipeline else f"pipeline {pipeline.index} of its team was")
-            each.recovers = recovers
+        lost = [teammate for teammate in self.membership.team_of(pipeline) if teammate.phase != "finished"]
+        for teammate in lost:
+            self._fence(teammate, why if teammate is pipeline else f"pipeline {pipeline.index} of its team was")
+            teammate.recovers = recovers
         if before == "away":  # they were rejoining, and start that again
             return
-        self.notes += [each.why + (LEFT_OUT if self.rules.fixed else "") for each in lost]
+        self.notes += [teammate.why + (LEFT_OUT if self.rules.fixed else "") for teammate in lost]
         if not self._enough():
             return
         if before == "live":
@@ -463,7 +466,8 @@ class JobState:
         """Fail the waiting requests of a lost pipeline, except those that survive a fence."""
         for member in pipeline.members.values():
             member.refreshed = member.behind = False
-            for section in member.endpoints if self.membership.sections else (member.stage,):
+            sections = member.endpoints if self.membership.sections else (member.stage,)
+            for section in sections:
                 self._rounds.pop((section, member.pipeline), None)
             for number, ask in list(member.waiting.items()):
                 if not REQUESTS[name_of(ask.request)].survives_fence:
@@ -475,7 +479,7 @@ class JobState:
             notification = PipelineLost(pipeline.index, pipeline.generation, pipeline.why)
             self.replies.push(notification, self.membership.others(pipeline))
         self._deregister(lost, now)
-        self.complete(self.gathers.left(member.rank for each in lost for member in each.members.values()))
+        self.complete(self.gathers.left(member.rank for teammate in lost for member in teammate.members.values()))
 
     def _deregister(self, pipelines: Sequence[FailureDomain], now: float) -> None:
         """Take pipelines out of the work queue, the wave clock and the group scheduler."""

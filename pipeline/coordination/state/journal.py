@@ -224,7 +224,7 @@ class MemoryStorage:
 
 def dump_state(state: object, external: Sequence[object]) -> bytes:
     """Serialise `state`. The objects in `external` are stored as references; `load_state` needs their equivalents."""
-    indices = {id(each): index for index, each in enumerate(external)}
+    indices = {id(outside): index for index, outside in enumerate(external)}
     file = io.BytesIO()
 
     class Writer(pickle.Pickler):
@@ -259,9 +259,9 @@ def load_state(data: bytes, external: Sequence[object]) -> Any:
 
 
 def _state_class(module: str, name: str) -> Any:
-    found = getattr(sys.modules.get(module), name, None)
+    named = getattr(sys.modules.get(module), name, None)
     if name in _CONTAINERS.get(module, ()):
-        return found
-    if isinstance(found, type) and (found.__module__.startswith(_STATE_MODULES) or issubclass(found, GroupScheduler)):
-        return found
+        return named
+    if isinstance(named, type) and (named.__module__.startswith(_STATE_MODULES) or issubclass(named, GroupScheduler)):
+        return named
     raise ValueError(f"a dump names {module}.{name}, which is no part of the coordinator's state")

@@ -85,7 +85,8 @@ class ServerMembership:
         """Record that `stage` has restored its shards on a lost server; return whether the server is now live again."""
         if number not in self.ring.lost:
             return False
-        stages = self._filled[number, address] = self._filled.get((number, address), frozenset()) | {stage}
+        stages = self._filled.get((number, address), frozenset()) | {stage}
+        self._filled[number, address] = stages
         if len(stages) < self.stages:
             return False
         self.ring = self.ring.with_restored(number)
@@ -178,7 +179,8 @@ class FailureDomain:
         """Mark the pipeline as lost and start a new generation."""
         self.take("lose")
         self.generation += 1
-        self.state_source, self.why = None, f"pipeline {self.index} was declared lost: {why}"
+        self.state_source = None
+        self.why = f"pipeline {self.index} was declared lost: {why}"
 
     def come_back(self) -> None:
         """Mark the pipeline as live again."""
@@ -324,12 +326,14 @@ class Membership:
     def whole(self, pipeline: FailureDomain) -> bool:
         """Return whether all stages of a lost pipeline and of its team are present and have copied state."""
         team = self.team_of(pipeline)
-        members = [member for each in team for member in each.members.values()]
-        return all(each.phase == "away" and self.complete(each) for each in team) and all(map(self._fresh, members))
+        members = [member for teammate in team for member in teammate.members.values()]
+        return all(teammate.phase == "away" and self.complete(teammate) for teammate in team) and all(
+            map(self._fresh, members)
+        )
 
     def there(self, pipeline: FailureDomain) -> bool:
         """Return whether all stages of a pipeline have said hello and send heartbeats."""
-        return self.complete(pipeline) and not any(each.silent or each.gone for each in pipeline.members.values())
+        return self.complete(pipeline) and not any(member.silent or member.gone for member in pipeline.members.values())
 
     @staticmethod
     def _fresh(member: Member) -> bool:
@@ -371,7 +375,7 @@ class Membership:
         team = self.team_of(pipeline)
         current = list(self.current)
         others = [other for other in self.of("coming", "live", "finished") if other not in team]
-        return len(others) < self.rules.min_replicas or (bool(current) and all(each in team for each in current))
+        return len(others) < self.rules.min_replicas or (bool(current) and all(holder in team for holder in current))
 
     def appoint(self) -> FailureDomain | None:
         """If no live pipeline has up-to-date weights, choose one to continue with its older ones, and return it."""
@@ -415,10 +419,10 @@ class Membership:
     def silent_at(self, now: float) -> list[Member]:
         """Mark and return the workers whose heartbeat has newly expired."""
         timeout_s = self.rules.heartbeat_timeout_s
-        found = [member for member in self._watched() if now >= member.last_seen + timeout_s]
-        for member in found:
+        overdue = [member for member in self._watched() if now >= member.last_seen + timeout_s]
+        for member in overdue:
             member.silent = True
-        return found
+        return overdue
 
     @property
     def next_heartbeat_check(self) -> float:
@@ -442,12 +446,14 @@ class Membership:
         return listed((stage, index) for stage, index in places if stage not in self.pipelines[index].members)
 
     def _places(self, pipelines: Iterable[FailureDomain]) -> list[tuple[int, int]]:
-        return [(stage, each.index) for each in pipelines for stage in range(self.rules.depth(each.index))]
+        return [(stage, pipeline.index) for pipeline in pipelines for stage in range(self.rules.depth(pipeline.index))]
 
     def missing_of(self, pipeline: FailureDomain) -> str:
         """Name the stages of a lost pipeline and its team that have not copied state."""
         team = self.team_of(pipeline)
-        ready = {(stage, each.index) for each in team for stage, one in each.members.items() if self._fresh(one)}
+        ready = {
+            (stage, teammate.index) for teammate in team for stage, one in teammate.members.items() if self._fresh(one)
+        }
         missing = [place for place in self._places(team) if place not in ready]
         return listed(missing) if missing else "the others to begin the next segment"
 

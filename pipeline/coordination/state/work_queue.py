@@ -62,7 +62,9 @@ class WorkQueue:
         self._team = team
         self._shares = [_Share() for _ in range(pipelines // team)]
         self._open = set(self._shares)  # those that are live and have no end yet
-        self._next, self._stop = 0, 0  # the range of batches not yet assigned or reserved
+        # The range of batches not yet assigned or reserved.
+        self._next = 0
+        self._stop = 0
         self._first = self.end = 0  # the range of the whole segment
         self._granted = 0  # the batches from this one on have never been granted
         self._returned: list[int] = []  # a heap
@@ -76,8 +78,10 @@ class WorkQueue:
     @property
     def undone(self) -> tuple[int, ...]:
         """The unfinished batches of the segment; at its end, those that were lost with their last holder."""
-        held = [batch_index for share in self._shares for batch_index in (*share.in_flight.values(), *share.reserved)]
-        return tuple(sorted((*held, *self._returned, *range(self._next, self._stop))))
+        assigned = [
+            batch_index for share in self._shares for batch_index in (*share.in_flight.values(), *share.reserved)
+        ]
+        return tuple(sorted((*assigned, *self._returned, *range(self._next, self._stop))))
 
     def next_k(self, pipeline: int) -> int:
         """Return the number of the first batch that this pipeline's team has not requested."""
@@ -122,7 +126,8 @@ class WorkQueue:
         if end + stride > self.end:
             return
         self.end = end
-        self._next, self._stop = min(self._next, end), min(self._stop, end)
+        self._next = min(self._next, end)
+        self._stop = min(self._stop, end)
         self._returned = sorted(batch_index for batch_index in self._returned if batch_index < end)
         for share in self._shares:
             share.reserved = deque(batch_index for batch_index in share.reserved if batch_index < end)
@@ -207,9 +212,9 @@ class WorkQueue:
     def done(self, pipeline: int, k: int, now: float) -> None:
         """Record that a pipeline has finished its batches up to `k`, ignoring those that it no longer holds."""
         share = self._of(pipeline)
-        finished = [held for held in share.in_flight if held <= k]
-        for held in finished:
-            del share.in_flight[held]
+        finished = [number for number in share.in_flight if number <= k]
+        for number in finished:
+            del share.in_flight[number]
         if finished:
             share.learn(len(finished), now)
             self._least_s = min(self._least_s, share.batch_s or inf)
@@ -223,7 +228,10 @@ class WorkQueue:
             self._return(share.in_flight.values())
             self._return(share.reserved)
             share.reserved = deque()
-        share.live, share.end, share.last_done, share.in_flight = False, share.next_k, None, {}
+        share.live = False
+        share.end = share.next_k
+        share.last_done = None
+        share.in_flight = {}
         self._open.discard(share)
 
     def _return(self, batch_indices: Iterable[int]) -> None:

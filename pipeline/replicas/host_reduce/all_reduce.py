@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import accumulate
+from math import ceil
 from typing import Any
 
 import torch
@@ -41,12 +42,12 @@ def bucket_offsets(specs: Sequence[BucketSpec]) -> list[int]:
 
 def chunk_of(spec: BucketSpec, owner: int, owners: int) -> slice:
     """Return the elements of a bucket that belong to one of its owners; none if the bucket is too short."""
-    size = _round_up(-(-spec.numel // owners), _ALIGNMENT // spec.dtype.itemsize)
+    size = _round_up(ceil(spec.numel / owners), _ALIGNMENT // spec.dtype.itemsize)
     return slice(min(owner * size, spec.numel), min((owner + 1) * size, spec.numel))
 
 
 def _round_up(number: int, unit: int) -> int:
-    return -(-number // unit) * unit
+    return ceil(number / unit) * unit
 
 
 class HostAllReduce:
@@ -71,17 +72,17 @@ class HostAllReduce:
         timeout: Timeout,
     ) -> None:
         ranks = sorted(members) or [rank]
-        buckets = {each: _buckets_in(members.get(each), specs) for each in ranks}
+        buckets = {member: _buckets_in(members.get(member), specs) for member in ranks}
         self.buckets = buckets[rank]
         self._members = members
         self._replicas = replicas
         self._across_hosts = across_hosts
         self._signals = Signals(rank, members, timeout) if members else None
-        self._peers = [each for each in ranks if each != rank]
-        self._other_owners = [each for each in ranks[:owners] if each != rank]
+        self._peers = [member for member in ranks if member != rank]
+        self._other_owners = [member for member in ranks[:owners] if member != rank]
         self._is_owner = rank in ranks[:owners]
         self._chunks = [  # by bucket: this replica's chunk in the bucket of every member
-            [buckets[each][index][chunk_of(spec, ranks.index(rank), owners)] for each in ranks]
+            [buckets[member][index][chunk_of(spec, ranks.index(rank), owners)] for member in ranks]
             for index, spec in enumerate(specs)
         ]
         self._updates = 0  # finished so far

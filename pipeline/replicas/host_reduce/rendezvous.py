@@ -85,7 +85,7 @@ class HostRendezvous:
         """Return the all-reduce of these buckets, or None if it has to use torch.distributed. All ranks call it."""
         layout = [len(specs), bucket_offsets(specs)[-1]]
         offer = Offer(self.stage, self.host, self.enabled and on_cpu and bool(specs), layout)
-        stages = sharing_stages([Offer(*each) for each in self.gather(offer)])
+        stages = sharing_stages([Offer(*values) for values in self.gather(offer)])
         if not stages:
             return None
         local = next((ranks for ranks in stages.get(self.stage, ()) if self.rank in ranks), [])
@@ -115,27 +115,30 @@ class HostRendezvous:
         problem = ""
         try:
             if local:
-                own = members[self.rank] = Member(create(nbytes), create_pipe())
-                address = [own.segment.handle, own.pipe.fileno(), os.fstat(own.pipe.fileno()).st_ino]
+                member = Member(create(nbytes), create_pipe())
+                members[self.rank] = member
+                address = [member.segment.handle, member.pipe.fileno(), os.fstat(member.pipe.fileno()).st_ino]
         except SharedMemoryUnavailable as error:
             problem = str(error)
         addresses = self.gather(address)
         try:
             for rank in local:
-                if rank != self.rank and all(addresses[each] for each in local):
+                if rank != self.rank and all(addresses[peer] for peer in local):
                     values, descriptor, inode = addresses[rank]
                     handle = Handle.parse(values)
                     members[rank] = Member(attach(handle, writable=True), open_pipe(handle.pid, int(descriptor), inode))
         except SharedMemoryUnavailable as error:
             problem = str(error)
-        return {rank: each for rank, each in enumerate(self.gather(problem)) if each}
+        return {rank: reason for rank, reason in enumerate(self.gather(problem)) if reason}
 
     def _connect_hosts(self, stages: Mapping[int, Hosts], timeout: Timeout) -> GroupSum | None:
         """Create a group for the owners of each chunk on several hosts; return this rank's, if it has one."""
-        own = None
+        group_sum = None
         for hosts in stages.values():
-            for owners in zip(*hosts, strict=False) if len(hosts) > 1 else ():
+            if len(hosts) < 2:
+                continue
+            for owners in zip(*hosts, strict=False):
                 group = self.new_group(sorted(owners))
                 if self.rank in owners:
-                    own = GroupSum(group, timeout)
-        return own
+                    group_sum = GroupSum(group, timeout)
+        return group_sum

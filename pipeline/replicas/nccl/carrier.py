@@ -61,7 +61,7 @@ class NcclCarrier:
             with self._round(round, peers, generations, part=part) as nccl:
                 theirs, problems = nccl.hello(dict.fromkeys(peers, content), all_or_none=True)
                 problem = next(filter(None, problems.values()), "")
-                if not problem and content is not None and all(each == content for each in theirs.values()):
+                if not problem and content is not None and all(announced == content for announced in theirs.values()):
                     nccl.connect(peers)
                     mean = self._mean(nccl, x.detach().contiguous(), members)
                     good, problem = nccl.verdict(peers)

@@ -27,8 +27,12 @@ from pipeline.replicas.p2p.round import Round
 # Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
 FIRST_PART = 1 << 20
 PARTS = 4
-HELLO, CONNECT, VERDICT = 0, 1, 3  # CONNECT alternates between two parts
-CONNECT_SHARE, TRANSFER_SHARE = 1 / 4, 1 / 2  # of the timeout: peers must still be waiting when this one falls back
+HELLO = 0
+CONNECT = 1  # alternates with the next part
+VERDICT = 3
+# Shares of the timeout: peers must still be waiting when this one falls back.
+CONNECT_SHARE = 1 / 4
+TRANSFER_SHARE = 1 / 2
 MIN_POLL_S = 5e-5
 MAX_POLL_S = 5e-3
 
@@ -98,14 +102,19 @@ class NcclRound:
         """
         table = self._table
         keys = self._keys
-        own = {peer: table.problem(keys.values() if all_or_none else [key]) for peer, key in keys.items()}
+        own_problems = {peer: table.problem(keys.values() if all_or_none else [key]) for peer, key in keys.items()}
         vendor = gpu_vendor()
         messages = {
-            peer: {"problem": own[peer], "vendor": vendor, "held": key in table.held, "content": contents[peer]}
+            peer: {
+                "problem": own_problems[peer],
+                "vendor": vendor,
+                "held": key in table.held,
+                "content": contents[peer],
+            }
             for peer, key in keys.items()
         }
         self._hellos = self._swap_messages(messages, HELLO)
-        problems = {peer: own[peer] or hello["problem"] for peer, hello in self._hellos.items()}
+        problems = {peer: own_problems[peer] or hello["problem"] for peer, hello in self._hellos.items()}
         # In a group of two vendors, every member has a peer of the other one, so all of them find this problem.
         for peer, hello in self._hellos.items():
             if not problems[peer] and hello["vendor"] != vendor:
@@ -128,13 +137,13 @@ class NcclRound:
     def _connect(self, peer: int, deadline: float) -> str:
         """Copy rendezvous entries in lockstep, so that both ends stop at the same step. Returns the error, if any."""
         key = self._keys[peer]
-        held = self._table.held
+        pairs = self._table.held
         for step in count():
             mine: dict[str, Any] = {"connected": False, "entries": {}, "error": ""}
             try:
-                if key not in held:
-                    held[key] = self._table.make_pair(int(self._p2p.pipeline > peer))
-                mine.update(connected=held[key].is_connected(), entries=held[key].new_entries())
+                if key not in pairs:
+                    pairs[key] = self._table.make_pair(int(self._p2p.pipeline > peer))
+                mine.update(connected=pairs[key].is_connected(), entries=pairs[key].new_entries())
             except RuntimeError as error:
                 mine["error"] = self._describe(peer, _first_line(error))
             if not mine["error"] and not mine["connected"] and self._p2p.now() > deadline:
@@ -142,7 +151,7 @@ class NcclRound:
             theirs = self._swap_messages({peer: mine}, CONNECT + step % 2)[peer]
             if mine["error"] or theirs["error"] or (mine["connected"] and theirs["connected"]):
                 return str(mine["error"] or theirs["error"])
-            held[key].add_entries(theirs["entries"])
+            pairs[key].add_entries(theirs["entries"])
             self._p2p.pause(MAX_POLL_S)
         raise AssertionError("count() has no end")
 

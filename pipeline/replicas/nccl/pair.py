@@ -120,7 +120,8 @@ class TorchPair:
         """An all-to-all of two ranks is one batched send and receive, on the backend's own stream."""
         received = [0, 0]
         sent = [0, 0]
-        received[1 - self._rank], sent[1 - self._rank] = incoming.numel(), outgoing.numel()
+        received[1 - self._rank] = incoming.numel()
+        sent[1 - self._rank] = outgoing.numel()
         work: PairTransfer = self._backend.alltoall_base(incoming, outgoing, received, sent)
         return work
 

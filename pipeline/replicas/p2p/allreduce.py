@@ -113,7 +113,8 @@ class GroupAverage:
         mean = self._vector.buffer(number)
         share_mean = mean[routes.shares[tcp.pipeline]]
         host_sum = self._sum_over_host(x, routes, part, share_mean)
-        self._under_way[number] = current = _Slice(routes, part, mean, share_mean, host_sum)
+        current = _Slice(routes, part, mean, share_mean, host_sum)
+        self._under_way[number] = current
         if routes.returns_means:
             for peer, spans in routes.sent.items():
                 if len(spans) == 1:

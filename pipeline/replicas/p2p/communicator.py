@@ -313,8 +313,8 @@ class Communicator(ABC):
             PeerLost: a peer did not answer before the deadline, or its handler failed.
         """
         several = len(requests) > 1
-        own = self._mailbox.generation
-        header = Header(FrameKind.REQUEST, self.pipeline, own, part=int(several), stream=stream_id(stream))
+        own_generation = self._mailbox.generation
+        header = Header(FrameKind.REQUEST, self.pipeline, own_generation, part=int(several), stream=stream_id(stream))
         by_peer: dict[Peer, list[Payload]] = {}
         for peer, payload in requests:
             by_peer.setdefault(peer, []).append(payload)

@@ -140,9 +140,9 @@ class OutgoingConnection:
 class IncomingConnection:
     """An accepted connection: its sender, the generations of both ends, and whether it closed cleanly."""
 
-    def __init__(self, sock: socket.socket, own: int) -> None:
+    def __init__(self, sock: socket.socket, own_generation: int) -> None:
         self.sock = sock
-        self.own = own
+        self.own_generation = own_generation
         self.sender = -1
         self.generation = 0
         self.kind = -1

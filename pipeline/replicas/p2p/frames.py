@@ -268,11 +268,11 @@ def unpack_state(data: bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
         begin = _LENGTH.size + length
         head = parse_json(data[_LENGTH.size : begin])
         places = head["tensors"].items()
-        found = {name: _tensor_in(data, dtype, shape, begin + at) for name, (dtype, shape, at) in places}
+        tensors = {name: _tensor_in(data, dtype, shape, begin + at) for name, (dtype, shape, at) in places}
         values: dict[str, Any] = head["values"]
     except (struct.error, KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
         raise ValueError(f"{len(data)} bytes are not the state of a replica: {error}") from None
-    return found, values
+    return tensors, values
 
 
 def _tensor_in(data: bytearray, dtype: str, shape: list[int], at: int) -> Tensor:

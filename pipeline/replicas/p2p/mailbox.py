@@ -69,14 +69,14 @@ class Mailbox:
 
     # membership
 
-    def update(self, live: AbstractSet[int], generations: Mapping[int, int], own: int) -> None:
+    def update(self, live: AbstractSet[int], generations: Mapping[int, int], own_generation: int) -> None:
         """Replace the live pipelines and their generations; the caller must not modify either afterwards."""
         with self._changed:
             self._known = live
             self._generations = {**self._generations, **generations} if self._generations else generations
-            self.generation = own
+            self.generation = own_generation
             for pipeline, (theirs, mine) in list(self._gone.items()):
-                if self._generations.get(pipeline, 0) > theirs or own > mine:
+                if self._generations.get(pipeline, 0) > theirs or own_generation > mine:
                     del self._gone[pipeline]
             self._changed.notify_all()
 
@@ -98,7 +98,7 @@ class Mailbox:
                 self._mark(pipeline, generation, self.generation)
             self._changed.notify_all()
 
-    def cut(self, pipeline: int, generation: int, own: int) -> bool:
+    def cut(self, pipeline: int, generation: int, own_generation: int) -> bool:
         """Record that a connection between these generations broke. Returns False if it was obsolete anyway.
 
         A server is never marked as lost here, since a connection to it can be reopened.
@@ -106,14 +106,14 @@ class Mailbox:
         if is_server(pipeline):
             return False
         with self._changed:
-            self._mark(pipeline, generation, own)
+            self._mark(pipeline, generation, own_generation)
             self._changed.notify_all()
-            current = generation >= self._generations.get(pipeline, 0) and own >= self.generation
+            current = generation >= self._generations.get(pipeline, 0) and own_generation >= self.generation
             return current and (self._known is None or pipeline in self._known)
 
-    def _mark(self, pipeline: int, generation: int, own: int) -> None:
+    def _mark(self, pipeline: int, generation: int, own_generation: int) -> None:
         theirs, mine = self._gone.get(pipeline, (-1, -1))
-        self._gone[pipeline] = (max(theirs, generation), max(mine, own))
+        self._gone[pipeline] = (max(theirs, generation), max(mine, own_generation))
 
     def is_gone(self, pipeline: int) -> bool:
         with self._changed:

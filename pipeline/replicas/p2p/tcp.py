@@ -135,7 +135,8 @@ class TcpCommunicator(Communicator):
             if self._closed:
                 raise GroupBroken(self.pipeline)
             old = self._links.pop((peer, "state"), None)
-            self._links[peer, "state"] = link = self._new_link(peer, address, once=True)
+            link = self._new_link(peer, address, once=True)
+            self._links[peer, "state"] = link
         end_all([old] if old else [], [])
         try:
             with self._rpc(peer, "state", link=link) as line:
@@ -161,21 +162,21 @@ class TcpCommunicator(Communicator):
             raise
 
     @contextlib.contextmanager
-    def _blaming(self, peer: Peer, link: OutgoingConnection, own: int) -> Iterator[None]:
+    def _blaming(self, peer: Peer, link: OutgoingConnection, own_generation: int) -> Iterator[None]:
         """Turn socket errors into `PeerLost` or `GroupBroken` for this peer."""
         try:
             yield
         except TimeoutError as error:
             raise PeerLost(f"{peer_name(self.pipeline)} waited {link.timeout_s:g} s for {peer_name(peer)}") from error
         except (OSError, EOFError) as error:
-            self._mailbox.cut(peer, link.generation, own)
+            self._mailbox.cut(peer, link.generation, own_generation)
             raise GroupBroken(peer) from error
 
     # outgoing connections
 
     @override
     def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
-        own = self._mailbox.generation
+        own_generation = self._mailbox.generation
         try:
             link = self._link(peer, "parts")
         except GroupBroken:
@@ -191,7 +192,7 @@ class TcpCommunicator(Communicator):
             ) from error
         except OSError:
             self._drop(peer, "parts", link)
-            self._mailbox.cut(peer, link.generation, own)
+            self._mailbox.cut(peer, link.generation, own_generation)
 
     @override
     def send_all(self, header: Header, payloads: Payloads) -> None:
@@ -277,7 +278,7 @@ class TcpCommunicator(Communicator):
 
     def _read(self, sock: socket.socket) -> None:
         """Authenticate a connection and handle its frames; their headers identify the sender."""
-        caller = IncomingConnection(sock, own=self._mailbox.generation)
+        caller = IncomingConnection(sock, own_generation=self._mailbox.generation)
         with self._lock:
             if self._closed:
                 self._pending.reject(sock)
@@ -308,7 +309,7 @@ class TcpCommunicator(Communicator):
     def _on_closed(self, caller: IncomingConnection) -> None:
         if caller.sender < 0 or caller.kind == FrameKind.STATE:
             return
-        counted = self._mailbox.cut(caller.sender, caller.generation, caller.own)
+        counted = self._mailbox.cut(caller.sender, caller.generation, caller.own_generation)
         if counted and not caller.closed_cleanly and not self._closed:
             self.on_broken(caller.sender)
 

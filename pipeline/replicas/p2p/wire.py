@@ -171,7 +171,8 @@ def _records(pieces: Iterable[View | bytes]) -> Iterator[View | bytes]:
     """Cut the concatenation of the pieces into records; only a record that spans pieces is copied."""
     parts: list[View] = []
     room = RECORD_BYTES
-    for piece in map(View, pieces):
+    for data in pieces:
+        piece = View(data)
         while len(piece) >= room:
             yield b"".join([*parts, piece[:room]]) if parts else piece[:room]
             parts = []

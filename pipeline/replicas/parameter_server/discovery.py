@@ -29,11 +29,11 @@ def find_servers(world: World, key: bytes) -> tuple[list[tuple[str, str]], Popen
     process = None
     if world.rank == 0 and world.incarnation == 0:
         process, address = spawn(MODULE, "the server", key, world.address)
-        own = json.dumps([world.host, address])
+        announcement = json.dumps([world.host, address])
         if world.control is not None:
-            world.control.publish(RANK_0_SERVER_KEY, own)
+            world.control.publish(RANK_0_SERVER_KEY, announcement)
         else:
-            world.store.set(RANK_0_SERVER_KEY, own)
+            world.store.set(RANK_0_SERVER_KEY, announcement)
     return [_rank_0_server(world)], process
 
 

@@ -111,10 +111,12 @@ class ShardOptimizer:
         self._squares = None if squares is None else squares.clone()
         for parameter in self._parameters:
             at = parameter.storage_offset()
-            own = {key: flat[at : at + parameter.numel()].view_as(parameter).clone() for key, flat in vectors.items()}
-            if STEP in own:
-                own[STEP] = own[STEP].flatten()[0].to(torch.float32)
-            self._optimizer.state[parameter] = own
+            parameter_state = {
+                key: flat[at : at + parameter.numel()].view_as(parameter).clone() for key, flat in vectors.items()
+            }
+            if STEP in parameter_state:
+                parameter_state[STEP] = parameter_state[STEP].flatten()[0].to(torch.float32)
+            self._optimizer.state[parameter] = parameter_state
 
 
 def _groups(w: Tensor, rules: Mapping[str, Any], start: int) -> list[dict[str, Any]]:

@@ -68,9 +68,9 @@ class ServerRecovery:
 
 def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> bool:
     """Copy this stage's slices that belong on the server to it, and return whether all succeeded."""
-    own = [each for each in slices if number in comm_context.ring.places(each.server)]
+    to_copy = [piece for piece in slices if number in comm_context.ring.places(piece.server)]
     try:
-        return bool(slices) and all(_copy_slice(each, number, comm_context) for each in own)
+        return bool(slices) and all(_copy_slice(piece, number, comm_context) for piece in to_copy)
     except (GroupBroken, PeerLost):
         return False
 

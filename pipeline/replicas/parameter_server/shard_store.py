@@ -68,7 +68,8 @@ class Shard:
         self._scales_by_staleness = (
             rules.get("async") == "staleness-lr"
         )  # pushed deltas include the learning rate, so scale them
-        self._added, self._seen = 0, dict[Peer, int]()  # total, and at each pipeline's last pull
+        self._added = 0
+        self._seen: dict[Peer, int] = {}  # `_added` at each pipeline's last pull
         self._generations: dict[Peer, int] = {}
         self._offered: dict[Peer, Tensor] = {}
         self._waves: dict[Peer, tuple[int, int, int]] = {}  # life, segment, wave
@@ -193,7 +194,9 @@ class Shard:
     def _decoded(self, payload: Payload) -> Tensor:
         if self._compressor is None:
             return payload[0]
-        return self._compressor.decode(tuple(each.clone() for each in payload), self.x)  # it may be read-only memory
+        return self._compressor.decode(
+            tuple(tensor.clone() for tensor in payload), self.x
+        )  # it may be read-only memory
 
 
 def _starts(numbers: Tensor) -> frozenset[int]:
@@ -250,7 +253,7 @@ class ShardStore:
                 if place not in self.shards:
                     self.shards[place] = Shard(*payload[1:], start=heading.start)
         if stream == "offer" and in_place is not None:  # the shard keeps it
-            payload = tuple(each.clone() for each in payload)
+            payload = tuple(tensor.clone() for tensor in payload)
         shard = self.shards.get(place)
         if shard is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
@@ -261,7 +264,7 @@ class ShardStore:
             answer = answer if heading.answered else ()
             if in_place is not None:
                 return in_place(answer)
-            shard.lent = shard.lent or any(each is shard.x for each in answer)
+            shard.lent = shard.lent or any(tensor is shard.x for tensor in answer)
         return answer
 
     def ledger(self) -> list[tuple[int, ...]]:

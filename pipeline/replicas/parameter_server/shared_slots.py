@@ -278,5 +278,5 @@ class LocalServers:
 
 def _slot_bytes(requests: Sequence[Payload], reply_bytes: int) -> int:
     """Return a size in whole pages that holds any of these requests, or a reply, with a page to spare."""
-    packed = (sum(each.nbytes + 2 * ALIGNED + 16 * each.dim() for each in payload) for payload in requests)
+    packed = (sum(tensor.nbytes + 2 * ALIGNED + 16 * tensor.dim() for tensor in payload) for payload in requests)
     return (max(reply_bytes, *packed) // PAGE_BYTES + 2) * PAGE_BYTES

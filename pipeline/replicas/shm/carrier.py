@@ -221,8 +221,8 @@ class SharedMemoryCarrier:
     ) -> Iterator[SharedRound]:
         """Open a round. If it breaks, what this member has posted for it is withdrawn."""
         with self._p2p.open_round(number, members, generations, stream) as tcp:
-            own = tcp.generations[self._p2p.pipeline]
-            links = {peer: self._peers.link(peer, (theirs, own)) for peer, theirs in tcp.generations.items()}
+            own_generation = tcp.generations[self._p2p.pipeline]
+            links = {peer: self._peers.link(peer, (theirs, own_generation)) for peer, theirs in tcp.generations.items()}
             linked = {peer: outbox for peer, outbox in links.items() if outbox is not None}
             active = SharedRound(self._p2p, tcp, self._peers.outbox, linked, self._readers)
             try:

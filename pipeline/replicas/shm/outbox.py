@@ -146,7 +146,8 @@ class Outbox:
         self._control = shared_memory.create(_CONTROL_BYTES + _BYTES_PER_PEER * peers)
         self.handle = self._control.handle
         self._report = report
-        self._state, self._memory = Futex(self._control), self._control.view()
+        self._state = Futex(self._control)
+        self._memory = self._control.view()
         self._sequence = 0
         self._data: Segment | None = None
         self._bytes = torch.empty(0, dtype=torch.uint8)  # of the data segment
@@ -202,7 +203,8 @@ class Outbox:
             return self._data
         if nbytes >= self._no_room_for:
             return None
-        self._data, self._bytes = None, torch.empty(0, dtype=torch.uint8)  # first, so that two are never held
+        self._data = None  # first, so that two are never held
+        self._bytes = torch.empty(0, dtype=torch.uint8)
         try:
             self._data = shared_memory.create(nbytes)
         except SharedMemoryUnavailable as error:

@@ -62,10 +62,10 @@ class LocalPeers:
         known = self._links.get(peer)
         if known is not None and known[0] == generations:
             return known[1]
-        found = self._unusable if self.outbox is None else self._ask(peer, self.outbox.handle)
-        if found and isinstance(found, str):
-            self._report(found)
-        outbox = None if isinstance(found, str) else found
+        outcome = self._unusable if self.outbox is None else self._ask(peer, self.outbox.handle)
+        if outcome and isinstance(outcome, str):
+            self._report(outcome)
+        outbox = None if isinstance(outcome, str) else outcome
         with self._lock:
             self._links[peer] = (generations, outbox)
         if self._p2p.is_gone(peer):  # its loss may have been reported just before the entry was made
@@ -95,9 +95,9 @@ class LocalPeers:
             self._mapped.clear()
             self._links.clear()
 
-    def _ask(self, peer: int, own: Handle) -> PeerOutbox | str:
+    def _ask(self, peer: int, own_handle: Handle) -> PeerOutbox | str:
         """Swap handles with a peer; return its outbox, or why that failed ("" if that is not worth a warning)."""
-        (reply,) = self._p2p.ask([(peer, _encode(own))], self._stream)
+        (reply,) = self._p2p.ask([(peer, _encode(own_handle))], self._stream)
         if reply is None:  # this member is fenced, as its round will find
             return ""
         answer = msgspec.msgpack.decode(view_of(reply[0]))

@@ -161,7 +161,8 @@ class ReplaceableCoordinator(VirtualCoordinator):
         """Kill the coordinator ("killed") or suspend it ("frozen"), unless it is down already."""
         if not self._running:
             return
-        self._running, now = False, self.engine.now
+        self._running = False
+        now = self.engine.now
         if kind == "killed":
             for line in self._lines.values():
                 line.cut(0.0)  # replies in flight are lost, so only some members of a group may have theirs
@@ -173,7 +174,9 @@ class ReplaceableCoordinator(VirtualCoordinator):
 
     def _thaw(self, seconds: float) -> None:
         self.state_machine.paused(seconds, self.engine.now)
-        self._running, unread, self._unread = True, self._unread, []
+        self._running = True
+        unread = self._unread
+        self._unread = []
         for act in unread:
             act()
 
@@ -237,7 +240,9 @@ class VirtualConnection:
             self._coordinator.engine.at(self._coordinator.engine.now + seconds, self._reconnect)
 
     def _reconnect(self) -> None:
-        self.up, queued, self._queued = True, self._queued, []
+        self.up = True
+        queued = self._queued
+        self._queued = []
         for payload in queued:
             self.send(payload)
         self._coordinator.engine.at(self._coordinator.engine.now, self.client.connected, self.client.machine)

@@ -115,7 +115,8 @@ class Engine:
     def spawn(self, machine: Machine, work: Callable[[], object]) -> None:
         """Start `work` as a task of `machine`. An exception in it ends the run."""
         task = VirtualTask(work, parent=self._hub)
-        task.machine, task.resume_event = machine, (machine, task.switch)
+        task.machine = machine
+        task.resume_event = (machine, task.switch)
         machine.tasks.append(task)
         self.wake(task)
 

@@ -133,4 +133,5 @@ class FakeWeights:
         step = self.joined({}) if combined is None else combined
         self.trained.gradients = [None]
         self.updates += 1
-        self.x, self.moved = self.x + step, self.moved + step
+        self.x = self.x + step
+        self.moved = self.moved + step

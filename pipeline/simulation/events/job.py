@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 from torch import Tensor
@@ -86,7 +86,8 @@ class CheckedScheduler(GroupScheduler):
         for command in commands:
             if isinstance(command, Form):
                 self._check_form(command, holders)
-        for stage in {event.stage} if isinstance(event, Ready | Final) else range(len(self.open)):
+        changed_stages = [event.stage] if isinstance(event, Ready | Final) else range(len(self.open))
+        for stage in changed_stages:
             assert self.waiting(stage) == tuple(sorted(self.open[stage])), f"who waits at stage {stage}"
         return commands
 
@@ -128,7 +129,7 @@ class CheckedScheduler(GroupScheduler):
 
     def _check_connected(self, stage: int) -> None:
         if self.rules.policy == "partial" and len(self._parts[stage]) > 1:
-            possible = -(-(self.pipelines - 1) // (self.rules.max_group - 1))
+            possible = ceil((self.pipelines - 1) / (self.rules.max_group - 1))
             assert self._rounds[stage] < max(self.limit, possible), f"replicas of stage {stage} do not meet"
             if self.rules.connect_within is None:  # the default bound also counts rounds in which another stage holds
                 assert self._all_rounds[stage] < self.limit, f"replicas of stage {stage} do not meet"

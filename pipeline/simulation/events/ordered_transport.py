@@ -43,7 +43,8 @@ class OrderedPipeEnd(PipeEnd):
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         if self._in_round:
             raise RuntimeError(f"worker {self._worker} launches a pipeline transfer during a round of its replicas")
-        self._offer, waiting = (sends, receives), self._pipe.at_exchange
+        self._offer = (sends, receives)
+        waiting = self._pipe.at_exchange
         if (peer, self._worker) not in waiting:
             met = self._pipe.engine.future()
             waiting[self._worker, peer] = self, met
@@ -58,7 +59,8 @@ class OrderedPipeEnd(PipeEnd):
 
     def _launch(self, to: OrderedPipeEnd) -> None:
         sends, _ = self._offer
-        for channel, microbatch, tensors in self._queued.pop(to._worker, []) if sends else []:
+        queued = self._queued.pop(to._worker, []) if sends else []
+        for channel, microbatch, tensors in queued:
             edge = self._worker, to._worker, channel
             self._pipe.put(edge, (microbatch, tensors))
             to._launched[self._worker, channel] += 1

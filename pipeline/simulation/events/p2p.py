@@ -216,8 +216,8 @@ class VirtualCommunicator(Communicator):
 
         def notice() -> None:
             self._fail([future for future, to in self._pending.items() if to == other.address], other.pipeline)
-            theirs, own = self._met.get(other.address) or self._first.get(other.address, (0, 0))
-            if self._mailbox.cut(other.pipeline, theirs, own):
+            theirs, own_generation = self._met.get(other.address) or self._first.get(other.address, (0, 0))
+            if self._mailbox.cut(other.pipeline, theirs, own_generation):
                 self.on_broken(other.pipeline)
 
         self._links.engine.at(self._links.engine.now, notice, self._machine)

@@ -184,12 +184,16 @@ class VirtualState:
         self._numbers.write(x)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        states = {number: {"x": each.read(), **self._syncs[number].state()} for number, each in self._sections.items()}
+        states = {
+            number: {"x": weights.read(), **self._syncs[number].state()} for number, weights in self._sections.items()
+        }
         return {f"{number}.{key}": tensor for number, state in states.items() for key, tensor in state.items()}, {}
 
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         for number, numbers in self._sections.items():
-            state = {name.partition(".")[2]: each for name, each in tensors.items() if name.startswith(f"{number}.")}
+            state = {
+                name.partition(".")[2]: tensor for name, tensor in tensors.items() if name.startswith(f"{number}.")
+            }
             numbers.write(state.pop("x"))
             self._syncs[number].load_state(state)
         return {f"{number}.x": numbers.x for number, numbers in self._sections.items()}
@@ -220,8 +224,8 @@ class VirtualWorker:
         self.place = place
         self.incarnation = incarnation
         self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
-        held = [section.number for section in run.job.sections.held_by(place.pipeline, place.stage)]
-        self.sections = {section: self._make_numbers(section) for section in held or [place.stage]}
+        local_sections = [section.number for section in run.job.sections.held_by(place.pipeline, place.stage)]
+        self.sections = {section: self._make_numbers(section) for section in local_sections or [place.stage]}
         self.numbers, *self._others = self.sections.values()
         self.syncs: dict[int, BaseSynchroniser] = {}
         self.replica_state = VirtualState(self.sections, self.syncs)
@@ -320,7 +324,8 @@ class VirtualWorker:
         self.syncs |= {section: self._make_sync(section) for section in self.sections}
         job = self.job
         sync = next(iter(self.syncs.values()))
-        self.sync, self.segments = sync, replace(self.run.segments)
+        self.sync = sync
+        self.segments = replace(self.run.segments)
         on_device = "parameters" in sync.acts_on and mixes_on_device(job.replica_transport, sync)
         if on_device and isinstance(self.transport, OrderedPipeEnd):
             self.elastic_group.client = cast(ClientApi, ObservedGroups(self.client, self.transport))
@@ -348,7 +353,8 @@ class VirtualWorker:
         )
         return ReplicaBuilder(
             sections=[
-                SectionParts(sync=sync, weights=each.trained, vector=each, endpoint=end) for sync, each, end in parts
+                SectionParts(sync=sync, weights=weights.trained, vector=weights, endpoint=end)
+                for sync, weights, end in parts
             ],
             stage=StageParts(
                 guard=nullcontext(),

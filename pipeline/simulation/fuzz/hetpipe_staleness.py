@@ -253,16 +253,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: %(default)s)")
     options = parser.parse_args(arguments)
-    found = 0
+    failures = 0
     for seed in range(options.first, options.first + options.orders):
         wrong = violation(random_staleness_case(seed))
         if wrong:
-            found += 1
+            failures += 1
             print(wrong, flush=True)
-        if found == MAX_FAILURES:
+        if failures == MAX_FAILURES:
             break
-    print(f"{seed + 1 - options.first} orders, {found} violated the staleness bound")
-    sys.exit(1 if found else 0)
+    print(f"{seed + 1 - options.first} orders, {failures} violated the staleness bound")
+    sys.exit(1 if failures else 0)
 
 
 if __name__ == "__main__":

@@ -154,10 +154,10 @@ class Case:
     @classmethod
     def of(cls, **values: Any) -> Case:
         """Build a case from `VirtualJob` fields; the others come from `DEFAULTS`."""
-        given = {**DEFAULTS, **values}
-        sync = NamedSync(given["sync"], given.get("team", 1))
-        named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(given["hetero"])}
-        return cls(VirtualJob(**{**given, **named}), given["sync"], given["hetero"])
+        chosen = {**DEFAULTS, **values}
+        sync = NamedSync(chosen["sync"], chosen.get("team", 1))
+        named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(chosen["hetero"])}
+        return cls(VirtualJob(**{**chosen, **named}), chosen["sync"], chosen["hetero"])
 
     def but(self, **values: Any) -> Case:
         """Return a copy with these fields changed."""
@@ -375,9 +375,9 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
 
 
 def _checkpoint_violations(run: JobRun) -> Iterator[str]:
-    for segment, found in run.sync_points.items():
-        if len(found) > 1:
-            yield f"workers disagree on the end of segment {segment}: after {sorted(found)} batches"
+    for segment, ends in run.sync_points.items():
+        if len(ends) > 1:
+            yield f"workers disagree on the end of segment {segment}: after {sorted(ends)} batches"
     schedule = run.segments.step_schedule
     trained = any(worker.ended == "finished" for worker in run.workers.values())
     last = schedule.total_batches
@@ -398,11 +398,11 @@ def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
 
 
 def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
-    for (segment, stage), found in run.means.items():
-        if any(x.isnan().any() for x in found):
+    for (segment, stage), means in run.means.items():
+        if any(x.isnan().any() for x in means):
             if not _may_stay_diverged(case.job):
                 yield f"the average of stage {stage} in segment {segment} is NaN"
-        elif any(not torch.equal(x, found[0]) for x in found):
+        elif any(not torch.equal(x, means[0]) for x in means):
             yield f"replicas of stage {stage} differ after the average of segment {segment}"
     for pipeline in range(case.job.pipelines):
         of_stages = [run.workers[pipeline, stage].ends for stage in range(case.job.depth(pipeline))]
@@ -422,7 +422,7 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
         apart = max(cast(ElasticReplicas, worker.replicas).distance for worker in workers)
         if (
             case.sync in (*GRADIENT_SYNCS, "allreduce")
-            and all(each.ends == workers[0].ends for each in workers)
+            and all(worker.ends == workers[0].ends for worker in workers)
             and apart > 1e-9
         ):
             yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last sync point"
@@ -433,11 +433,11 @@ def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iter
     changes = worker.syncs[section].notes().get("changes")
     ring = worker.elastic_group.comm_context.ring
     whose = worker.place.pipeline
-    for each in worker.syncs[section].slices:
-        for number in ring.live_copies(each.server):
+    for piece in worker.syncs[section].slices:
+        for number in ring.live_copies(piece.server):
             store = run.servers.alive.get(worker.elastic_group.live_servers[server(number)])
             if store is not None:  # otherwise it was killed after the last request
-                ledger = store.shards[section, each.start].made
+                ledger = store.shards[section, piece.start].made
                 generation = worker.client.generation
                 made = {ledger.get((whose, generation), LedgerEntry()).changes}
                 if (whose, generation) not in ledger:  # it may have been lost after its last change
@@ -466,7 +466,7 @@ def smaller(case: Case) -> Iterator[Case]:
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):
         value = getattr(job, name)
         if value > least and not (job.partitions and name in ("stages", "pipelines")):
-            less = value // 2 if name == "samples" else value - job.team if name == "pipelines" else value - 1
+            less = {"samples": value // 2, "pipelines": value - job.team}.get(name, value - 1)
             fits = less > 0
             fits = fits and (all(fault.pipeline < less for fault in job.faults) if name == "pipelines" else True)
             fits = fits and (all(fault.stage < job.stages - 1 for fault in job.faults) if name == "stages" else True)
@@ -476,15 +476,15 @@ def smaller(case: Case) -> Iterator[Case]:
 
 def shrink(case: Case, fails: Callable[[Case], object] = first_violation) -> Case:
     """Shrink a failing case greedily, and return the smallest one that still fails."""
-    found = True
-    while found:
-        found = False
+    has_shrunk = True
+    while has_shrunk:
+        has_shrunk = False
         for less in smaller(case):
             try:
-                found = bool(fails(less))
+                has_shrunk = bool(fails(less))
             except ValueError:  # not a valid job
-                found = False
-            if found:
+                has_shrunk = False
+            if has_shrunk:
                 case = less
                 break
     return case
@@ -507,19 +507,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
         violation = first_violation(Case.read(options.job))
         print(violation or "all invariants hold")
         sys.exit(1 if violation else 0)
-    found = 0
+    failures = 0
     for seed in range(options.first, options.first + options.jobs):
         case = random_case(seed, unequal=options.unequal or draw(seed, 17) % 4 == 0)
         violation = first_violation(case)
         if violation:
-            found += 1
+            failures += 1
             case = shrink(case)
             print(f"seed {seed}: {violation}\n  smallest: {first_violation(case)}")
             print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
-        if found == MAX_FAILURES:
+        if failures == MAX_FAILURES:
             break
-    print(f"{seed + 1 - options.first} jobs, {found} violated an invariant")
-    sys.exit(1 if found else 0)
+    print(f"{seed + 1 - options.first} jobs, {failures} violated an invariant")
+    sys.exit(1 if failures else 0)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ gets one marker of shape (0,).
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import ceil
 from typing import NamedTuple
 
 import torch
@@ -26,7 +27,10 @@ from pipeline.sync.compression.protocol import Compressor
 MAX_MAGNITUDE = 1e37  # beyond it, rounding may overflow
 MASK_MAGNITUDE = 8192.0  # additive masks are at least -10,000; in int8 they would erase the rest of their block
 ALIGNMENT = 8  # bytes; enough for every dtype
-_EXACT, _COMPRESSED, _CHANNELS_LAST = 1, 2, 2  # a marker's kind is one of the first two, plus maybe the third
+# A marker's kind is one of the first two, plus maybe the third.
+_EXACT = 1
+_COMPRESSED = 2
+_CHANNELS_LAST = 2
 
 
 class _Direction(NamedTuple):
@@ -111,7 +115,7 @@ class ActivationCodec:
     def _payload_layout(self, count: int) -> list[tuple[int, torch.dtype]]:
         """Return the length and dtype of each tensor that the compressors make of `count` values."""
         if self._is_int8:
-            return [(count, torch.int8), (-(-count // BLOCK), torch.float32)]
+            return [(count, torch.int8), (ceil(count / BLOCK), torch.float32)]
         return [(count, torch.bfloat16)]
 
     def _joined(self, parts: list[Tensor]) -> Tensor:
@@ -156,4 +160,4 @@ def _shaped(flat: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
 
 
 def _aligned(nbytes: int) -> int:
-    return -(-nbytes // ALIGNMENT) * ALIGNMENT
+    return ceil(nbytes / ALIGNMENT) * ALIGNMENT

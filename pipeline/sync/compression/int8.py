@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import repeat
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -54,7 +55,7 @@ class UnbiasedInt8(RandomCompressor, Int8):
 
 
 def _empty_payload(x: Tensor) -> Payload:
-    return torch.empty_like(x, dtype=torch.int8), x.new_empty(-(-x.numel() // BLOCK), dtype=torch.float32)
+    return torch.empty_like(x, dtype=torch.int8), x.new_empty(ceil(x.numel() / BLOCK), dtype=torch.float32)
 
 
 def _encode(x: Tensor, random_bits: Iterable[Tensor | None]) -> Payload:

@@ -18,7 +18,8 @@ from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.ops.rng import noise
 from pipeline.sync.compression.protocol import RandomCompressor
 
-MANTISSA, CODE = 23, 9  # bits
+MANTISSA = 23  # bits
+CODE = 9  # bits
 LARGEST = 2.0**127
 
 

@@ -120,15 +120,15 @@ def buckets(parts: Sequence[Part], least: int = 0, most: int = MAX_BUCKET) -> tu
     >>> [(part.name, part.start, *part.shape) for part in buckets(net, least=5)]
     [('a', 0, 6, 2), ('b to c', 12, 5)]
     """
-    found: list[Part] = []
+    merged: list[Part] = []
     together: list[Part] = []
     for part in parts:
         together.append(part)
-        if sum(each.shape.numel() for each in together) < least and part is not parts[-1]:
+        if sum(member.shape.numel() for member in together) < least and part is not parts[-1]:
             continue
-        found += _split_rows(part, most) if len(together) == 1 else _merge(together, most)
+        merged += _split_rows(part, most) if len(together) == 1 else _merge(together, most)
         together = []
-    return tuple(found)
+    return tuple(merged)
 
 
 def _merge(parts: Sequence[Part], most: int) -> list[Part]:
@@ -158,10 +158,11 @@ def _split_rows(part: Part, most: int) -> list[Part]:
     if part.shape.numel() <= most:
         return [part]
     rows, *rest = part.shape
-    each = Size(rest).numel()
-    step = max(1, most // each)
+    row_size = Size(rest).numel()
+    step = max(1, most // row_size)
     return [
-        Part(part.name, Size((min(step, rows - row), *rest)), part.start + row * each) for row in range(0, rows, step)
+        Part(part.name, Size((min(step, rows - row), *rest)), part.start + row * row_size)
+        for row in range(0, rows, step)
     ]
 
 
@@ -182,7 +183,7 @@ def write_back(x: Tensor, part: Part, values: Tensor) -> None:
 
 def _concatenate(payloads: Sequence[Payload]) -> Payload:
     """Concatenate the payloads tensor by tensor."""
-    return tuple(torch.cat([each.flatten() for each in tensors]) for tensors in zip(*payloads, strict=True))
+    return tuple(torch.cat([tensor.flatten() for tensor in tensors]) for tensors in zip(*payloads, strict=True))
 
 
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:

@@ -86,13 +86,13 @@ def _threshold(x: Tensor, k: int) -> float:
 def _indices_at_least(x: Tensor, bound: float) -> Tensor:
     """Return the indices of all |x| >= bound, (m,) int64; it scans eight flags at a time, since most are 0."""
     groups = []
-    found = []
+    nonempty_words = []
     for number, piece in enumerate(pieces(x)):
         eights = filled(flags(ge, piece.abs(), bound), 8).view(torch.int64)
         nonempty = eights.nonzero().view(-1)
-        found.append(eights.index_select(0, nonempty))
+        nonempty_words.append(eights.index_select(0, nonempty))
         groups.append(nonempty.add_(number * (PIECE // 8)))
-    hits = torch.cat(found).view(torch.uint8).nonzero().view(-1)
+    hits = torch.cat(nonempty_words).view(torch.uint8).nonzero().view(-1)
     return torch.cat(groups).mul_(8).index_select(0, hits >> 3).add_(hits & 7)
 
 

@@ -9,6 +9,7 @@ It needs error feedback, which sends a large value over several steps. 16 codes 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import ceil
 from operator import ge, le
 
 import torch
@@ -53,7 +54,7 @@ class TwoBit(StatelessCompressor):
 
 
 def _zero_words(x: Tensor) -> Tensor:
-    return x.new_zeros(-(-x.numel() // WORD), dtype=torch.int32)
+    return x.new_zeros(ceil(x.numel() / WORD), dtype=torch.int32)
 
 
 def encode_signs(x: Tensor, threshold: float) -> Tensor:
@@ -71,5 +72,5 @@ def encode_signs(x: Tensor, threshold: float) -> Tensor:
 def decode_signs(words: Tensor, scale: Tensor, like: Tensor) -> Tensor:
     """Decode those words to plus or minus `scale`, (), and 0."""
     scale = scale.to(like)
-    each = table(torch.stack([0 * scale, 0 * scale, -scale, scale]), torch.arange(6, -1, -2, device=like.device))
-    return decode_bytes(words.to(like.device).view(torch.uint8), each, like)
+    byte_values = table(torch.stack([0 * scale, 0 * scale, -scale, scale]), torch.arange(6, -1, -2, device=like.device))
+    return decode_bytes(words.to(like.device).view(torch.uint8), byte_values, like)

@@ -101,10 +101,10 @@ class Neighbours(OldNeighboursNames):
     ) -> CommGenerator[Mapping[Peer, Payload]]:
         """Like `exchange`, with a separate payload for each out-neighbour."""
         takes = self.takes
-        given = {peer: payloads.get(peer, ()) for peer in sorted({*payloads, *takes})}
-        if not given:
+        outgoing = {peer: payloads.get(peer, ()) for peer in sorted({*payloads, *takes})}
+        if not outgoing:
             return {}
-        theirs = yield from exchange(given, stream, self.group.round, generations=self.group.generations)
+        theirs = yield from exchange(outgoing, stream, self.group.round, generations=self.group.generations)
         return {peer: payload for peer in takes if (payload := theirs[peer]) is not None}
 
     def mixed(self, x: Tensor, stream: str = "gossip") -> CommGenerator[Tensor]:
@@ -112,12 +112,12 @@ class Neighbours(OldNeighboursNames):
         theirs = yield from self.exchange((x,), stream)
         return self.weighted(x, lambda peer: theirs[peer][0])
 
-    def weighted(self, own: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:
-        """Return w_ii own + sum_j w_ij theirs(j) as a new tensor, summed one at a time in at least float32."""
-        total = own.to(torch.promote_types(own.dtype, torch.float32)) * self.own
+    def weighted(self, x: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:
+        """Return w_ii x + sum_j w_ij theirs(j) as a new tensor, summed one at a time in at least float32."""
+        total = x.to(torch.promote_types(x.dtype, torch.float32)) * self.own
         for peer, weight in self.takes.items():
             total.add_(theirs(peer).to(total), alpha=weight)
-        return total.to(own.dtype)
+        return total.to(x.dtype)
 
 
 class Gossip(BaseSynchroniser, ABC):
@@ -257,10 +257,11 @@ class Gossip(BaseSynchroniser, ABC):
     @override
     def load_values(self, values: Mapping[str, Any]) -> None:
         """Load the values if they are this pipeline's own; another replica's state forces a restart."""
-        own = bool(values) and values["pipeline"] == self._pipeline
+        is_ours = bool(values) and values["pipeline"] == self._pipeline
         self._named = None
         self._whole = True
-        self._resumed, self._steps = (values["replicas"], values["steps"]) if own else (0, 0)
+        self._resumed = values["replicas"] if is_ours else 0
+        self._steps = values["steps"] if is_ours else 0
 
     def _neighbours(self, pipeline: int, group: Group, step: int) -> Neighbours:
         """Return this step's neighbours, rebuilding W if the membership has changed."""
@@ -271,7 +272,8 @@ class Gossip(BaseSynchroniser, ABC):
                 self._steps = 0  # the neighbour state is not valid on all replicas
             before = self._resumed if self._named is None else len(self._named[0])
             self._shrunk = self._shrunk or len(members) < before
-            self._named, self._matrices = (members, generations), self._topology.among(members)
+            self._named = (members, generations)
+            self._matrices = self._topology.among(members)
             self._resumed = 0
             self._whole = True
             self._pipeline = pipeline

@@ -61,20 +61,21 @@ class DeepSqueeze(Gossip):
 
     @override
     def know(self, known: Mapping[str, Tensor]) -> None:
-        self._codec, self._error = None, known.get(ERROR)
+        self._codec = None
+        self._error = known.get(ERROR)
 
     @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self.know({})
-        codec = self._codec = self._codec or ErrorFeedbackCodec(
-            self._compressor, x, self._parts, error=self._error, seed=near.seed
-        )
+        if self._codec is None:
+            self._codec = ErrorFeedbackCodec(self._compressor, x, self._parts, error=self._error, seed=near.seed)
+        codec = self._codec
         payload = codec.encode(x)
         theirs = yield from near.exchange(payload)
-        own = codec.decode(payload, x)
-        mixed = near.weighted(own, lambda peer: codec.decode(theirs[peer], x))
-        return x + self._stepsize * (mixed - own)
+        decoded = codec.decode(payload, x)
+        mixed = near.weighted(decoded, lambda peer: codec.decode(theirs[peer], x))
+        return x + self._stepsize * (mixed - decoded)
 
 
 def cautious_stepsize(compressor: Compressor) -> float:

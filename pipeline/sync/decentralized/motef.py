@@ -36,7 +36,8 @@ from pipeline.sync.decentralized.neighbor_estimates import (
 )
 from pipeline.sync.protocol import ActsOn, Part
 
-GRADIENT, COMMON = "followed_gradient", "common_gradient"  # m and v
+GRADIENT = "followed_gradient"  # m
+COMMON = "common_gradient"  # v
 V_SUFFIX = "_of_gradient"
 
 
@@ -109,7 +110,8 @@ class Motef(Gossip):
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         before = self._m
-        m = self._m = self._lambda * gradient if before is None else before.lerp(gradient, self._lambda)
+        m = self._lambda * gradient if before is None else before.lerp(gradient, self._lambda)
+        self._m = m
         if before is None or not (self._named or self._resumed):
             self._v = m
         else:

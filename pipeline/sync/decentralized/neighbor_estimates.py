@@ -28,7 +28,8 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
 
 FULL_EVERY = 1000  # steps
-OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
+OWN = "public_copy"  # y_i in checkpoints
+HEARD = "heard_copies"  # s_i
 
 
 class NeighbourEstimates(OldEstimatesNames):
@@ -67,7 +68,9 @@ class NeighbourEstimates(OldEstimatesNames):
         if near.first:
             self.own = self._sent = x.clone()
             return (x,)
-        codec = self._codec = self._codec or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
+        if self._codec is None:
+            self._codec = PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
+        codec = self._codec
         payload = codec.encode(x - self.own)
         self._sent = codec.decode(payload, x)
         self.own = self.own + self._sent
@@ -113,8 +116,8 @@ def default_stepsize(compressor: Compressor) -> float:
     That is 1 without compression, 0.46 for the sign, and 0.05 at 1 % density: near the optimum for rings of 4 to 16
     replicas, and far from divergence.
     """
-    kept = contraction_factor(compressor)
-    return float(f"{kept / (2 - kept) or 0.01:.2g}")
+    contraction = contraction_factor(compressor)
+    return float(f"{contraction / (2 - contraction) or 0.01:.2g}")
 
 
 def contraction_factor(compressor: Compressor) -> float:
@@ -144,7 +147,7 @@ def contractive_compressor(settings: SyncConfig) -> Compressor:
 
 def fixed_stepsize(settings: GossipConfig) -> float | None:
     """Return `--consensus-stepsize`, or None if it was not given; raises `UserError` for "auto"."""
-    given = settings.consensus_stepsize
-    if isinstance(given, str):
-        raise UserError(f"--consensus-stepsize {given}: only --sync parallel_choco can tune it; give a number")
-    return given
+    stepsize = settings.consensus_stepsize
+    if isinstance(stepsize, str):
+        raise UserError(f"--consensus-stepsize {stepsize}: only --sync parallel_choco can tune it; give a number")
+    return stepsize

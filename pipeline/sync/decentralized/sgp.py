@@ -66,7 +66,8 @@ class Sgp(Gossip):
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         super().begin(x, parts, context)
-        self._weights, self._count = self._count, None  # the rest of x is pushed and de-biased too
+        self._weights = self._count
+        self._count = None  # the rest of x is pushed and de-biased too
 
     @override
     def notes(self) -> Mapping[str, float]:
@@ -81,7 +82,8 @@ class Sgp(Gossip):
         w = near.own * self._w + sum(a * float(theirs[peer][1]) for peer, a in near.takes.items())
         z = near.weighted(pushed, lambda peer: theirs[peer][0]).div_(w)
         if self._whole:
-            self._w, self._z = w, None if w == 1 else z[: self._weights].clone()
+            self._w = w
+            self._z = None if w == 1 else z[: self._weights].clone()
         return z
 
     def _pushed(self, z: Tensor) -> Tensor:

@@ -45,7 +45,7 @@ def distances_by_stepsize(
     return {gamma: distances([make(gamma) for _ in range(replicas)], x, rounds) for gamma in stepsizes}
 
 
-def best_stepsize(found: Mapping[float, Sequence[float]]) -> float | None:
+def best_stepsize(distances: Mapping[float, Sequence[float]]) -> float | None:
     """Return the gamma with the smallest final distance, or the first to reach consensus; None if none converges.
 
     >>> best_stepsize({1.0: [2.0, 4.0], 0.5: [0.5, 0.2], 0.1: [0.9, 0.8]})
@@ -54,11 +54,11 @@ def best_stepsize(found: Mapping[float, Sequence[float]]) -> float | None:
 
     def convergence(gamma: float) -> tuple[int, float]:
         """Return the number of rounds until lasting consensus, and the final distance."""
-        apart = (number for number, distance in enumerate(found[gamma], 1) if distance > AGREED)
-        return max(apart, default=0), found[gamma][-1]
+        apart = (number for number, distance in enumerate(distances[gamma], 1) if distance > AGREED)
+        return max(apart, default=0), distances[gamma][-1]
 
-    best = min(found, key=convergence)
-    return best if found[best][-1] < 1 else None
+    best = min(distances, key=convergence)
+    return best if distances[best][-1] < 1 else None
 
 
 def distances(syncs: Sequence[BaseSynchroniser], x: Tensor, rounds: int) -> list[float]:
@@ -71,18 +71,18 @@ def distances(syncs: Sequence[BaseSynchroniser], x: Tensor, rounds: int) -> list
     shape = x.shape[1:]
     x = x.flatten(1)
     zeros = torch.zeros_like(x)
-    for sync, own in zip(syncs, zeros, strict=True):
-        sync.begin(own, (Part("x", shape, 0),))
+    for sync, start in zip(syncs, zeros, strict=True):
+        sync.begin(start, (Part("x", shape, 0),))
     mix_all(syncs, list(zeros), 1)
     first = _spread(x)
     models = list(x)
-    found = list[float]()
+    distances = list[float]()
     for step in range(2, rounds + 2):
         models = mix_all(syncs, models, step)
-        found.append(_spread(torch.stack(models)) / first)
-        if not found[-1] < DIVERGED:
-            return found[:-1] + [inf] * (rounds + 2 - step)
-    return found
+        distances.append(_spread(torch.stack(models)) / first)
+        if not distances[-1] < DIVERGED:
+            return distances[:-1] + [inf] * (rounds + 2 - step)
+    return distances
 
 
 def _spread(x: Tensor) -> float:
@@ -114,23 +114,23 @@ def _reply(replica: int, requests: Mapping[int, Request], group: Group) -> Any:
     if isinstance(request, Locate):
         return ReplicaContext(0, replica, group.members)
     if isinstance(request, Average):
-        return torch.stack([each.x for each in _requests_of(Average, requests, request.group.members)]).mean(0)
+        return torch.stack([other.x for other in _requests_of(Average, requests, request.group.members)]).mean(0)
     if isinstance(request, Exchange):
         peers = list(request.payloads)
         return {
-            p: each.payloads[replica] for p, each in zip(peers, _requests_of(Exchange, requests, peers), strict=True)
+            p: other.payloads[replica] for p, other in zip(peers, _requests_of(Exchange, requests, peers), strict=True)
         }
     raise ValueError(f"{type(request).__name__}: only gossip can be tried without a coordinator and servers")
 
 
 def _requests_of(kind: type[R], requests: Mapping[int, Request], replicas: Sequence[int]) -> list[R]:
     """Return these replicas' requests, which must all be of this kind."""
-    found = [each for each in map(requests.get, replicas) if isinstance(each, kind)]
-    assert len(found) == len(replicas), "replicas make the same requests in lockstep"
-    return found
+    matching = [request for request in map(requests.get, replicas) if isinstance(request, kind)]
+    assert len(matching) == len(replicas), "replicas make the same requests in lockstep"
+    return matching
 
 
-def proven_stepsize(matrix: Matrix, kept: float) -> float:
+def proven_stepsize(matrix: Matrix, contraction: float) -> float:
     """Return the gamma at which CHOCO-Gossip provably converges; it is far below the best one in practice.
 
     Koloskova, Stich, Jaggi, ICML 2019, theorem 2, with the spectral gap d of W, b = |I - W|_2, and the compressor's
@@ -143,7 +143,7 @@ def proven_stepsize(matrix: Matrix, kept: float) -> float:
         kept: w.
     """
     d, b = spectrum(matrix)
-    return d**2 * kept / (16 * d + d**2 + 4 * b**2 + 2 * d * b**2 - 8 * d * kept)
+    return d**2 * contraction / (16 * d + d**2 + 4 * b**2 + 2 * d * b**2 - 8 * d * contraction)
 
 
 def spectrum(matrix: Matrix) -> tuple[float, float]:

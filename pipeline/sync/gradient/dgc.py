@@ -37,7 +37,9 @@ from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import GradientSynchroniser, Part
 
 STREAM = "largest momenta"
-MOMENTUM, COLLECTED, LAST = "dgc_momentum", "dgc_collected", "dgc_last"  # u, v, b
+MOMENTUM = "dgc_momentum"  # u
+COLLECTED = "dgc_collected"  # v
+LAST = "dgc_last"  # b
 WARM_UP = (1 / 4, 1 / 16, 1 / 64, 1 / 256)  # densities
 
 
@@ -114,9 +116,9 @@ class Dgc(GradientSynchroniser):
                 v = v.masked_fill(sent, 0.0)
             except GroupBroken:
                 d = torch.zeros_like(v)
-        given = (d - m * m * b) / (1 + m) if self._nesterov else d - m * b
-        self._vectors = {MOMENTUM: u, COLLECTED: v, LAST: m * b + given if self._nesterov else d}
-        return given.to(gradient.dtype)
+        for_optimizer = (d - m * m * b) / (1 + m) if self._nesterov else d - m * b
+        self._vectors = {MOMENTUM: u, COLLECTED: v, LAST: m * b + for_optimizer if self._nesterov else d}
+        return for_optimizer.to(gradient.dtype)
 
     def _mean(self, v: Tensor, step: int, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
         """Return the members' mean of C(v), summed in the same order on all, and the mask of the entries sent from

@@ -74,7 +74,8 @@ class Ef21(GradientSynchroniser):
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
-        v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._alpha)
+        v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._alpha)
+        self._v = v
         if len(group.members) == 1:
             self._membership = None
             return v.clone()
@@ -90,7 +91,8 @@ class Ef21(GradientSynchroniser):
                 self._mean = self._mean.add(changes, alpha=1 / len(payloads))
             else:
                 self._codec = self._make_codec(v, draw(self._seed, group.members.index(mine), step))
-                self._mean, self._membership = v, membership
+                self._mean = v
+                self._membership = membership
                 self._mean = yield from average(group, v)
         except GroupBroken:
             self._membership = None

@@ -89,7 +89,9 @@ class EfSgd(GradientSynchroniser):
             p = g if residual is None else g + residual
             return p if self._unit == 1 else p * self._unit
         mine = (yield from locate()).pipeline
-        codec = self._codec = self._codec or self._make_codec(g, draw(self._seed, group.members.index(mine), step))
+        if self._codec is None:
+            self._codec = self._make_codec(g, draw(self._seed, group.members.index(mine), step))
+        codec = self._codec
         before = codec.memories
         payload = codec.encode(g)
         try:
@@ -105,7 +107,8 @@ class EfSgd(GradientSynchroniser):
     def _with_momentum(self, gradient: Tensor) -> Tensor:
         if not self._momentum:
             return gradient
-        u = self._u = gradient.clone() if self._u is None else gradient.add(self._u, alpha=self._momentum)
+        u = gradient.clone() if self._u is None else gradient.add(self._u, alpha=self._momentum)
+        self._u = u
         return gradient.add(u, alpha=self._momentum) if self._nesterov else u.clone()
 
     def _make_codec(self, g: Tensor, seed: int) -> ErrorFeedbackCodec:
@@ -122,4 +125,5 @@ class EfSgd(GradientSynchroniser):
         error = tensors.get(ERROR)
         u = tensors.get(MOMENTUM)
         self._u = None if u is None else u.clone()
-        self._codec, self._error = None, None if error is None else error.clone()
+        self._codec = None
+        self._error = None if error is None else error.clone()

@@ -75,7 +75,9 @@ class PowerSgd(GradientSynchroniser):
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
-        memory = self._memory = self._memory or self._initial_state(gradient)
+        if self._memory is None:
+            self._memory = self._initial_state(gradient)
+        memory = self._memory
         m = gradient + memory.error
         if len(group.members) == 1:  # nothing is sent, so nothing is compressed
             self._memory = replace(memory, error=torch.zeros_like(m))
@@ -96,15 +98,15 @@ class PowerSgd(GradientSynchroniser):
         first = {part: matrices[part] @ q if len(q) else part_view(m, part) for part, q in starts.items()}
         means = _unflatten((yield from average(group, _flatten(first))), first)
         p = all_orthonormal({part: means[part] for part in matrices})
-        own = {part: matrix.T @ p[part] for part, matrix in matrices.items()}
-        q = _unflatten((yield from average(group, _flatten(own), part=1)), own) if own else {}
+        local_q = {part: matrix.T @ p[part] for part, matrix in matrices.items()}
+        q = _unflatten((yield from average(group, _flatten(local_q), part=1)), local_q) if local_q else {}
         used = torch.zeros_like(m)
         error = torch.zeros_like(m)
         for part, mean in means.items():
             place = part_view(used, part)
             place.copy_(self._factors.decode((p[part], q[part]), place) if part in q else mean)
         for part, matrix in matrices.items():
-            part_view(error, part).copy_((matrix - p[part] @ own[part].T).flatten())
+            part_view(error, part).copy_((matrix - p[part] @ local_q[part].T).flatten())
         return used, PowerSgdState(
             error, {part: refill_zero_columns(q[part], old) if part in q else old for part, old in starts.items()}
         )

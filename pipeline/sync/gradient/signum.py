@@ -81,7 +81,8 @@ class Signum(GradientSynchroniser):
     @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
-        m = self._m = self._next_momentum(gradient)
+        m = self._next_momentum(gradient)
+        self._m = m
         if len(group.members) == 1:
             return m.sign()
         mine = (yield from locate()).pipeline
@@ -90,7 +91,7 @@ class Signum(GradientSynchroniser):
             payloads = yield from all_gather(group, (vote,), STREAM, mine=mine)
         except GroupBroken:
             return m.sign()
-        return self._count([each for (each,) in payloads], gradient)
+        return self._count([votes for (votes,) in payloads], gradient)
 
     def _next_momentum(self, gradient: Tensor) -> Tensor:
         """Return m after this gradient."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import ceil
 from typing import NamedTuple
 
 from torch import Size
@@ -34,7 +35,7 @@ class FragmentSchedule:
         [None, 0, None, 1, None, None, 2, None, 0]
         """
         phase = (step - 1) % self.local_steps + 1
-        number = -(-phase * self.fragments // self.local_steps)
+        number = ceil(phase * self.fragments / self.local_steps)
         return number - 1 if number * self.local_steps // self.fragments == phase else None
 
 
@@ -77,8 +78,9 @@ def split_into_fragments(parts: Sequence[Part], order: WeightOrder, count: int) 
         rows = part.shape[0] if part.shape and size * count > order.total else 1
         width = size // rows
         # The first row whose middle, start + (row + 1/2) width, is at or after total q / count.
-        firsts = (-((2 * start + width) * count - 2 * order.total * q) for q in range(1, count))
-        edges = (0, *(min(max(-(-each // (2 * width * count)), 0), rows) for each in firsts), rows)
+        numerators = (2 * order.total * q - (2 * start + width) * count for q in range(1, count))
+        firsts = (ceil(numerator / (2 * width * count)) for numerator in numerators)
+        edges = (0, *(min(max(first, 0), rows) for first in firsts), rows)
         for fragment, (first, stop) in zip(fragments, pairwise(edges), strict=True):
             if stop > first:
                 shape = part.shape if stop - first == rows else Size((stop - first, *part.shape[1:]))

@@ -65,7 +65,10 @@ class LocalSign(BaseSynchroniser):
 
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
-        self._parts, self._anchor, self._codec, self._error = parts, x.clone(), None, None
+        self._parts = parts
+        self._anchor = x.clone()
+        self._codec = None
+        self._error = None
 
     @override
     def scope(self, step: int) -> str | None:
@@ -78,8 +81,11 @@ class LocalSign(BaseSynchroniser):
             return x
         anchor = self._anchor
         assert anchor is not None, "begin() comes before mix()"
-        codec = self._codec = self._codec or self._make_codec(anchor)
-        before, rest = codec.memories, x[len(anchor) :]  # the rest is averaged uncompressed
+        if self._codec is None:
+            self._codec = self._make_codec(anchor)
+        codec = self._codec
+        before = codec.memories
+        rest = x[len(anchor) :]  # is averaged uncompressed
         try:
             next_anchor = yield from self._next_anchor(codec, anchor, anchor - x[: len(anchor)], group)
             if next_anchor is None:
@@ -120,15 +126,16 @@ class LocalSign(BaseSynchroniser):
     @override
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._codec is None else self._codec.error()
-        found = {ANCHOR: self._anchor, ERROR: error}
-        return {name: tensor for name, tensor in found.items() if tensor is not None}
+        tensors = {ANCHOR: self._anchor, ERROR: error}
+        return {name: tensor for name, tensor in tensors.items() if tensor is not None}
 
     @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         anchor = tensors.get(ANCHOR)
         error = tensors.get(ERROR)
         self._anchor = self._anchor if anchor is None else anchor.clone()
-        self._codec, self._error = None, None if error is None else error.clone()
+        self._codec = None
+        self._error = None if error is None else error.clone()
 
 
 def fingerprint(x: Tensor) -> Tensor:

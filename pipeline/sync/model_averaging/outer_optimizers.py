@@ -18,7 +18,9 @@ import torch
 from torch import Tensor
 
 ANCHOR = "anchor"
-CPU_SLICE, GPU_SLICE = 1 << 16, 1 << 22  # the most elements of an outer step at a time
+# The most elements of an outer step at a time.
+CPU_SLICE = 1 << 16
+GPU_SLICE = 1 << 22
 MIN_SLICES = 32  # of a vector on a GPU, since a rule makes several temporaries
 
 
@@ -105,7 +107,7 @@ class OuterOptimiser:
         count = self._anchor.numel()
         size = CPU_SLICE if mean.is_cpu else min(GPU_SLICE, max(CPU_SLICE, count // MIN_SLICES))
         vectors = (result[:count], self._anchor, self._momentum)
-        for x, anchor, momentum in zip(*(torch.split(each, size) for each in vectors), strict=True):
+        for x, anchor, momentum in zip(*(torch.split(vector, size) for vector in vectors), strict=True):
             moved, new_momentum = self._rule(anchor.to(x.device), x, momentum.to(x.device), learning_rate)
             anchor.copy_(moved)
             momentum.copy_(new_momentum)

@@ -75,8 +75,8 @@ class Fragment:
 
     def put(self, values: Tensor, vector: Tensor) -> None:
         """Store a result of `take` in a section's vector."""
-        for part, each in zip(self.parts, torch.split(values, self._sizes), strict=False):
-            part_view(vector, part).copy_(each)
+        for part, piece in zip(self.parts, torch.split(values, self._sizes), strict=False):
+            part_view(vector, part).copy_(piece)
 
     @property
     def packed(self) -> list[Part]:
@@ -169,8 +169,8 @@ class StreamingDiLoCo(BaseSynchroniser):
     def lay_out(self, parts: Sequence[Part]) -> None:
         """Divide the section's parameters into fragments; without `place`, they are the whole model."""
         order = self._order or WeightOrder.of((part.name, part.name, part.shape.numel()) for part in parts)
-        found = split_into_fragments(parts, order, self.schedule.fragments)
-        self._fragments = [Fragment(number, buckets(each)) for number, each in enumerate(found)]
+        groups = split_into_fragments(parts, order, self.schedule.fragments)
+        self._fragments = [Fragment(number, buckets(members)) for number, members in enumerate(groups)]
 
     # --- rounds
 
@@ -203,11 +203,12 @@ class StreamingDiLoCo(BaseSynchroniser):
             codec.reset(sent, draw(self._seed, context.pipeline, fragment.number, step))
             fragment.is_seeded = True
         payload, residual = self._encode(fragment, state[ANCHOR], sent) if updates and is_complete else ((), {})
-        all_rounds = sum(each.rounds for each in self._fragments)
+        all_rounds = sum(other.rounds for other in self._fragments)
         mark = _fingerprint(state)
-        own = Header(fragment.number, fragment.rounds, all_rounds, mark, updates * self._samples if is_complete else -1)
-        headers, payloads = yield from _gather(group, own, payload, stream, mine=context.pipeline)
-        number = max(headers.values(), key=lambda each: each.all_rounds).fragment
+        samples = updates * self._samples if is_complete else -1
+        own_header = Header(fragment.number, fragment.rounds, all_rounds, mark, samples)
+        headers, payloads = yield from _gather(group, own_header, payload, stream, mine=context.pipeline)
+        number = max(headers.values(), key=lambda header: header.all_rounds).fragment
         in_step = {member: header for member, header in headers.items() if header.fragment == number}
         leader = max(in_step, key=lambda member: in_step[member].rounds)
         stale = [member for member, header in in_step.items() if header.fingerprint != in_step[leader].fingerprint]
@@ -216,9 +217,11 @@ class StreamingDiLoCo(BaseSynchroniser):
             state = yield from _repair(group, state, stream, leader=leader, stale=stale, mine=context.pipeline)
         if number != fragment.number:
             return Outcome({}, None, 0, fragment.rounds, lag=number - fragment.number)
-        weights = {member: each.samples for member, each in in_step.items() if each.samples and member not in stale}
+        weights = {
+            member: header.samples for member, header in in_step.items() if header.samples and member not in stale
+        }
         rounds = in_step[leader].rounds + 1
-        if not weights or any(each.samples < 0 for each in headers.values()):
+        if not weights or any(header.samples < 0 for header in headers.values()):
             return Outcome(state, state[ANCHOR] - before if context.pipeline in stale else None, 0, rounds)
         if codec is not None:
             mean = torch.zeros_like(sent)
@@ -244,7 +247,7 @@ class StreamingDiLoCo(BaseSynchroniser):
             state[ANCHOR].sub_(mean.mul_(self._rule.outer_learning_rate))
             return
         vectors = (state[ANCHOR], mean, state[MOMENTUM])
-        for anchor, change, momentum in zip(*(torch.split(each, CPU_SLICE) for each in vectors), strict=True):
+        for anchor, change, momentum in zip(*(torch.split(vector, CPU_SLICE) for vector in vectors), strict=True):
             for target, value in zip((anchor, momentum), self._rule.descend(anchor, change, momentum), strict=True):
                 target.copy_(value)
 
@@ -264,7 +267,7 @@ class StreamingDiLoCo(BaseSynchroniser):
         Repeating this after a fault takes no second outer step, since the updates have been taken in.
         """
         self._shift = 0
-        rounds = [self._last_round(each, x, group) for each in self._fragments if each.parts]
+        rounds = [self._last_round(fragment, x, group) for fragment in self._fragments if fragment.parts]
         yield from run_all([*rounds, self._average_statistics(x[len(self._state[ANCHOR]) :], group)])
         return x
 
@@ -303,12 +306,13 @@ class StreamingDiLoCo(BaseSynchroniser):
         live = self._state
         self._state = {}
         self._shift = 0
-        for key in sorted(self.state_keys) if ANCHOR in tensors else ():
-            given = tensors.get(key)
-            if given is None:
+        keys = sorted(self.state_keys) if ANCHOR in tensors else []
+        for key in keys:
+            loaded = tensors.get(key)
+            if loaded is None:
                 self._state[key] = torch.zeros_like(tensors[ANCHOR], device="cpu")
             else:  # it may have been loaded in place
-                self._state[key] = given if given is live.get(key) else given.to("cpu", copy=True)
+                self._state[key] = loaded if loaded is live.get(key) else loaded.to("cpu", copy=True)
         for fragment in self._fragments:
             fragment.updates = 0
             fragment.rounds = 0
@@ -319,7 +323,7 @@ class StreamingDiLoCo(BaseSynchroniser):
 
 
 def _fingerprint(state: Mapping[str, Tensor]) -> int:
-    return draw(*(int(fingerprint(each)) % (1 << 63) for each in state.values())) % (1 << 63)
+    return draw(*(int(fingerprint(tensor)) % (1 << 63) for tensor in state.values())) % (1 << 63)
 
 
 def _gather(
@@ -346,12 +350,14 @@ def _repair(
     group: Group, state: dict[str, Tensor], stream: str, *, leader: int, stale: Sequence[int], mine: int
 ) -> CommGenerator[dict[str, Tensor]]:
     """Give the stale members the leader's state. All members take part, so that all notice if one is lost."""
-    given = tuple(state.values()) if mine == leader else ()
-    payloads = {member: given if member in stale else () for member in group.members if member != mine}
+    leader_state = tuple(state.values()) if mine == leader else ()
+    payloads = {member: leader_state if member in stale else () for member in group.members if member != mine}
     received = yield from exchange(payloads, f"{stream}, repair", group.round, generations=group.generations)
     if mine not in stale:
         return state
     theirs = received[leader] or ()
-    if [(each.shape, each.dtype) for each in theirs] != [(each.shape, each.dtype) for each in state.values()]:
+    if [(tensor.shape, tensor.dtype) for tensor in theirs] != [
+        (tensor.shape, tensor.dtype) for tensor in state.values()
+    ]:
         raise GroupBroken(leader)  # the round has broken there
-    return {key: each.clone() for key, each in zip(state, theirs, strict=True)}
+    return {key: tensor.clone() for key, tensor in zip(state, theirs, strict=True)}

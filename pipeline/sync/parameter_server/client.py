@@ -33,10 +33,8 @@ ALIGNED = 16  # elements; no word of a packed payload and no SIMD vector of a fu
 MAX_SLICE_BYTES = 4 << 20
 MIN_SLICE_BYTES = 128 << 10
 SLICES_PER_SERVER = 16
-FIRST_SLICE_DIVISOR, SMALLEST_BYTES = (
-    8,
-    64 << 10,
-)  # the first slices are this much smaller; the floor for first and last slices
+FIRST_SLICE_DIVISOR = 8  # the first slices are this much smaller
+SMALLEST_BYTES = 64 << 10  # the floor for first and last slices
 
 
 class SliceHeading(NamedTuple):
@@ -73,9 +71,9 @@ def cut(
     [128, 128, 64, 32, 48]
     """
     stripe, small, least = (
-        max(ALIGNED, int(each / max(shares)) // ALIGNED * ALIGNED) for each in (most, first or most, last or most)
+        max(ALIGNED, int(size / max(shares)) // ALIGNED * ALIGNED) for size in (most, first or most, last or most)
     )
-    found: list[Slice] = []
+    slices: list[Slice] = []
     start = 0
     while start < count:
         left = count - start
@@ -87,33 +85,33 @@ def cut(
             for end in accumulate(shares)
         ]
         pieces = enumerate(zip([0, *ends], ends, strict=False))
-        found += [Slice(number, start + begin, start + end) for number, (begin, end) in pieces if begin < end]
+        slices += [Slice(number, start + begin, start + end) for number, (begin, end) in pieces if begin < end]
         start += length
-    return tuple(found)
+    return tuple(slices)
 
 
 def balance_slices(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]:
     """Reassign the slices, largest first, each to the server that is furthest below its share."""
-    deficits = [share * sum(each.stop - each.start for each in slices) for share in shares]
+    deficits = [share * sum(piece.stop - piece.start for piece in slices) for share in shares]
     servers = dict[Slice, int]()
-    for each in sorted(slices, key=lambda each: each.start - each.stop):
-        servers[each] = deficits.index(max(deficits))
-        deficits[servers[each]] -= each.stop - each.start
-    return tuple(each._replace(server=servers[each]) for each in slices)
+    for piece in sorted(slices, key=lambda piece: piece.start - piece.stop):
+        servers[piece] = deficits.index(max(deficits))
+        deficits[servers[piece]] -= piece.stop - piece.start
+    return tuple(piece._replace(server=servers[piece]) for piece in slices)
 
 
 def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: int) -> tuple[Slice, ...]:
     """Move each slice's end to the nearest parameter boundary, so that no parameter spans two slices."""
     starts = [part.start for part in parts] + [count]
-    found = []
+    aligned = []
     begin = 0
-    for each in slices:
-        after = bisect(starts, each.stop)
-        end = min(starts[max(0, after - 1) : after + 1], key=lambda start: abs(start - each.stop))
+    for piece in slices:
+        after = bisect(starts, piece.stop)
+        end = min(starts[max(0, after - 1) : after + 1], key=lambda start: abs(start - piece.stop))
         if end > begin:
-            found.append(Slice(each.server, begin, end))
+            aligned.append(Slice(piece.server, begin, end))
             begin = end
-    return tuple(found)
+    return tuple(aligned)
 
 
 def fan_out(requests: Sequence[tuple[Peer, Payload]], ring: ServerRing) -> tuple[list[tuple[Peer, Payload]], list[int]]:
@@ -191,7 +189,7 @@ class ParameterServerClient:
         known = [self._server_state.get(key, torch.zeros_like(x)) for key in self._keys] if self._server_state else []
         rules = {**self._rules, "parts": [[part.start, *part.shape] for part in self._parts]}
         config = torch.frombuffer(bytearray(json.dumps(rules).encode()), dtype=torch.uint8)
-        answer = yield from self._request_all("start", x, lambda each: (config, each.of(x), *map(each.of, known)))
+        answer = yield from self._request_all("start", x, lambda piece: (config, piece.of(x), *map(piece.of, known)))
         return answer[0]
 
     def read(self, like: Tensor) -> CommGenerator[Tensor]:
@@ -199,21 +197,21 @@ class ParameterServerClient:
         generations = (yield from locate()).generations
         known = torch.tensor([number for pair in generations.items() for number in pair], dtype=torch.int64)
         if not self._keys:  # the replies are only weights
-            requests = yield from self._requests(like, lambda each: (known,))
+            requests = yield from self._requests(like, lambda piece: (known,))
             self._server_state = {}
             return (yield from ask_for_vector(requests, "read", like, slice_bytes=self._largest_bytes))
-        weights, *theirs = yield from self._request_all("read", like, lambda each: (known,))
+        weights, *theirs = yield from self._request_all("read", like, lambda piece: (known,))
         self._server_state = dict(zip(self._keys, theirs, strict=False))
         return weights
 
     def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
         """Record that the servers have this pipeline's waves up to this one; `waves` reads it."""
         numbers = torch.tensor([segment, wave])
-        yield from self._request_all("note", like, lambda each: (numbers,))
+        yield from self._request_all("note", like, lambda piece: (numbers,))
 
     def waves(self, like: Tensor) -> CommGenerator[Mapping[int, tuple[int, int, int]]]:
         """Return each pipeline's (generation, segment, wave) that every slice is known to contain."""
-        (rows,) = yield from self._request_all("waves", like, lambda each: ())
+        (rows,) = yield from self._request_all("waves", like, lambda piece: ())
         noted: dict[int, list[tuple[int, int, int]]] = {}
         for pipeline, generation, segment, wave in rows.tolist():
             noted.setdefault(pipeline, []).append((generation, segment, wave))
@@ -276,20 +274,20 @@ class ParameterServerClient:
     def _take_unpushed(self, gradient: Tensor, start: int | None) -> CommGenerator[list[Slice]]:
         """Return the unpushed slices from `start` on, and mark them as pushed."""
         slices = self._slices((yield from locate()), gradient)
-        left = [each for each in slices if (start or 0) <= each.start < self._pushed_from]
-        self._pushed_from = inf if start is None else min([self._pushed_from, *(each.start for each in left)])
+        left = [piece for piece in slices if (start or 0) <= piece.start < self._pushed_from]
+        self._pushed_from = inf if start is None else min([self._pushed_from, *(piece.start for piece in left)])
         return left
 
     def mean(self, group: Group, like: Tensor) -> CommGenerator[Tensor]:
         """Return the mean of the members' offers, summed in member order, so bit-identical on all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
-        requests = yield from self._requests(like, lambda each: (members,))
+        requests = yield from self._requests(like, lambda piece: (members,))
         return (yield from ask_for_vector(requests, "mean", like, slice_bytes=self._largest_bytes))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
         """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
-        answers = yield from ask((yield from self._requests(like, lambda each: (members,))), "unused")
+        answers = yield from ask((yield from self._requests(like, lambda piece: (members,))), "unused")
         starts = {start for (answer,) in answers for start in answer.tolist()}
         return [part for part in unused if part.start in starts]
 
@@ -315,14 +313,14 @@ class ParameterServerClient:
         scale = unit if self._compressor is not None else 1.0
         numbers = torch.tensor([factor * scale, rate], dtype=torch.float64)
 
-        def request(each: Slice) -> Payload:
+        def request(piece: Slice) -> Payload:
             """Return [factor, learning rate, offsets of this slice's unused parameters], then its payload."""
-            starts = [part.start for part in unused if each.overlaps(part)]
-            return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[each])
+            starts = [part.start for part in unused if piece.overlaps(part)]
+            return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[piece])
 
         requests = yield from self._requests(x, request, slices)
         if reply:
-            count = sum(each.stop - each.start for each in slices)
+            count = sum(piece.stop - piece.start for piece in slices)
             return (yield from ask_for_vector(requests, stream, x[:count], slice_bytes=self._largest_bytes))[:count]
         yield from ask(requests, stream, slice_bytes=self._largest_bytes)
         return x
@@ -330,18 +328,18 @@ class ParameterServerClient:
     def _compress(self, x: Tensor, slices: Sequence[Slice], unit: float, seed: int) -> list[Payload]:
         compressor = self._compressor
         if compressor is None:
-            return [(each.of(x),) for each in slices]
+            return [(piece.of(x),) for piece in slices]
         if slices and not isfinite(x[slices[0].start : slices[-1].stop].sum()):
             check_finite(x, self._parts)
         payloads = []
-        for each in slices:
-            if each not in self._codecs:
-                error = None if self._error is None else each.of(self._error)
-                self._codecs[each] = ErrorFeedbackCodec(
-                    compressor, each.of(x), error=error, seed=draw(seed, each.start)
+        for piece in slices:
+            if piece not in self._codecs:
+                error = None if self._error is None else piece.of(self._error)
+                self._codecs[piece] = ErrorFeedbackCodec(
+                    compressor, piece.of(x), error=error, seed=draw(seed, piece.start)
                 )
-            codec = self._codecs[each]
-            payloads += codec.cut(codec.encode(each.of(x) / unit))
+            codec = self._codecs[piece]
+            payloads += codec.cut(codec.encode(piece.of(x) / unit))
         return payloads
 
     def _slices(self, context: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
@@ -363,7 +361,7 @@ class ParameterServerClient:
             slices = balance_slices(align_to_parameters(slices, self._parts, x.numel()), context.shares)
         self.slices = slices
         self._sliced_for = (x.nbytes, context.shares)
-        self._largest_bytes = max((each.stop - each.start for each in slices), default=0) * x.itemsize
+        self._largest_bytes = max((piece.stop - piece.start for piece in slices), default=0) * x.itemsize
         return self.slices
 
     def _request_all(
@@ -382,9 +380,11 @@ class ParameterServerClient:
         context = yield from locate()
         generation = context.generations.get(context.pipeline, 0)
         slices = slices or self._slices(context, like)
-        headings = torch.tensor([SliceHeading(context.stage, each.start, generation, self._number) for each in slices])
+        headings = torch.tensor(
+            [SliceHeading(context.stage, piece.start, generation, self._number) for piece in slices]
+        )
         pairs = zip(headings.unbind(), slices, strict=True)
-        return [(server(each.server), (heading, *request(each))) for heading, each in pairs]
+        return [(server(piece.server), (heading, *request(piece))) for heading, piece in pairs]
 
     # --- state
 
@@ -403,5 +403,7 @@ class ParameterServerClient:
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Load the state; `start` passes the optimiser's part on to servers that have no weights yet."""
         known = {key: tensor.clone() for key, tensor in tensors.items()}
-        self._codecs, self._error, self._pushed_from = {}, known.pop(ERROR, None), inf
+        self._codecs = {}
+        self._error = known.pop(ERROR, None)
+        self._pushed_from = inf
         self._server_state = known

@@ -135,7 +135,8 @@ class HetPipe(ParameterServerSynchroniser):
             last = context.workers[-1]
             self.waves = replace(self._waves_of(max(last) + 1), stages=last[context.pipeline] + 1)
         elif context is not None:
-            self._stage, self.waves = context.stage, self._waves_of(context.stages)
+            self._stage = context.stage
+            self.waves = self._waves_of(context.stages)
         self._begin_segment(clock=None)
 
     def _begin_segment(self, *, clock: int | None) -> None:
@@ -256,9 +257,9 @@ class HetPipe(ParameterServerSynchroniser):
 
         The update is computed in the memory of `_pushed`, since new memory costs more than the arithmetic.
         """
-        own = x[: self._count]
+        local_weights = x[: self._count]
         assert self._pushed is not None
-        update = sub(own, self._pushed, out=self._pushed)
+        update = sub(local_weights, self._pushed, out=self._pushed)
         self._pushed = None
         self._pushed_after = updates
         self._learning_rate = rate
@@ -268,9 +269,9 @@ class HetPipe(ParameterServerSynchroniser):
         try:
             weights = yield from self._served.add(update, factor=factor, unit=unit, reply=reply, update=step)
         except Exception:
-            self._pushed = own.clone()  # an abandoned send may still read the update
+            self._pushed = local_weights.clone()  # an abandoned send may still read the update
             raise
-        self._pushed = weights if reply else update.copy_(own)
+        self._pushed = weights if reply else update.copy_(local_weights)
         self._changes += 1
         return weights if reply else None
 

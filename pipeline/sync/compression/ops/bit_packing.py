@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import accumulate
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,7 @@ def packed_bytes(count: int, bits: int) -> list[int]:
     >>> packed_bytes(10, 2), packed_bytes(10, 9)
     ([3], [10, 2])
     """
-    return [-(-count * width // 8) for width in fields(bits)]
+    return [ceil(count * width / 8) for width in fields(bits)]
 
 
 def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
@@ -49,12 +50,12 @@ def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
         return squeezed(only, bits).to(torch.uint8)
     packed = torch.empty(sum(packed_bytes(x.numel(), bits)), dtype=torch.uint8, device=x.device)
     widths = fields(bits)
-    for each, places in zip(codes, _field_slices(packed, bits, x), strict=True):
+    for piece, places in zip(codes, _field_slices(packed, bits, x), strict=True):
         if len(widths) == 1:
-            places[0].copy_(squeezed(each, bits))
+            places[0].copy_(squeezed(piece, bits))
             continue
         for width, place, at in zip(widths, places, accumulate(widths, initial=0), strict=False):
-            place.copy_(squeezed((each >> at & (1 << width) - 1).to(torch.uint8), width))
+            place.copy_(squeezed((piece >> at & (1 << width) - 1).to(torch.uint8), width))
     return packed
 
 

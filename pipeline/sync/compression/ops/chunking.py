@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import isfinite
+from math import ceil, isfinite
 
 import torch
 from torch import Tensor
@@ -15,7 +15,7 @@ PIECE = 1 << 19  # elements; a multiple of every packing unit
 
 def chunk_size(x: Tensor) -> int:
     """Return the elements per chunk; on a GPU, where every operation costs a launch, all of x is one chunk."""
-    return PIECE if x.device.type == "cpu" else PIECE * max(1, -(-x.numel() // PIECE))
+    return PIECE if x.device.type == "cpu" else PIECE * max(1, ceil(x.numel() / PIECE))
 
 
 def pieces(x: Tensor) -> tuple[Tensor, ...]:

@@ -42,7 +42,8 @@ def l1_norm(x: Array) -> float:
 @_compiled()
 def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array) -> None:
     """Write the payload of `Int8`."""
-    bits, unit_bits = x.view(int32), units.view(int32)  # float magnitudes order like their bit patterns
+    bits = x.view(int32)  # float magnitudes order like their bit patterns
+    unit_bits = units.view(int32)
     for at in range(units.size):
         start = at * block
         stop = (at + 1) * block

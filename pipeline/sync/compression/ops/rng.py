@@ -8,6 +8,7 @@ SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators"
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -40,12 +41,12 @@ def noise(state: Tensor, x: Tensor) -> tuple[Iterator[Tensor], Tensor]:
     Only DRAWN values are generated, plus one offset for each run of DRAWN elements. That makes the values pairwise
     independent, which suffices for the means and variances of sums.
     """
-    rows = max(1, -(-x.numel() // DRAWN))
+    rows = max(1, ceil(x.numel() / DRAWN))
     drawn, after = take(state, rows + (min(x.numel(), DRAWN) + 1) // 2)
     first = drawn[rows:].view(torch.int32)
     added = drawn[:rows, None].to(torch.int32)
-    each = zip(pieces(x), torch.split(added, chunk_size(x) // DRAWN), strict=True)
-    return ((first + some).view(-1)[: piece.numel()] for piece, some in each), after
+    pairs = zip(pieces(x), torch.split(added, chunk_size(x) // DRAWN), strict=True)
+    return ((first + some).view(-1)[: piece.numel()] for piece, some in pairs), after
 
 
 def rounded(x: Tensor, bits: Tensor) -> Tensor:
