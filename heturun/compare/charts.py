@@ -42,7 +42,7 @@ class Bars(NamedTuple):
 
 SPEED = Bars("Throughput (samples/s)", lambda s: s.figures.samples_per_s)
 COSTS = (
-    Bars("Pipeline bubble (% of time)", lambda s: _times(s.figures.bubble, 100)),
+    Bars("Idle (% of time)", lambda s: _times(s.figures.bubble, 100)),
     Bars("Sync wait (% of time)", lambda s: _times(s.figures.waited, 100)),
     Bars("Data sent (MB)", lambda s: _times(s.figures.sent_bytes, 1e-6)),
     Bars("Peak memory (GB)", lambda s: _times(s.figures.peak_bytes, 1e-9)),

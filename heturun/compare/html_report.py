@@ -33,7 +33,7 @@ pre { white-space: pre-wrap; }
 ALT = {
     "target": "The validation metric against training time, with the target as a dashed line",
     "speed": "Bar chart of each run's throughput in samples per second",
-    "costs": "Bar charts of each run's pipeline bubble, sync wait, data sent and peak memory",
+    "costs": "Bar charts of each run's idle time, sync wait, data sent and peak memory",
     "losses": "Training loss against training time",
     "traffic": "Training loss against data sent by all workers",
 }

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
 from heturun.compare.metrics import Curve, RunMetrics, loss_at
+from heturun.compare.noise import ByRound, is_clearly_larger, is_clearly_lower_loss
 from heturun.compare.results import Result
 from heturun.compare.target import Target, TargetRuns
 from heturun.compare.variants import hetero_label
@@ -23,7 +24,7 @@ class Aggregate:
     """One row of the table: a variant's median metrics, and its comparison with the others in the same scenario.
 
     Attributes:
-        speeds: samples/s of each round.
+        speed_by_round, equal_loss_by_round: the samples/s and the `equal_loss` of each round that has them.
         speed_up: throughput relative to the first variant.
         loss: the final training loss.
         equal_loss: the loss at the time when the round's fastest run finished.
@@ -36,7 +37,8 @@ class Aggregate:
     label: str
     hetero: str
     figures: RunMetrics
-    speeds: tuple[float, ...] = ()
+    speed_by_round: ByRound = dataclasses.field(default_factory=dict)
+    equal_loss_by_round: ByRound = dataclasses.field(default_factory=dict)
     speed_up: float | None = None
     loss: float | None = None
     equal_loss: float | None = None
@@ -45,6 +47,11 @@ class Aggregate:
     why: str = ""
     idle: str = ""
     to_target: TargetRuns | None = None
+
+    @property
+    def speeds(self) -> tuple[float, ...]:
+        """The samples/s of each round."""
+        return tuple(self.speed_by_round.values())
 
 
 def aggregate_results(results: Sequence[Result], target: Target | None = None) -> list[Aggregate]:
@@ -62,6 +69,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
     ends = {number: _first_end(here, number) for number in rounds}
     each = rounds.values()
+    equal_losses = _known({number: loss_at(figures.curve, ends[number]) for number, figures in rounds.items()})
     to_target = None
     if target is not None:
         runs = {number: figures.validations for number, figures in rounds.items()}
@@ -72,10 +80,11 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         label=label,
         hetero=here[0].trial.hetero,
         figures=_medians(list(each)),
-        speeds=tuple(figures.samples_per_s for figures in each if figures.samples_per_s is not None),
+        speed_by_round=_known({number: figures.samples_per_s for number, figures in rounds.items()}),
+        equal_loss_by_round=equal_losses,
         speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
         loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in each if figures.curve),
-        equal_loss=_median(loss_at(figures.curve, ends[number]) for number, figures in rounds.items()),
+        equal_loss=_median(equal_losses.values()),
         curves=tuple(figures.curve for figures in each if figures.curve),
         costs=tuple(
             _costs(figures.curve, figures.sent_bytes / 1e6) for figures in each if figures.curve and figures.sent_bytes
@@ -83,6 +92,10 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
         idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
     )
+
+
+def _known(by_round: Mapping[int, float | None]) -> ByRound:
+    return {number: value for number, value in by_round.items() if value is not None}
 
 
 def _costs(curve: Curve, megabytes: float) -> Curve:
@@ -209,7 +222,7 @@ COLUMNS = (
     Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
     Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
     Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
-    Column("bubble", "fraction of the whole run in which workers were idle", lambda s: _percent(s.figures.bubble)),
+    Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
     Column(
         "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
     ),
@@ -279,7 +292,13 @@ def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
     target = runs[first].target
     if seconds[first] == math.inf:
         return f"no variant reaches {target} in most of its rounds"
+    by_round = {label: dict(enumerate(runs[label].seconds)) for label in runs if seconds[label] < math.inf}
+    leaders = [label for label in by_round if not is_clearly_larger(by_round[label], by_round[first])]
     sentence = f"{first} reaches {target} first, after {_number(seconds[first])} s"
+    if len(leaders) > 1:
+        sentence = (
+            f"{_listed(leaders)} reach {target} equally soon within the noise, from {_number(seconds[first])} s on"
+        )
     missing = [label for label in seconds if seconds[label] == math.inf]
     if missing:
         sentence += f"; it is missed by {', '.join(missing)}"
@@ -287,19 +306,41 @@ def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
 
 
 def _fastest(aggregates: Sequence[Aggregate]) -> str:
-    """Say which variant has the highest throughput, and which the lowest loss at equal time."""
+    """Say which variants have the highest throughput, and which the lowest loss at equal time."""
     fastest = max(aggregates, key=lambda aggregate: aggregate.speed_up or 0)
     if not fastest.speed_up or len(aggregates) < 2:
         return ""
-    if fastest is aggregates[0]:
+    baseline = aggregates[0]
+    is_emulated = not any(aggregate.curves for aggregate in aggregates)
+    leaders = [
+        aggregate
+        for aggregate in aggregates
+        if aggregate.speeds
+        and not is_clearly_larger(fastest.speed_by_round, aggregate.speed_by_round, is_emulated=is_emulated)
+    ]
+    if len(leaders) > 1:
+        sentence = f"{_listed([leader.label for leader in leaders])} are equally fast within the noise"
+        if baseline not in leaders:
+            sentence += f", at up to {_speed_up(fastest)} the speed of {baseline.label}"
+    elif fastest is baseline:
         sentence = f"{fastest.label} is the fastest"
     else:
-        sentence = f"{fastest.label} trains {_speed_up(fastest)} as fast as {aggregates[0].label}"
-    losses = {
-        aggregate.label: aggregate.equal_loss
-        for aggregate in aggregates
-        if aggregate.equal_loss is not None and math.isfinite(aggregate.equal_loss)
-    }
-    if losses:
-        sentence += f"; {min(losses, key=losses.__getitem__)} has the lowest loss at equal time"
-    return sentence
+        sentence = f"{fastest.label} trains {_speed_up(fastest)} as fast as {baseline.label}"
+    return "; ".join(filter(None, [sentence, _lowest_loss(aggregates)]))
+
+
+def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
+    """Say which variant has the lowest loss at equal time; "" if fewer than two have a finite one."""
+    trained = [row for row in aggregates if row.equal_loss is not None and math.isfinite(row.equal_loss)]
+    if len(trained) < 2:
+        return ""
+    best, *others = sorted(trained, key=lambda row: row.equal_loss or 0.0)
+    for other in others:
+        curves = (*best.curves, *other.curves)
+        if not is_clearly_lower_loss(best.equal_loss_by_round, other.equal_loss_by_round, curves):
+            return "no loss at equal time is the lowest beyond the noise"
+    return f"{best.label} has the lowest loss at equal time"
+
+
+def _listed(labels: Sequence[str]) -> str:
+    return f"{', '.join(labels[:-1])} and {labels[-1]}"

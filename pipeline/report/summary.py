@@ -84,7 +84,7 @@ class RankReport:
 
     @property
     def bubble(self) -> float:
-        """The share of time spent waiting, sending and receiving."""
+        """The idle share of the time: waiting, sending and receiving. Files store it under this name."""
         return 1.0 - self.busy if self.busy_s is not None else bubble_fraction(self.spans)
 
     @property
@@ -164,7 +164,11 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
     parts = [f"groups of {mean:.2f} on average ({shares})", f"{waited:.1%} of the time spent waiting for them"]
-    sent, payload = (sum(mixing.get(name, 0) for mixing in mixed) for name in ("mixed_bytes", "payload_bytes"))
+    spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # of rounds in the background
+    if spans:
+        parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")
+    sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)
+    payload = sum(mixing.get("payload_bytes", 0) for mixing in mixed)
     if payload:
         parts.append(f"{human_bytes(sent)} sent, of which {human_bytes(payload)} is tensor data")
     if lost:
@@ -299,14 +303,14 @@ _COLUMNS = (
     "device",
     "samples/s",
     "busy",
-    "bubble",
+    "idle",
     "weight versions",
     "peak memory",
     "sent",
 )
 
 
-_DISPENSABLE = ("weight versions", "bubble", "device", "sent", "busy")  # in a narrow terminal, in this order
+_DISPENSABLE = ("weight versions", "idle", "device", "sent", "busy")  # in a narrow terminal, in this order
 
 
 def _cells(report: RankReport) -> list[str]:

@@ -303,6 +303,23 @@ def test_equal_time_loss_is_taken_when_the_fastest_run_ends() -> None:
     ]
 
 
+def test_no_winner_is_named_within_the_noise() -> None:
+    def noisy(variant: Variant, number: int, speed: float, loss: float) -> Result:
+        curve = tuple((float(step), loss + 0.1 * (-1) ** step) for step in range(1, 101))
+        return result(Trial(variant, "", number), speed, curve=curve)
+
+    def said(*results: Result) -> str:
+        return conclusions(aggregate_results(results))[0]
+
+    tie = "a and b are equally fast within the noise; no loss at equal time is the lowest beyond the noise."
+    assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33)) == tie
+    steady = [
+        noisy(variant, number, *values) for number in (1, 2, 3) for variant, values in ((A, (100, 2)), (B, (110, 3)))
+    ]
+    assert said(*steady) == "b trains 1.10x as fast as a; a has the lowest loss at equal time."
+    assert said(*steady, noisy(A, 4, 100, 3), noisy(B, 4, 90, 2)) == tie
+
+
 def test_a_run_that_failed_is_a_row_that_says_why() -> None:
     text = markdown(
         aggregate_results([result(Trial(A, "0", 1), 12.345), result(Trial(B, "0", 1), why="status 2: a|b")])
