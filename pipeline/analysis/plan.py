@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from itertools import product
 from pathlib import Path
 from statistics import mean
 from time import perf_counter
@@ -26,11 +27,13 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Conditions, Profile, read_profile_file
 from pipeline.models.profiler import tied_size
 from pipeline.placement import AvailableDevice, Device, Placement
+from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes
-from pipeline.planning.device_types import CPU, describe_guesses, kinds_of
+from pipeline.planning.device_types import describe_guesses, kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
 from pipeline.planning.layout_time import LayoutTimes, with_predicted_speed
+from pipeline.planning.links import CPU
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
 from pipeline.planning.search import search
@@ -46,7 +49,7 @@ from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.protocol import is_asynchronous
 from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER, SWITCHES
 from pipeline.train.choices.layout_costs import strategy_of
-from pipeline.train.emulated import emulated_block_costs
+from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.profiling.memory_check import memory_table
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
@@ -56,7 +59,8 @@ SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
 SYNCHRONOUS = 3  # proposals without approximations that are kept, however many others are faster
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
-MICROBATCHES, LEAST_UPDATES = 1280, 12  # batches of many micro-batches are simulated for fewer updates
+MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
+LEAST_UPDATES = 12
 LinkModel = Callable[[str, str], LinkSpeed]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
 
@@ -89,23 +93,23 @@ def propose(
     problem = replace(problem, strategies=_usable(problem.strategies, script, threads=threads))
     simulate = partial(simulate_proposal, settings, problem, speed_between)
     fits = partial(_fits, settings, problem, speed_between)
-    found = _proposals(settings, problem, fits)
+    proposals = _proposals(settings, problem, fits)
     completed = partial(_completed, settings, problem.devices)
-    found[1:1] = slow_link_proposals(settings, problem, given_flags(argv), completed)
-    if not found:
+    proposals[1:1] = slow_link_proposals(settings, problem, given_flags(argv), completed)
+    if not proposals:
         copies = f" {problem.min_pipelines} times" * (problem.min_pipelines > 1)
         raise UserError(
             f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller "
             f"--batch-size{' or --min-replicas' * bool(copies)}"
         )
-    plans = rank_proposals(simulate, found, clock=perf_counter, on_progress=_progress)[:SHOWN]
+    plans = rank_proposals(simulate, proposals, clock=perf_counter, on_progress=_progress)[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(device_list(problem, plans), encoding="utf-8")
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
-    kept = without(argv, [*REPLACED, "--batch-size"] if plans[0].proposal.batch_sizes else REPLACED)
+    remaining = without(argv, [*REPLACED, "--batch-size"] if plans[0].proposal.batch_sizes else REPLACED)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
     guesses = describe_guesses(undescribed, [entry for profile in measured for entry in profile.all_devices])
@@ -119,18 +123,20 @@ def propose(
         f"layouts: {out}",
     ]
     return "\n".join(filter(None, sections)), [
-        *(argument for argument in kept if argument not in _switches(settings)),
+        *(argument for argument in remaining if argument not in _switches(settings)),
         *chosen,
     ]
 
 
-def _profiles(settings: Settings, given: Sequence[Path]) -> list[Profile]:
+def _profiles(settings: Settings, files: Sequence[Path]) -> list[Profile]:
     """Read the profiles. An emulated model whose blocks do not depend on the layout needs none."""
+    if settings.emulates_profile:
+        return [emulated_profile(settings, parts=1)]
     if settings.emulate and settings.emulate_blocks:
         names = [f"block {number}" for number in range(settings.emulate_blocks)]
         conditions = Conditions("emulated", settings.batch_size, "2", CPU, "float32")
         return [Profile(conditions, emulated_block_costs(settings, names, parts=1))]
-    paths = list(given) or ([Path(settings.profile)] if settings.profile else [])
+    paths = list(files) or ([Path(settings.profile)] if settings.profile else [])
     if not paths:
         raise UserError("the device speeds are unknown; give --profile FILE, which heturun profile measures")
     return [read_profile_file(path) for path in paths]
@@ -142,12 +148,13 @@ def _usable(
     """Return the strategies that a script can run: Trainer needs the loss of every step, on all pipelines at once."""
     if threads:
         strategies = tuple(
-            replace(each, allows_unequal=False) if each.synchroniser == "allreduce" else each for each in strategies
+            replace(strategy, allows_unequal=False) if strategy.synchroniser == "allreduce" else strategy
+            for strategy in strategies
         )
     if not as_training_script(script).uses_trainer:
         return strategies
-    in_step = (each for each in strategies if each.synchroniser in FOR_TRAINER)
-    if usable := tuple(each for each in in_step if each.definition.flushes):
+    in_step = (strategy for strategy in strategies if strategy.synchroniser in FOR_TRAINER)
+    if usable := tuple(strategy for strategy in in_step if strategy.definition.flushes):
         return usable
     raise UserError(
         "heturun.Trainer needs all-reduce or local SGD, and a schedule that flushes after each batch; leave out "
@@ -177,18 +184,32 @@ def _rectangles(settings: Settings, problem: Problem, fits: Callable[[Proposal],
             f"--pipeline {settings.pipeline} with {stages_per_worker} stages per worker, but the model has only "
             f"{problem.num_blocks} blocks; give a smaller --stages-per-worker"
         )
-    strategies = tuple(each for each in problem.strategies if each.stages_per_worker == stages_per_worker)
+    strategies = tuple(strategy for strategy in problem.strategies if strategy.stages_per_worker == stages_per_worker)
     searched = with_one_stage_per_worker(replace(problem, strategies=strategies), stages_per_worker)
-    found = search(searched)
-    exact = tuple(each for each in searched.strategies if each.definition.flushes and each.synchroniser == "allreduce")
+    proposals = search(searched)
+    exact = tuple(
+        strategy
+        for strategy in searched.strategies
+        if strategy.definition.flushes and strategy.synchroniser == "allreduce"
+    )
     if 0 < len(exact) < len(strategies):
-        known = {(each.strategy, each.num_stages) for each in found}
-        more = search(replace(searched, strategies=exact), kept=SYNCHRONOUS)
-        found += [each for each in more if (each.strategy, each.num_stages) not in known]
-    if found and settings.partition_data == "random" and not _reads_in_order(settings):
-        found += proposals_with_batch_sizes(searched, settings.batch_size)
-    found.sort(key=lambda proposal: -proposal.batches_per_s)
-    return [interleaved(problem, proposal, stages_per_worker, fits) for proposal in found]
+        known = {(proposal.strategy, proposal.num_stages) for proposal in proposals}
+        more = search(replace(searched, strategies=exact), most=SYNCHRONOUS)
+        proposals += [proposal for proposal in more if (proposal.strategy, proposal.num_stages) not in known]
+    if stages_per_worker == 1:
+        proposals = [_refined(problem, proposal) for proposal in proposals]
+    if proposals and settings.partition_data == "random" and not _reads_in_order(settings):
+        proposals += proposals_with_batch_sizes(searched, settings.batch_size)
+    proposals.sort(key=lambda proposal: -proposal.batches_per_s)
+    return [interleaved(problem, proposal, stages_per_worker, fits) for proposal in proposals]
+
+
+def _refined(problem: Problem, proposal: Proposal) -> Proposal:
+    """Return a proposal with the partition that training would choose, if its pipelines have equal devices."""
+    if any(len({problem.devices[number][1] for number in row}) > 1 for row in proposal.assignment):
+        return proposal
+    costs = LayoutCosts(replace(problem, strategies=(proposal.strategy,)), proposal.assignment)
+    return replace(proposal, counts=costs.refined(proposal.counts))
 
 
 def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
@@ -213,7 +234,7 @@ def _with_v_versions(
     problem: Problem, proposals: Sequence[Proposal], fits: Callable[[Proposal], bool]
 ) -> Iterator[Proposal]:
     """Yield the proposals; after each strategy's first with several stages, also its layout in the V placement."""
-    left = {(each.schedule, each.microbatches, each.synchroniser): each for each in problem.strategies}
+    left = {(usable.schedule, usable.microbatches, usable.synchroniser): usable for usable in problem.strategies}
     for proposal in proposals:
         yield proposal
         strategy = proposal.strategy
@@ -252,15 +273,20 @@ def build_problem(
 ) -> Problem:
     """Build the input of the search from the settings, the available devices and the profiles."""
     first = profiles[0]
-    measured = [each for profile in profiles for each in profile.all_devices]
-    if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
+    measured = [device_costs for profile in profiles for device_costs in profile.all_devices]
+    if any(
+        [cost.name for cost in device_costs.costs] != [cost.name for cost in first.costs] for device_costs in measured
+    ):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
-    tied = () if settings.emulate and settings.emulate_blocks else tied_size(check_model(settings, first))
-    strategies = _strategies(settings, argv, {each.conditions.batch for each in measured})
+    if settings.emulates_profile or settings.emulate_blocks:
+        tied = tied_size(model_to_emulate(settings, stages=1))
+    else:
+        tied = tied_size(check_model(settings, first))
+    strategies = _strategies(settings, argv, {device_costs.conditions.batch for device_costs in measured})
     kinds, devices = kinds_of(
         offers, measured, batch=settings.batch_size, parts={strategy.microbatches for strategy in strategies}
     )
-    compatible = tuple(filter(None, (_completed(settings, devices, each) for each in strategies)))
+    compatible = tuple(filter(None, (_completed(settings, devices, strategy) for strategy in strategies)))
 
     def message_s(source: str, to: str, num_bytes: float) -> float:
         latency_s, bytes_per_s = speed_between(source, to)
@@ -284,22 +310,24 @@ def build_problem(
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> tuple[Strategy, ...]:
     """Return the strategies to search: those the command fixes, else synchronous and asynchronous ones."""
-    given = given_flags(argv)
-    syncs = [settings.synchroniser] if has_chosen_sync(settings, given) else ["allreduce", "preduce"]
-    deep = [] if "--pipeline" in given else ["zb-h1", *V_VERSIONS.values()]  # on one worker, they are all 1F1B
+    flags = given_flags(argv)
+    syncs = [settings.synchroniser] if has_chosen_sync(settings, flags) else ["allreduce", "preduce"]
+    has_schedule = "--pipeline" in flags or settings.extra_in_flight
+    deep = [] if has_schedule else ["zb-h1", *V_VERSIONS.values()]  # on one worker, they are all 1F1B
     schedules = ["pipedream", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
         raise UserError(f"plan does not support teams; plan without --team {settings.team}")
-    splits = {settings.batch_size // each for each in measured if each < settings.batch_size}
+    splits = {settings.batch_size // samples for samples in measured if samples < settings.batch_size}
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
-    return tuple(
-        Strategy(schedule, number, sync, sync not in ASYNCHRONOUS, min_stages=2 if schedule in deep else 1)
-        for schedule in schedules
-        for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
-        for sync in syncs
-    )
+    strategies = []
+    for schedule in schedules:
+        counts = sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1]
+        min_stages = 2 if schedule in deep else 1
+        for count, sync in product(counts, syncs):
+            strategies.append(Strategy(schedule, count, sync, sync not in ASYNCHRONOUS, min_stages=min_stages))
+    return tuple(strategies)
 
 
 def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strategy: Strategy) -> Strategy | None:
@@ -340,15 +368,15 @@ def rank_proposals(
 
     Stale weights, and a synchroniser other than all-reduce, each have to gain something: see `Proposal.needed_gain`.
     """
-    found = list[SimulatedPlan]()
+    plans = list[SimulatedPlan]()
     end_s = clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
-        if found and clock() > end_s:
+        if plans and clock() > end_s:
             break
         on_progress(number, len(proposals))
-        found.append(simulate(proposal))
+        plans.append(simulate(proposal))
     on_progress(len(proposals), len(proposals))
-    return sorted(found, key=lambda plan: -plan.samples_per_s / plan.proposal.needed_gain)
+    return sorted(plans, key=lambda plan: -plan.samples_per_s / plan.proposal.needed_gain)
 
 
 def simulate_proposal(
@@ -360,7 +388,7 @@ def simulate_proposal(
     """
     updates = min(updates, max(LEAST_UPDATES, MICROBATCHES // proposal.strategy.microbatches))
     job, placement, memories = _job_of(settings, problem, speed_between, proposal, updates=updates)
-    memory_bytes = tuple(each.total for each in memories)
+    memory_bytes = tuple(memory.total for memory in memories)
     share = 1.0
     if proposal.strategy.gathered:
         job = replace(job, weight_bytes=(0,) * len(job.weight_bytes))
@@ -369,7 +397,7 @@ def simulate_proposal(
     alike = defaultdict[str, list[str]](list)  # memory table -> the pipelines that have it
     for pipeline, ranks in enumerate(map(placement.ranks_of, range(len(proposal.unequal)))):
         alike[memory_table(memories[ranks.start : ranks.stop])].append(str(pipeline))
-    tables = [f"pipeline {', '.join(pipelines)}:\n{each}" for each, pipelines in alike.items()]
+    tables = [f"pipeline {', '.join(pipelines)}:\n{text}" for text, pipelines in alike.items()]
     return SimulatedPlan(
         proposal=proposal,
         samples_per_s=share * prediction.samples_per_s,
@@ -384,7 +412,7 @@ def _job_of(
 ) -> tuple[TimedJob, Placement, tuple[WorkerMemory, ...]]:
     """Return a proposal as a job to simulate, with its layout and the memory of each worker of a pipeline."""
     strategy = proposal.strategy
-    shares = tuple(each.microbatches for each in proposal.pipelines)
+    shares = tuple(plan.microbatches for plan in proposal.pipelines)
     settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
     changes: dict[str, Any] = {"microbatches": shares} if len(set(shares)) > 1 else {}
     settings = replace(settings, batch_sizes=proposal.batch_sizes or None, **changes)
@@ -398,7 +426,7 @@ def _job_of(
         tied=problem.tied,
         recompute=settings.recompute,
         input_bytes=problem.input_bytes // strategy.microbatches,
-    ).with_partitions(tuple(each.counts for each in proposal.pipelines), {})
+    ).with_partitions(tuple(plan.counts for plan in proposal.pipelines), {})
     job = build_job(settings, placement, costs, speed_between=speed_between)
     memories = worker_memories(settings, job, costs, placement)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories

@@ -33,17 +33,17 @@ def scaling_curves(
 
     A synchroniser that conflicts with the other settings is left out, and `say` receives the reason.
     """
-    found: dict[str, list[tuple[int, float]]] = {}
+    curves: dict[str, list[tuple[int, float]]] = {}
     for name in names:
         try:
             curve = _curve(with_sync(settings, name), placement, predict, most=most)
         except UserError as error:
             add_note(f"without {name}: {error}")
             continue
-        found[name] = curve
+        curves[name] = curve
         if curve[-1][0] < most:
             add_note(f"{name} up to {curve[-1][0]} pipelines: more would take minutes to simulate")
-    return found
+    return curves
 
 
 def with_sync(settings: Settings, name: str) -> Settings:

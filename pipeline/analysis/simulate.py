@@ -51,6 +51,7 @@ from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.decisions import Decisions
+from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
 from pipeline.train.plan import NO_SLOWDOWNS
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
@@ -93,15 +94,15 @@ def simulate(
     if plot is not None and settings.batch_sizes:
         raise UserError(f"--plot varies the number of pipelines; give one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
-        return _draw(settings, placement, plot, lambda *given: predict(*given, servers=servers, profile=profile))
-    found = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace, offers=offers)
+        return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
+    prediction = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace, offers=offers)
     if as_json:
-        return json.dumps(found.to_values())
+        return json.dumps(prediction.to_values())
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
-        f"{settings.synchroniser}, {found.updates} updates in {found.seconds:.4g} s"
+        f"{settings.synchroniser}, {prediction.updates} updates in {prediction.seconds:.4g} s"
     )
-    return format_prediction(found, title, by_worker=is_unequal or bool(settings.microbatch_counts))
+    return format_prediction(prediction, title, by_worker=is_unequal or bool(settings.microbatch_counts))
 
 
 def given_flags(argv: Sequence[str]) -> set[str]:
@@ -118,11 +119,11 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
         _progress(f"simulating {settings.synchroniser}, {placement.num_pipelines} pipelines")
         return predicted(settings, placement).samples_per_s
 
-    found = scaling_curves(settings, placement, speed, add_note=notes.append)
+    curves = scaling_curves(settings, placement, speed, add_note=notes.append)
     _progress("")
-    if not found:
+    if not curves:
         raise UserError("; ".join(notes))
-    draw_scaling(path, found, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
+    draw_scaling(path, curves, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
     return "\n".join([*notes, f"plot: {path}"])
 
 
@@ -143,14 +144,14 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
     resume_gc()
     parser = GivenOptionsParser()
     call = as_training_script(script).api_call()
-    given = vars(parser.parse_known_args(argv)[0]) if call.has_own_flags else parser.given(argv)
-    path = profile or given.get("profile")
-    if path and "batch_size" not in given and {"batch_size", "**"} & set(call.unknown):
+    options = vars(parser.parse_known_args(argv)[0]) if call.has_own_flags else parser.given(argv)
+    path = profile or options.get("profile")
+    if path and "batch_size" not in options and {"batch_size", "**"} & set(call.unknown):
         measured = read_profile_file(Path(path))
         recorded = None if measured.data is None else measured.data.batch_size  # not by older profiles
-        parts = given.get("microbatches") or DEFAULT_MICROBATCHES
-        given["batch_size"] = recorded or measured.conditions.batch * parts
-    return fit_settings(given)
+        parts = options.get("microbatches") or DEFAULT_MICROBATCHES
+        options["batch_size"] = recorded or measured.conditions.batch * parts
+    return fit_settings(options)
 
 
 def predict(
@@ -168,7 +169,8 @@ def predict(
     check_unequal(settings, placement)
     measured = _read_profile_file(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
-    job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, measured))
+    links = emulated_profile(settings) if settings.emulates_profile else measured
+    job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, links))
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, measured, offers))
     needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
@@ -196,9 +198,9 @@ def _seconds_by_worker(
     return seconds
 
 
-def _read_profile_file(settings: Settings, given: Path | None) -> Profile | None:
+def _read_profile_file(settings: Settings, file: Path | None) -> Profile | None:
     """Read the profile; return None under --emulate, which needs none."""
-    path = given or (Path(settings.profile) if settings.profile else None)
+    path = file or (Path(settings.profile) if settings.profile else None)
     if settings.emulate:
         return None
     if path is None:
@@ -256,6 +258,7 @@ def build_job(
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
         lagged_norm=settings.lags_norm(workers),
         seed=settings.seed,
+        extra_in_flight=settings.extra_in_flight,
         recompute=costs.recompute,
         cores=costs.cores,
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),
@@ -274,19 +277,19 @@ def _is_memoisable(settings: Settings, sync: BaseSynchroniser) -> bool:
 
 def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) -> dict[str, Any]:
     """Return the fields of a `TimedJob` that describe its sections and pipelines."""
-    partitions = tuple(tuple(each.counts) for each in costs.unequal)
+    partitions = tuple(tuple(pipeline_costs.counts) for pipeline_costs in costs.unequal)
     worker_of = settings.stage_placement(placement.depths[0]).worker_of
     sections = Sections.of(partitions) or Sections.of([costs.counts], worker_of=worker_of)
-    own = []
+    by_pipeline = []
     for pipeline in range(placement.num_pipelines if partitions or settings.microbatch_counts else 1):
         stages = costs.of(pipeline)
         spec = settings.stage_placement(placement.depths[pipeline])
         sizes = stages.output_bytes, stages.sent_bytes(settings.activation_compression), stages.link_bytes(spec)
-        own.append(PipelineCosts(settings.microbatches_of(pipeline), stages.seconds, *sizes))
-    return own[0]._asdict() | {
+        by_pipeline.append(PipelineCosts(settings.microbatches_of(pipeline), stages.seconds, *sizes))
+    return by_pipeline[0]._asdict() | {
         "microbatches": settings.num_microbatches,
         "partitions": partitions,
-        "by_pipeline": tuple(own) if len(own) > 1 else (),
+        "by_pipeline": tuple(by_pipeline) if len(by_pipeline) > 1 else (),
         "weight_bytes": tuple(map(costs.parameter_bytes, sections)),
         "hosts": tuple(
             tuple(devices[worker].host for devices, worker in zip(placement.pipelines, cycle(section.workers)))
@@ -296,9 +299,9 @@ def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) 
 
 
 def _job_rules(settings: Settings, placement: Placement, *, servers: int) -> dict[str, Any]:
-    hosts = tuple(zip_longest(*([device.host for device in each] for each in placement.pipelines), fillvalue=""))
-    found = make_job_rules(settings, hosts, servers=servers, depths=placement.depths)
-    rules = vars(found) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
+    hosts = tuple(zip_longest(*([device.host for device in devices] for devices in placement.pipelines), fillvalue=""))
+    job_rules = make_job_rules(settings, hosts, servers=servers, depths=placement.depths)
+    rules = vars(job_rules) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:
         rules["hosts"] = None  # only hierarchical averaging needs them, and every worker would send them
     return rules
@@ -307,7 +310,7 @@ def _job_rules(settings: Settings, placement: Placement, *, servers: int) -> dic
 def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowdowns:
     """Return the slowdowns that --hetero applies to this layout."""
     hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
-    places = [Place(each.pipeline, each.stage, each.device.host) for each in placement.workers()]
+    places = [Place(worker.pipeline, worker.stage, worker.device.host) for worker in placement.workers()]
     check_places(hetero, places)
     if hetero.leaving and not elastic:
         raise UserError(

@@ -25,14 +25,14 @@ HIDDEN = 0.99  # of the speed without rounds
 Options = tuple[tuple[str, float | str], ...]
 
 
-def has_chosen_sync(settings: Settings, given: Collection[str]) -> bool:
+def has_chosen_sync(settings: Settings, typed_flags: Collection[str]) -> bool:
     """Return whether the `given` flags fix the synchroniser; --pipeline hetpipe does too."""
     flags = ("--sync", *STORE_OPTIONS)  # those that can name all-reduce
-    return settings.synchroniser != ALLREDUCE or any(flag in given for flag in flags)
+    return settings.synchroniser != ALLREDUCE or any(flag in typed_flags for flag in flags)
 
 
 def slow_link_proposals(
-    settings: Settings, problem: Problem, given: Collection[str], completed: Callable[[Strategy], Strategy | None]
+    settings: Settings, problem: Problem, typed_flags: Collection[str], completed: Callable[[Strategy], Strategy | None]
 ) -> list[Proposal]:
     """Return the best plan with options for slow links, or none if its replicas would be on one host anyway.
 
@@ -44,19 +44,19 @@ def slow_link_proposals(
     is_slow = any(
         problem.message_s(*pair, SLOW_BYTES_PER_S) > 1 for pair in permutations(sorted(hosts)[:MAX_PACKED], 2)
     )
-    is_wanted = settings.synchroniser == "local_sgd" or (is_slow and not has_chosen_sync(settings, given))
+    is_wanted = settings.synchroniser == "local_sgd" or (is_slow and not has_chosen_sync(settings, typed_flags))
     if not is_wanted or len(hosts) == 1:
         return []
-    ladder = list(dict.fromkeys(_ladder(settings, given)))
-    found = []
-    for schedule in {(each.schedule, each.microbatches): each for each in problem.strategies}.values():
+    ladder = list(dict.fromkeys(_ladder(settings, typed_flags)))
+    proposals = []
+    for schedule in {(strategy.schedule, strategy.microbatches): strategy for strategy in problem.strategies}.values():
         if schedule.stages_per_worker == 1:
             plain = replace(schedule, synchroniser="local_sgd")
-            steps = [each for options in ladder if options and (each := completed(replace(plain, options=options)))]
+            steps = [step for options in ladder if options and (step := completed(replace(plain, options=options)))]
             best = packed_proposal(problem, steps[-1]) if steps else None
-            if best is not None and len({problem.host_of(each.devices[0]) for each in best.pipelines}) > 1:
-                found.append(_first_hidden(problem, best, steps))
-    return sorted(found, key=lambda each: -each.batches_per_s / each.needed_gain)[:1]
+            if best is not None and len({problem.host_of(plan.devices[0]) for plan in best.pipelines}) > 1:
+                proposals.append(_first_hidden(problem, best, steps))
+    return sorted(proposals, key=lambda proposal: -proposal.batches_per_s / proposal.needed_gain)[:1]
 
 
 def note_on_loss(proposal: Proposal) -> str:
@@ -66,16 +66,18 @@ def note_on_loss(proposal: Proposal) -> str:
     return f"the options for the slow link cost some accuracy; {MEASUREMENTS} has measurements of short runs"
 
 
-def _ladder(settings: Settings, given: Collection[str]) -> Iterator[Options]:
+def _ladder(settings: Settings, typed_flags: Collection[str]) -> Iterator[Options]:
     """Yield the options that are not given, those that change the training least first."""
     fixed = {
         name
         for name in ("local_steps", "fragments", "overlap_steps", "compressor")
         if getattr(settings, name) is not None
     }
-    fixed |= {"outer"} & {flag.removeprefix("--") for flag in given}
-    for outer in [settings.outer] if "outer" in fixed else ["diloco", "sparseloco"]:
-        for steps in [settings.local_steps] if settings.local_steps else LOCAL_STEPS:
+    fixed |= {"outer"} & {flag.removeprefix("--") for flag in typed_flags}
+    outers = [settings.outer] if "outer" in fixed else ["diloco", "sparseloco"]
+    local_steps = [settings.local_steps] if settings.local_steps else LOCAL_STEPS
+    for outer in outers:
+        for steps in local_steps:
             fragments = settings.fragments or min(FRAGMENTS, steps)
             most = max(1, steps // fragments)
             for overlap in sorted({1, 2, 3, 4, 8, most} & set(range(most + 1))):

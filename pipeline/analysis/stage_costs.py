@@ -17,20 +17,18 @@ from pipeline.core.config.training import TrainingConfig
 from pipeline.core.limits import quoted, shorten
 from pipeline.core.sections import Partitions, Section, are_unequal, partition_of
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.model import emulated_model
-from pipeline.hetero.emulator.spec import parse_emulate
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.partition import choose_partition, even_partition, needs_profile, stage_ranges
+from pipeline.models.partition import BALANCED, choose_partition, even_partition, needs_profile, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
 from pipeline.placement import Placement
-from pipeline.planning.links import profiled_host
+from pipeline.planning.links import is_of_gpus, profiled_host
 from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
 from pipeline.train.choices.layout_costs import layout_costs
-from pipeline.train.emulated import emulated_block_costs
+from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.plan import microbatch_size
 from pipeline.zoo import make_model
 from pipeline.zoo.registry import find_model, numbers_of, stem_for
@@ -70,11 +68,14 @@ class StageCosts:
 
         def split(counts: tuple[int, ...]) -> StageCosts:
             ranges = stage_ranges(counts)
-            seconds = {host: tuple(stage_seconds(each[i:j]) for i, j in ranges) for host, each in on_host.items()}
+            seconds = {host: tuple(stage_seconds(blocks[i:j]) for i, j in ranges) for host, blocks in on_host.items()}
             return replace(self, counts=counts, seconds=seconds)
 
-        found = {counts: split(counts) for counts in set(partitions)}
-        return replace(found[partitions[0]], unequal=tuple(found[each] for each in partitions if len(found) > 1))
+        by_counts = {counts: split(counts) for counts in set(partitions)}
+        return replace(
+            by_counts[partitions[0]],
+            unequal=tuple(by_counts[partition] for partition in partitions if len(by_counts) > 1),
+        )
 
     @property
     def output_bytes(self) -> tuple[int, ...]:
@@ -89,7 +90,7 @@ class StageCosts:
         """Return the bytes that a section trains and synchronises; a tied parameter counts only for its owner."""
         blocks = [self.blocks[number] for number in section.blocks]
         names = {block.name for block in blocks}
-        borrowed = sum(each.nbytes for each in self.tied if each.borrower in names and not each.frozen)
+        borrowed = sum(tie.nbytes for tie in self.tied if tie.borrower in names and not tie.frozen)
         return sum(block.trained_bytes for block in blocks) - borrowed
 
     def link_bytes(self, spec: PipelineSpec) -> dict[TieLink, int]:
@@ -99,30 +100,42 @@ class StageCosts:
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
     """Return the stage costs that --emulate specifies."""
-    each = settings.num_stages_per_worker
-    emulation = parse_emulate(settings.emulate or "")
-    model = emulated_model(settings.emulate_blocks or max(placement.depths) * each, emulation)
+    model = model_to_emulate(settings, stages=max(placement.depths))
     blocks = emulated_block_costs(settings, [block.name for block in model.blocks], parts=settings.num_microbatches)
-    partitions = _partitions(settings, placement, model, lambda own: even_partition(len(blocks), own.num_stages * each))
-    costs = StageCosts(blocks=blocks, counts=(), seconds={}, input_bytes=blocks[0].output_bytes)
+    tied = tied_size(model)
+
+    def balanced(layout: Placement) -> tuple[int, ...]:
+        if settings.emulates_profile:
+            return layout_costs(settings, layout, emulated_profile(settings), tied).balanced()
+        return even_partition(len(blocks), layout.num_stages * settings.num_stages_per_worker)
+
+    partitions = _partitions(settings, placement, model, balanced)
+    costs = StageCosts(blocks=blocks, counts=(), seconds={}, input_bytes=blocks[0].output_bytes, tied=tied)
     return costs.with_partitions(partitions, dict.fromkeys(placement.hosts, blocks))
 
 
 def _partitions(
-    settings: Settings, placement: Placement, model: LayeredModel, balanced: Callable[[Placement], tuple[int, ...]]
+    settings: Settings,
+    placement: Placement,
+    model: LayeredModel,
+    balanced: Callable[[Placement], tuple[int, ...]],
+    *,
+    on_gpus: bool = False,
 ) -> Partitions:
     """Return each pipeline's blocks per stage, as a real run chooses them."""
     is_separate = are_unequal(settings.partition, placement.depths)
     several = settings.num_stages_per_worker
-    found = []
+    partitions = []
     for pipeline in range(placement.num_pipelines if is_separate else 1):
         spec = partition_of(settings.partition, placement.depths, pipeline)
+        if spec is None and on_gpus:
+            spec = BALANCED
         rows = placement.rows_of(pipeline)
         if needs_profile(model, spec, rows, stages_per_worker=several):
-            found.append(balanced(placement.alone(pipeline) if is_separate else placement))
+            partitions.append(balanced(placement.alone(pipeline) if is_separate else placement))
         else:
-            found.append(choose_partition(model, spec, rows, stages_per_worker=several))
-    return tuple(found) * (placement.num_pipelines // len(found))
+            partitions.append(choose_partition(model, spec, rows, stages_per_worker=several))
+    return tuple(partitions) * (placement.num_pipelines // len(partitions))
 
 
 def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -> StageCosts:
@@ -133,9 +146,11 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     """
     model = check_model(settings, profile)
     tied = tied_size(model)
-    partitions = _partitions(
-        settings, placement, model, lambda own: layout_costs(settings, own, profile, tied).balanced()
-    )
+
+    def balanced(layout: Placement) -> tuple[int, ...]:
+        return layout_costs(settings, layout, profile, tied).balanced()
+
+    partitions = _partitions(settings, placement, model, balanced, on_gpus=is_of_gpus(profile))
     measured = {device.host: device for device in reversed(profile.all_devices)}
     profile_of_host = {host: measured.get(profiled_host(host), profile.all_devices[0]) for host in placement.hosts}
     for device in (profile.all_devices[0], *profile_of_host.values()):
@@ -169,7 +184,8 @@ def input_bytes(settings: TrainingConfig, inputs: str, data: ProfiledData | None
 def _example(settings: Config, inputs: str, data: ProfiledData | None) -> tuple[torch.Tensor, ...]:
     """Return one sample's inputs as zeros that take no memory. Without `data`, assume tokens or images."""
     shapes = shapes_of(inputs)
-    names = data.dtypes if data else ["int64" if settings.task == "bert" else "float32"] * len(shapes)
+    guessed_dtype = "int64" if settings.task == "bert" else "float32"
+    names = data.dtypes if data else [guessed_dtype] * len(shapes)
     example = []
     for shape, name in zip(shapes, names, strict=True):
         dtype = vars(torch).get(name)
@@ -198,18 +214,18 @@ def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
 
 def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
     """Return a model that has only the profile's block names and tied parameters, in place of the user's own."""
-    held: dict[str, list[nn.Parameter]] = {cost.name: [] for cost in profile.costs}
+    parameters: dict[str, list[nn.Parameter]] = {cost.name: [] for cost in profile.costs}
     shared: dict[str, nn.Parameter] = {}
     for tie in tied:
-        if not {tie.owner, tie.borrower} <= held.keys():
+        if not {tie.owner, tie.borrower} <= parameters.keys():
             raise UserError(f"the profile ties {quoted(tie.name)} to a block that it does not have; measure again")
         if tie.name not in shared:
             value = torch.empty(tie.nbytes // 2, dtype=torch.float16, device="meta")
             shared[tie.name] = nn.Parameter(value, requires_grad=not tie.frozen)
-            held[tie.owner].append(shared[tie.name])
-        held[tie.borrower].append(shared[tie.name])
+            parameters[tie.owner].append(shared[tie.name])
+        parameters[tie.borrower].append(shared[tie.name])
     blocks = tuple(
-        Block(cost.name, f"{index}.", partial(nn.ParameterList, held[cost.name]))
+        Block(cost.name, f"{index}.", partial(nn.ParameterList, parameters[cost.name]))
         for index, cost in enumerate(profile.costs)
     )
     return LayeredModel(profile.conditions.model, blocks, 0, 0, lambda batch: ())
@@ -245,9 +261,10 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     for device in profile.all_devices:
         for index, (profiled, actual) in enumerate(zip_longest((cost.name for cost in device.costs), names)):
             if profiled != actual:
-                found, expected = ("missing" if name is None else quoted(name) for name in (profiled, actual))
+                in_profile = "missing" if profiled is None else quoted(profiled)
+                expected = "missing" if actual is None else quoted(actual)
                 raise UserError(
-                    f"block {index} is {found} in the profile, and {expected} in --model {settings.model}; "
+                    f"block {index} is {in_profile} in the profile, and {expected} in --model {settings.model}; "
                     "profile that model"
                 )
     return model

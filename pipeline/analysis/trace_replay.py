@@ -35,7 +35,10 @@ from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
 from pipeline.simulation.perf.prediction import predict_job
 
-MAX_UPDATES, MIN_UPDATES, BATCHES = 200, 20, 4000  # bounds on the length of a simulation
+# Bounds on the length of a simulation.
+MAX_UPDATES = 200
+MIN_UPDATES = 20
+BATCHES = 4000
 
 Costs = dict[Op, list[float]]
 
@@ -115,27 +118,27 @@ def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: flo
     """Return each stage's recorded times per micro-batch; an update counts towards the backward before it."""
     seconds = scaled_costs(entries, factor)
     last = list[float]()
-    found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
+    by_stage = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
     for entry in entries:
         if entry.action.op in SLOWED:
-            last = found[entry.action.stage_on(worker)][entry.action.op]
+            last = by_stage[entry.action.stage_on(worker)][entry.action.op]
             last.append(seconds[entry.action])
         elif entry.action.op is Op.UPDATE and last:
             last[-1] += seconds[entry.action]
-    return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
+    return [{op: times or [0.0] for op, times in stage.items()} for stage in by_stage]
 
 
 def _activation_sizes(
     history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int
 ) -> list[int]:
     """Return, per stage, the message size at which a simulated transfer takes the median recorded time."""
-    found = defaultdict[int, list[float]](list)
+    sizes = defaultdict[int, list[float]](list)
     for (pipeline, worker), entries in history.items():
         for entry in entries:
             if entry.action.op is Op.RECV_ACTIVATION and entry.peer is not None:
                 latency_s, rate = link_speed(settings, None, hosts[entry.peer], hosts[pipeline, worker])
-                found[entry.action.stage_on(worker) - 1].append(max(0.0, entry.travel - latency_s) * rate)
-    return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
+                sizes[entry.action.stage_on(worker) - 1].append(max(0.0, entry.travel - latency_s) * rate)
+    return [round(median(sizes[stage])) if sizes[stage] else 0 for stage in range(stages)]
 
 
 def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
@@ -143,12 +146,12 @@ def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: Pla
 
     The 10th percentile is used, because slower averages include waiting for other replicas.
     """
-    found = defaultdict[int, list[float]](list)
+    sizes = defaultdict[int, list[float]](list)
     for (pipeline, worker), entries in history.items():
         host = hosts[pipeline, worker]
         other = next(
             (hosts[worker_id] for worker_id in history if worker_id[1] == worker and hosts[worker_id] != host), host
         )
         rate = link_speed(settings, None, host, other).bytes_per_s
-        found[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is Op.MIX]
-    return [round(sorted(found[worker])[len(found[worker]) // 10]) if found[worker] else 0 for worker in sorted(found)]
+        sizes[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is Op.MIX]
+    return [round(sorted(sizes[worker])[len(sizes[worker]) // 10]) if sizes[worker] else 0 for worker in sorted(sizes)]

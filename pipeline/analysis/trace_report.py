@@ -75,7 +75,7 @@ def describe_traces(directories: Sequence[Path], *, resimulator: Resimulator = l
         for directory, run in zip(directories, runs, strict=True):
             write_chrome_trace(directory / "trace.json", [span for report in run.reports for span in report.spans])
         for path, shown in plots.items():
-            draw_timelines(path, {each.name: last_part(each.spans) for each in shown})
+            draw_timelines(path, {recorded.name: last_part(recorded.spans) for recorded in shown})
     except OSError as error:
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
     written = [*(directory / "trace.json" for directory in directories), *plots]
@@ -113,16 +113,16 @@ def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
     for span in spans:
         if kind(span.action) == "F":
             starts.setdefault(span[:2], []).append(span.start)
-    begin = max((each[-boxes:][0] for each in starts.values()), default=0.0)
+    begin = max((times[-boxes:][0] for times in starts.values()), default=0.0)
     return [span for span in spans if span.start >= begin]
 
 
 def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
     """Yield a row per metric, with a column per run, and the ratio if there are two runs."""
     rows: list[tuple[str, Callable[[RecordedRun], float | None], Callable[[float], str]]] = [
-        ("micro-batches per second", lambda each: speed(recorded_spans(each.history)), "{:.1f}".format),
-        ("bubble", lambda each: bubble_fraction(recorded_spans(each.history)), "{:.1%}".format),
-        ("bubble of the schedule itself", lambda each: planned_bubble(each.history), "{:.1%}".format),
+        ("micro-batches per second", lambda recorded: speed(recorded_spans(recorded.history)), "{:.1f}".format),
+        ("idle", lambda recorded: bubble_fraction(recorded_spans(recorded.history)), "{:.1%}".format),
+        ("bubble of the schedule itself", lambda recorded: planned_bubble(recorded.history), "{:.1%}".format),
     ]
     for worker_id in sorted({worker_id for run in runs for worker_id in run.history}):
         name = f"pipeline {worker_id[0]} stage {worker_id[1]}"
@@ -131,16 +131,16 @@ def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
     width = max(12, *(len(run.name) + 2 for run in runs))
     yield " " * 48 + "".join(f"{run.name:>{width}}" for run in runs)
     for label, value, shown in rows:
-        found = [value(run) for run in runs]
-        cells = "".join(f"{'' if each is None else shown(each):>{width}}" for each in found)
-        yield f"{label:48}{cells}{_compared(found)}"
+        figures = [value(run) for run in runs]
+        cells = "".join(f"{'' if figure is None else shown(figure):>{width}}" for figure in figures)
+        yield f"{label:48}{cells}{_compared(figures)}"
 
 
-def _compared(found: Sequence[float | None]) -> str:
+def _compared(figures: Sequence[float | None]) -> str:
     """Format the ratio of the second value to the first."""
-    if len(found) != 2 or not found[0] or found[1] is None:
+    if len(figures) != 2 or not figures[0] or figures[1] is None:
         return ""
-    return f"{found[1] / found[0]:>9.2f}x"
+    return f"{figures[1] / figures[0]:>9.2f}x"
 
 
 def _of(worker_id: WorkerId, value: Callable[[Sequence[TimedAction]], float]) -> Callable[[RecordedRun], float | None]:

@@ -36,14 +36,14 @@ def tune_consensus(
     compression = make_compressor(compressor, settings)
     proven = proven_stepsize(read_topology(topology).of(replicas)[0], contraction_factor(compression))
 
-    found = distances_by_stepsize(
+    by_stepsize = distances_by_stepsize(
         lambda gamma: make_synchroniser(tried[gamma]), replicas, stepsizes=list(tried), rounds=rounds
     )
-    best = best_stepsize(found)
+    best = best_stepsize(by_stepsize)
     title = f"{topology} of {replicas}, {compressor}"
-    draw_distances(picture, found, best=best, title=title)
+    draw_distances(picture, by_stepsize, best=best, title=title)
     lines = [
-        *_table(found, title),
+        *_table(by_stepsize, title),
         "",
         _advice(best),
         f"without --consensus-stepsize: {default_stepsize(compression):g}",
@@ -51,14 +51,14 @@ def tune_consensus(
     return "\n".join([*lines, f"proven to converge: {proven:.2g}", f"plot: {picture}"])
 
 
-def _table(found: Mapping[float, Sequence[float]], title: str) -> Iterator[str]:
+def _table(by_stepsize: Mapping[float, Sequence[float]], title: str) -> Iterator[str]:
     """Yield a table of the consensus distance after a quarter, half and all of the rounds."""
-    rounds = len(next(iter(found.values())))
+    rounds = len(next(iter(by_stepsize.values())))
     shown = sorted({max(1, rounds // 4), max(1, rounds // 2), rounds})
     yield f"{title}: consensus distance, relative to round 0"
-    yield f"{'step size':>9}" + "".join(f"{f'round {each}':>12}" for each in shown)
-    for gamma, distances in found.items():
-        yield f"{gamma:9.3g}" + "".join(f"{distances[each - 1]:12.2g}" for each in shown)
+    yield f"{'step size':>9}" + "".join(f"{f'round {number}':>12}" for number in shown)
+    for gamma, distances in by_stepsize.items():
+        yield f"{gamma:9.3g}" + "".join(f"{distances[number - 1]:12.2g}" for number in shown)
 
 
 def _advice(best: float | None) -> str:

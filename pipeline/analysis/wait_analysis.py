@@ -81,31 +81,31 @@ def analyse_spans(spans: Iterable[Span], *, is_unequal: bool = False) -> History
         if not (is_unequal and action.op is Op.OPEN_REDUCE):
             done[span[:2]].append(span._replace(action=action))
     over = {(worker_id, one.action): other.start for worker_id, spans in done.items() for one, other in pairwise(spans)}
-    kept = _with_both_ends(_whole(done))
-    sent = _sent(kept)
-    typical = _typical_travel(kept, sent)
+    complete = _with_both_ends(_whole(done))
+    sent = _sent(complete)
+    typical = _typical_travel(complete, sent)
     met_at: defaultdict[object, list[tuple[float, WorkerId]]] = defaultdict(list)
-    for worker_id, span in _all(kept):
+    for worker_id, span in _all(complete):
         if span.action.op.traits.meets:
             met_at[collective_key(worker_id, span.action)].append((span.start, worker_id))
 
     def entry(worker_id: WorkerId, span: Span) -> TimedAction:
         _, _, action, start, end = span
         traits = action.op.traits
-        own = TimedAction(action, start, end, over.get((worker_id, action), end), start, start)
+        timed = TimedAction(action, start, end, over.get((worker_id, action), end), start, start)
         if (worker_id, action) in sent:
             peer, left, channel = sent[worker_id, action]
             travel = max(0.0, end - left)
             if start >= left:  # the message may have arrived long before
                 travel = min(travel, typical[channel])
             early = action.op is Op.REDUCE
-            return own._replace(peer=peer, left=left, travel=travel, until=min(end, left + travel), early=early)
+            return timed._replace(peer=peer, left=left, travel=travel, until=min(end, left + travel), early=early)
         if traits.meets:
             last, peer = max(met_at[collective_key(worker_id, action)])
-            return own._replace(peer=peer, left=last, until=end)
-        return own._replace(until=end) if traits.needs_others else own
+            return timed._replace(peer=peer, left=last, until=end)
+        return timed._replace(until=end) if traits.needs_others else timed
 
-    return {worker_id: [entry(worker_id, span) for span in spans] for worker_id, spans in kept.items()}
+    return {worker_id: [entry(worker_id, span) for span in spans] for worker_id, spans in complete.items()}
 
 
 def recorded_spans(history: History) -> list[Span]:
@@ -136,19 +136,21 @@ def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Actio
             opened[_sum_of(worker_id, span.action)].append((span.start, worker_id))
         elif span.action.op is Op.SEND_NORM:
             opened[collective_key(worker_id, span.action._replace(op=Op.RECV_NORM))].append((span.end, worker_id))
-    found = {}
+    awaited = {}
     early = _are_early(done)
     for worker_id, span in _all(done):
         action = span.action
         if action.op.traits.receives:
-            found[worker_id, action] = _Awaited(*messages[_message(worker_id, action)], message_key(worker_id, action))
+            awaited[worker_id, action] = _Awaited(
+                *messages[_message(worker_id, action)], message_key(worker_id, action)
+            )
         elif early and action.op is Op.REDUCE:
             left, peer = max(opened[_sum_of(worker_id, action)])
-            found[worker_id, action] = _Awaited(peer, left, "sums")
+            awaited[worker_id, action] = _Awaited(peer, left, "sums")
         elif action.op is Op.RECV_NORM:
             left, peer = max(opened[collective_key(worker_id, action)])
-            found[worker_id, action] = _Awaited(peer, left, "norms")
-    return found
+            awaited[worker_id, action] = _Awaited(peer, left, "norms")
+    return awaited
 
 
 def _all(done: Mapping[WorkerId, Sequence[Span]]) -> Iterable[tuple[WorkerId, Span]]:
@@ -176,7 +178,7 @@ def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
             there[_sum_of(worker_id, span.action)] = min(there[_sum_of(worker_id, span.action)], span.end)
     if not opened or not there:
         return False
-    spared_s = sum(max(0.0, computed[each] - end) for each, end in there.items())
+    spared_s = sum(max(0.0, computed[member] - end) for member, end in there.items())
     return spared_s > NOISE * (max(there.values()) - min(there.values()))
 
 
@@ -234,14 +236,14 @@ def _typical_travel(
 
     A channel without such messages gets the median of all.
     """
-    found: defaultdict[object, list[float]] = defaultdict(list)
+    travel_times: defaultdict[object, list[float]] = defaultdict(list)
     for worker_id, span in _all(done):
         if (worker_id, span.action) in sent:
             _, left, channel = sent[worker_id, span.action]
             if span.start < left:
-                found[channel].append(max(0.0, span.end - left))
-    anywhere = median([time for times in found.values() for time in times] or [0.0])
-    return defaultdict(lambda: anywhere, {channel: median(times) for channel, times in found.items()})
+                travel_times[channel].append(max(0.0, span.end - left))
+    anywhere = median([time for times in travel_times.values() for time in times] or [0.0])
+    return defaultdict(lambda: anywhere, {channel: median(times) for channel, times in travel_times.items()})
 
 
 class Cause(NamedTuple):
@@ -278,13 +280,13 @@ def causes_of_waiting(history: History) -> Mapping[Cause, float]:
         if max(begin, until) < end:
             yield Cause(worker_id, _doing(entry.action)), end - max(begin, until)
 
-    found: Counter[Cause] = Counter()
+    by_cause: Counter[Cause] = Counter()
     for worker_id, entries in history.items():
         for entry in entries:
             if entry.waited_s:
                 for cause, seconds in of_action(worker_id, entry, entry.start, entry.until, len(history)):
-                    found[cause] += seconds  # type: ignore[assignment]  # a Counter of seconds
-    return dict(found.most_common())
+                    by_cause[cause] += seconds  # type: ignore[assignment]  # a Counter of seconds
+    return dict(by_cause.most_common())
 
 
 def _on_the_way(action: Action) -> str:

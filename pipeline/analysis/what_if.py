@@ -70,7 +70,7 @@ def scaled_costs(entries: Sequence[TimedAction], factors: float) -> dict[Action,
     costs = {entry.action: entry.cost_s for entry in entries}
     if factors == 1.0:
         return costs
-    regular_s = {kind: _regular_s(each) for kind, each in _times(entries).items()}
+    regular_s = {kind: _regular_s(durations) for kind, durations in _times(entries).items()}
     return {
         action: was_s - (1 - factors) * min(was_s, regular_s[action.op, action.stage])
         if action.op.traits.computes
@@ -85,7 +85,7 @@ def planned(history: History) -> list[Span]:
     for entries in history.values():
         for entry in entries:
             times[entry.action.op].append(entry.cost_s)
-    mean_s = {op: fmean(each) for op, each in times.items() if op.traits.computes}
+    mean_s = {op: fmean(durations) for op, durations in times.items() if op.traits.computes}
     programs = {worker_id: iter([entry.action for entry in entries]) for worker_id, entries in history.items()}
     return simulate(programs, cost=lambda pipeline, worker, action: mean_s.get(action.op, 0.0))
 
@@ -107,9 +107,9 @@ def speed(spans: Sequence[Span]) -> float:
     for span in spans:
         by_pipeline[span.pipeline].append(span)
     total = 0.0
-    for each in by_pipeline.values():
-        seconds = max(span.end for span in each) - min(span.start for span in each)
-        total += len({span.action.microbatch for span in each}) / max(seconds, 1e-9)
+    for pipeline_spans in by_pipeline.values():
+        seconds = max(span.end for span in pipeline_spans) - min(span.start for span in pipeline_spans)
+        total += len({span.action.microbatch for span in pipeline_spans}) / max(seconds, 1e-9)
     return total
 
 
@@ -127,8 +127,8 @@ def gains(history: History, hosts: Mapping[WorkerId, str], resimulate: Resimulat
         for label, scenario in _scenarios(history, hosts)
     ]
     was = {judge: judge(BASELINE) for judge in {judge for _, _, judge in scenarios}}
-    found = {label: judge(scenario) / was[judge] - 1 for label, scenario, judge in scenarios}
-    return dict(sorted(found.items(), key=lambda item: -item[1]))
+    by_label = {label: judge(scenario) / was[judge] - 1 for label, scenario, judge in scenarios}
+    return dict(sorted(by_label.items(), key=lambda item: -item[1]))
 
 
 def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
@@ -158,12 +158,12 @@ def balanced_factors(history: History) -> dict[WorkerId, float]:
 def factors_to_match_peers(history: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
     """Return the factors that make the slower of these workers as fast as the other replicas of their stage."""
     work = _work(history)
-    found = {}
+    factors = {}
     for worker_id in group:
         others = [work[other] for other in history if other not in group and other[1] == worker_id[1]]
         if others and work[worker_id] > SLOWER * median(others):
-            found[worker_id] = median(others) / work[worker_id]
-    return found
+            factors[worker_id] = median(others) / work[worker_id]
+    return factors
 
 
 def _work(history: History) -> dict[WorkerId, float]:
@@ -171,7 +171,7 @@ def _work(history: History) -> dict[WorkerId, float]:
 
     def of(entries: Sequence[TimedAction]) -> float:
         numbers = {entry.action.microbatch for entry in entries}
-        return sum(median(each) * len(each) for each in _times(entries).values()) / max(1, len(numbers))
+        return sum(median(durations) * len(durations) for durations in _times(entries).values()) / max(1, len(numbers))
 
     return {worker_id: of(entries) for worker_id, entries in history.items()}
 
@@ -187,5 +187,7 @@ def _times(entries: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[f
 
 def _regular_s(times: Sequence[float]) -> float:
     """Return the longest duration that is not an outlier (Tukey's upper fence)."""
-    first, _, third = quantiles(times, n=4) if len(times) > 1 else (times[0],) * 3
+    if len(times) == 1:
+        return times[0]
+    first, _, third = quantiles(times, n=4)
     return third + 1.5 * (third - first)

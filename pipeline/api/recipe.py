@@ -46,7 +46,7 @@ def run_recipe(
         use_threads(world)
         if settings.emulate:
             max_depth = max(world.placement.depths)
-            if not world.placement.is_rectangle:  # all pipelines need the same blocks
+            if not world.placement.is_rectangle and not settings.emulates_profile:  # all pipelines need the same blocks
                 decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
             task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)
             train(decisions, task, world)

@@ -115,6 +115,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         # Absent from release 7ddd3acf as well.
         "no_plots": False,
         "shuffle": "rows",
+        "extra_in_flight": 0,
         "dynamic_masking": False,
     }
 )

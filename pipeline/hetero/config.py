@@ -9,7 +9,7 @@ from typing_extensions import override
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.spec import parse_emulate
+from pipeline.hetero.emulator.spec import names_profile, parse_emulate
 from pipeline.hetero.parse import parse_profile
 
 
@@ -24,7 +24,10 @@ class HeteroConfig(Config):
         metavar="PROFILE",
     )
     emulate: str | None = flag(
-        None, "sleep instead of computing: FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB]", metavar="MS,MS[,MB]"
+        None,
+        "sleep instead of computing: FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB] per block, or a profile FILE.json with "
+        "each block's times and sizes",
+        metavar="TIMES",
     )
     emulate_blocks: int | None = flag(
         None,
@@ -37,7 +40,12 @@ class HeteroConfig(Config):
         super().__post_init__()
         if self.hetero is not None:
             parse_profile(self.hetero)
-        if self.emulate is not None:
+        if self.emulate is not None and not self.emulates_profile:
             parse_emulate(self.emulate)
-        elif self.emulate_blocks is not None:
+        if self.emulate is None and self.emulate_blocks is not None:
             raise UserError("--emulate-blocks needs --emulate FORWARD_MS,BACKWARD_MS, the times of one block")
+
+    @property
+    def emulates_profile(self) -> bool:
+        """Whether --emulate names a profile, whose blocks differ from each other."""
+        return names_profile(self.emulate)

@@ -102,7 +102,7 @@ def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
 
 def _scale(part: str, rest: str) -> float:
     """Parse a preset's `scale`: the factor by which its time is sped up."""
-    key, _, value = rest.partition("=") if rest else ("scale", "=", "1")
+    key, _, value = (rest or "scale=1").partition("=")
     if key.strip() == "scale" and _is_number(value) and 0 < float(value) < math.inf:
         return float(value)
     raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to see an hour of it in a minute")
@@ -227,9 +227,8 @@ class _Arguments:
         return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
 
     def selector(self) -> Selector:
-        given = self.given
         return Selector(
-            text=self._text, pipeline=self._whole("pipeline"), stage=self._whole("stage"), host=given.get("host")
+            text=self._text, pipeline=self._whole("pipeline"), stage=self._whole("stage"), host=self.given.get("host")
         )
 
     def _whole(self, key: str) -> int | None:
@@ -256,10 +255,10 @@ class _Arguments:
         words = _DASH.split(self.given[key])
         if len(words) > 2 or not all(map(_is_number, words)):
             raise self.error(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
-        found = Interval(float(words[0]), float(words[-1]))
-        if not (least <= found.least <= found.most < math.inf):
+        interval = Interval(float(words[0]), float(words[-1]))
+        if not (least <= interval.least <= interval.most < math.inf):
             raise self.error(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
-        return found
+        return interval
 
     def rate(self) -> float:
         try:

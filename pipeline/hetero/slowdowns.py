@@ -26,7 +26,11 @@ from pipeline.placement import Place
 
 SLOWED = tuple(op for op in Op if op.traits.slowed)
 _ONE = 1 << 63  # the exclusive upper bound of `draw`
-_PAUSES, _SPELLS, _LENGTHS, _LIVES = 0x5D31, 0x5D32, 0x5D33, 0x5D34  # separate the random streams of one seed
+# These separate the random streams of one seed.
+_PAUSES = 0x5D31
+_SPELLS = 0x5D32
+_LENGTHS = 0x5D33
+_LIVES = 0x5D34
 LAST = -1  # stands for the last pipeline or stage until `Slowdowns.on` resolves it
 AnyRule = TypeVar("AnyRule", bound="Rule")
 
@@ -208,7 +212,8 @@ class Lengths:
 
     def factor(self, pipeline: int, microbatch: int, *key: int) -> float:
         """Return this micro-batch's time relative to the shortest."""
-        first, second = (_drawn(*key, pipeline, microbatch, which) for which in (0, 1))
+        first = _drawn(*key, pipeline, microbatch, 0)
+        second = _drawn(*key, pipeline, microbatch, 1)
         z = math.sqrt(-2.0 * math.log(1.0 - first)) * math.cos(2.0 * math.pi * second)  # Box and Muller
         return max(1.0, math.exp(self.spread * (z + 2.0)))
 
@@ -293,8 +298,8 @@ class Slowdowns:
         last = {place.pipeline: place.stage for place in sorted(places)}
 
         def resolved(selector: Selector) -> Selector:
-            own = last.get(max(last) if selector.pipeline == LAST else selector.pipeline)  # type: ignore[arg-type]
-            return selector.with_last(max(last), max(last.values()) if own is None else own)
+            last_stage = last.get(max(last) if selector.pipeline == LAST else selector.pipeline)  # type: ignore[arg-type]
+            return selector.with_last(max(last), max(last.values()) if last_stage is None else last_stage)
 
         def known(rules: tuple[AnyRule, ...]) -> tuple[AnyRule, ...]:
             return tuple(replace(rule, selector=resolved(rule.selector)) for rule in rules)
@@ -365,11 +370,11 @@ class Slowdowns:
             firsts += [] if lifetime is None else [lifetime.stays_s]
             firsts += [where.pipeline * rule.lasts_s for rule in self.turns if rule.selector.includes(where)]
             spells = enumerate(self.spells)
-            firsts += [each.first_s(where.pipeline, *stream, i) for i, each in spells if each.selector.includes(where)]
+            firsts += [rule.first_s(where.pipeline, *stream, i) for i, rule in spells if rule.selector.includes(where)]
             links = [
                 (i, link.spells) for i, link in enumerate(self.links) if link.spells and link.selector.includes(where)
             ]
-            firsts += [each.first_s(where.pipeline, *stream, where.stage, i) for i, each in links]
+            firsts += [rule.first_s(where.pipeline, *stream, where.stage, i) for i, rule in links]
         return min(firsts, default=math.inf)
 
     def stretches(self, where: Place) -> bool:

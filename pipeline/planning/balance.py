@@ -1,7 +1,8 @@
 """The automatic partition: balance the stages of a given layout by the planner's cost model (`cost_tables.py`).
 
 A pipeline's throughput is that of its slowest stage. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
-programming finds the partition whose slowest stage is fastest, among those that fit in memory.
+programming finds the partition whose slowest stage is fastest, among those that fit in memory. Stages also wait for
+each other's transfers, so another partition replaces it if the time of the whole pipeline is clearly shorter.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from pipeline.core.io.formatting import numeric_table
 from pipeline.models.partition import block_rows, milliseconds, stage_ranges
 from pipeline.planning.cost_tables import CostTables, Floats
 from pipeline.planning.dp_partition import balanced_partition
-from pipeline.planning.problem import Assignment, Problem
-from pipeline.planning.step_time import Counts, StepTimes
+from pipeline.planning.partition_search import Counts, best_partition
+from pipeline.planning.problem import MIN_GAIN, Assignment, Problem
+from pipeline.planning.steady_time import SteadyTimes
+from pipeline.planning.step_time import StepTimes
 
 MAX_LOAD = 0.85  # of a device's memory; the rest is for the runtime, fragmentation and the estimate's error
 
@@ -67,7 +70,7 @@ class LayoutCosts:
     def balanced(self, loads: Floats | None = None, load: Callable[[Counts], float] = lambda counts: 0.0) -> Counts:
         """Return the blocks per stage that minimise the time of the slowest stage; there must be enough blocks.
 
-        In the V placement, that partition is then improved by the time of a whole batch.
+        That partition is then improved by the time of a whole batch.
 
         Args:
             loads: (stage, i, j) shares of the devices' memory. No stage then takes more than `MAX_LOAD`, or else more
@@ -78,15 +81,47 @@ class LayoutCosts:
         if loads is not None:
             least = max(loads[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(counts_of(loads))))
             times = np.where(loads <= max(MAX_LOAD, least), times, np.inf)
+        counts = counts_of(times)
         if not self._spec.v_shaped:
-            return counts_of(times)
-        limit = max(MAX_LOAD, load(counts := counts_of(times)))
-        return self.step_times.improved(counts, lambda each: load(each) <= limit)
+            return self.refined(counts, times)
+        limit = max(MAX_LOAD, load(counts))
+        return self.step_times.improved(counts, lambda candidate: load(candidate) <= limit)
+
+    def refined(self, counts: Counts, times: Floats | None = None) -> Counts:
+        """Return the partition with the shortest batch if that is clearly shorter than under `counts`, else `counts`.
+
+        Args:
+            times: (stage, i, j), infinite for the stages that do not fit; by default the problem's.
+        """
+        may_hold = np.isfinite(self._times if times is None else times)
+
+        def fits(candidate: Counts) -> bool:
+            return all(may_hold[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(candidate)))
+
+        if len(counts) == 1:
+            return counts
+        if self._steady_times is not None:
+            best = best_partition(counts, self._steady_times.seconds, fits)
+        else:
+            best = self.step_times.improved(counts, fits)
+        return best if self.batch_s(best) * MIN_GAIN < self.batch_s(counts) else counts
+
+    def batch_s(self, counts: Sequence[int]) -> float:
+        """Return the predicted seconds per batch of the slowest pipeline."""
+        if self._steady_times is None:
+            return self.step_times.seconds(counts)
+        return float(self._steady_times.seconds(np.array([counts]))[0])
+
+    @cached_property
+    def _steady_times(self) -> SteadyTimes | None:
+        if self._tables.strategy.definition.flushes:
+            return None
+        return SteadyTimes(self._tables, self._assignment)
 
     def stages(self, counts: Sequence[int]) -> tuple[StageCost, ...]:
         """Return the cost of each stage of a partition, on the slowest of its devices."""
         tables = self._tables
-        found = []
+        stage_costs = []
         averaging = tables.averaging(len(self._assignment[0]))
         for stage, (i, j) in enumerate(stage_ranges(counts)):
             parts = np.stack([tables.passes(stage, len(counts)), tables.updates, averaging], axis=-1)[:, i, j]
@@ -94,8 +129,8 @@ class LayoutCosts:
             compute_s, update_s, averaging_s = max((parts[kind].tolist() for kind in kinds), key=sum)
             transfer_s = max(0.0, float(self._times[stage, i, j]) - compute_s - update_s - averaging_s)
             names = self._blocks[i].name, self._blocks[j - 1].name
-            found.append(StageCost(*names, compute_s, transfer_s, update_s, averaging_s))
-        return tuple(found)
+            stage_costs.append(StageCost(*names, compute_s, transfer_s, update_s, averaging_s))
+        return tuple(stage_costs)
 
     def table(self, counts: Sequence[int]) -> str:
         """Format the measured blocks, and the time per batch of the stages made of them, as plain-text tables."""
@@ -103,12 +138,12 @@ class LayoutCosts:
         blocks = [(*row, stage) for row, stage in zip(block_rows(self._blocks), owner, strict=True)]
         stages = self.stages(counts)
         rows: list[tuple[str, ...]] = [("stage", "blocks", "compute", "update", "averaging", "transfer", "total")]
-        for number, (each, count) in enumerate(zip(stages, counts, strict=True)):
-            seconds = each.compute_s, each.update_s, each.averaging_s, each.transfer_s, each.total_s
-            rows.append((f"{number}: {each.first} .. {each.last}", str(count), *map(milliseconds, seconds)))
+        for number, (cost, count) in enumerate(zip(stages, counts, strict=True)):
+            seconds = cost.compute_s, cost.update_s, cost.averaging_s, cost.transfer_s, cost.total_s
+            rows.append((f"{number}: {cost.first} .. {cost.last}", str(count), *map(milliseconds, seconds)))
         summary = f"imbalance (slowest stage / mean): {imbalance(stages):.2f}"
         if self._spec.v_shaped:  # whose stages need not be equal
-            summary = f"predicted time of a batch: {milliseconds(self.step_times.seconds(counts))}"
+            summary = f"predicted time of a batch: {milliseconds(self.batch_s(counts))}"
         return f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\n{summary}"
 
 

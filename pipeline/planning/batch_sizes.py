@@ -20,11 +20,13 @@ LEAST_SAMPLES = 2  # of a micro-batch, as BatchNorm needs
 
 def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Proposal]:
     """Return the best all-reduce plans whose pipelines have different batch sizes."""
-    strategies = tuple(replace(each, shared=False) for each in problem.strategies if each.synchroniser == "allreduce")
+    strategies = tuple(
+        replace(strategy, shared=False) for strategy in problem.strategies if strategy.synchroniser == "allreduce"
+    )
     if not strategies or len(problem.kinds) == 1:
         return []
-    found = search(replace(problem, strategies=strategies), kept=KEPT)
-    return [sized for each in found if (sized := _with_batch_sizes(problem, each, batch_size)) is not None]
+    proposals = search(replace(problem, strategies=strategies), most=KEPT)
+    return [sized for proposal in proposals if (sized := _with_batch_sizes(problem, proposal, batch_size)) is not None]
 
 
 def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> Proposal | None:
@@ -33,17 +35,17 @@ def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> 
     seconds = [_slowest_stage_s(problem, proposal, pipeline) for pipeline in range(proposal.num_pipelines)]
     if not min(seconds):
         return None
-    ideal = [round(batch_size * min(seconds) / each, 6) for each in seconds]
-    sizes = [batch_size if each == batch_size else int(each // parts) * parts for each in ideal]
-    kept = [pipeline for pipeline, size in enumerate(sizes) if size >= parts * LEAST_SAMPLES]
-    if len({sizes[pipeline] for pipeline in kept}) < 2 or len(kept) < problem.min_pipelines:
+    ideal = [round(batch_size * min(seconds) / batch_s, 6) for batch_s in seconds]
+    sizes = [batch_size if samples == batch_size else int(samples // parts) * parts for samples in ideal]
+    used_pipelines = [pipeline for pipeline, size in enumerate(sizes) if size >= parts * LEAST_SAMPLES]
+    if len({sizes[pipeline] for pipeline in used_pipelines}) < 2 or len(used_pipelines) < problem.min_pipelines:
         return None
     return replace(
         proposal,
         strategy=replace(proposal.strategy, shared=True),
-        assignment=tuple(tuple(row[pipeline] for pipeline in kept) for row in proposal.assignment),
-        batches_per_s=proposal.batches_per_s * sum(sizes[pipeline] for pipeline in kept) / sum(ideal),
-        batch_sizes=tuple(sizes[pipeline] for pipeline in kept),
+        assignment=tuple(tuple(row[pipeline] for pipeline in used_pipelines) for row in proposal.assignment),
+        batches_per_s=proposal.batches_per_s * sum(sizes[pipeline] for pipeline in used_pipelines) / sum(ideal),
+        batch_sizes=tuple(sizes[pipeline] for pipeline in used_pipelines),
     )
 
 

@@ -18,11 +18,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cache, cached_property
 from itertools import accumulate, pairwise
+from math import ceil
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.core.memory_footprint import NO_FOOTPRINT
 from pipeline.models.memory_terms import block_memory
 from pipeline.planning.links import occupied_links
@@ -35,6 +37,7 @@ Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 Link = tuple[str, str]  # from this host to that one
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
+CONTENTION = 0.5  # the share of the other stages' exchanges that a stage's own queues behind, on a common link
 
 
 class Tie(NamedTuple):
@@ -70,17 +73,17 @@ class CostTables:
         )
         known = [b if b.activation_bytes is not None else replace(b, activation_bytes=b.output_bytes) for b in blocks]
         terms = block_memory(known, recompute=problem.recompute)
-        self.weights = _spans([each.weights for each in terms])
-        self.kept = _spans([each.kept for each in terms])
-        self._gradients = _spans([each.trained for each in terms])
-        self._largest = _largest([each.largest for each in terms])
+        self.weights = _spans([term.weights for term in terms])
+        self.kept = _spans([term.kept for term in terms])
+        self._gradients = _spans([term.trained for term in terms])
+        self._largest = _largest([term.largest for term in terms])
         self.entering = np.array([problem.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
         crossing = (block.sent_bytes(problem.activation_compression) for block in blocks[:-1])
         self._between_hosts = np.array([self.entering[0], *crossing, 0.0])
-        self._workspace = _largest([each.workspace + each.largest for each in terms])
-        lent = [each for each in problem.tied if not each.frozen]
-        self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
-        self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
+        self._workspace = _largest([term.workspace + term.largest for term in terms])
+        lent = [tie for tie in problem.tied if not tie.frozen]
+        self._lent = _spans([sum(tie.nbytes for tie in lent if tie.owner == block.name) for block in blocks])
+        self._borrowed = _spans([sum(tie.nbytes for tie in lent if tie.borrower == block.name) for block in blocks])
         self.forwards = np.stack([_spans([b.forward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         self.backwards = np.stack([_spans([b.backward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         updates = np.stack([_spans([b.update_s for b in kind.costs[parts]]) for kind in problem.kinds])
@@ -105,10 +108,10 @@ class CostTables:
             messages = messages + (stages > 1) * (versions + 1) * self._lent
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
-            kept = entering + self.kept
+            activations = entering + self.kept
             whole = self.problem.recompute & (in_flight - split > MAX_KEPT_BY_LAYER)
-            waiting = (in_flight - 1 - split) * np.where(whole, entering, kept) + split * kept
-            backward = sync.kept * trained + waiting + (split + 1) * kept + self._workspace
+            waiting = (in_flight - 1 - split) * np.where(whole, entering, activations) + split * activations
+            backward = sync.kept * trained + waiting + (split + 1) * activations + self._workspace
             scratch = self.problem.scratch.of_all * trained + self.problem.scratch.of_largest * self._largest
             update = sync.exchange * trained + waiting + scratch
             worst = np.maximum(self._gradients + np.maximum(backward, update), sync.stop * trained)
@@ -121,7 +124,7 @@ class CostTables:
         count = self.strategy.microbatches
         full = 2 * stages
         if count <= 2 * full or schedule.name not in SCHEDULES:
-            return _held(schedule, stages, count)
+            return _held(schedule, stages, count, self.strategy.extra_in_flight)
         some = np.array(_held(schedule, stages, full))
         more = np.array(_held(schedule, stages, full + 1))
         return list(map(tuple, (some + (more - some) * (count - full)).tolist()))  # linear once the pipe is full
@@ -137,8 +140,8 @@ class CostTables:
     def averaging(self, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch that a device spends on averaging instead of computing."""
         rates = np.array([kind.reduce_bytes_per_s for kind in self.problem.kinds])
-        found: Floats = self._ring_bytes(replicas) * self.exchanges / rates[:, None, None]
-        return found
+        seconds: Floats = self._ring_bytes(replicas) * self.exchanges / rates[:, None, None]
+        return seconds
 
     def busy(self, stage: int, stages: int, *, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch of all that a stage does on its device."""
@@ -149,7 +152,10 @@ class CostTables:
             strategy = self.strategy
             schedule = self.strategy.definition
             spec = PipelineSpec(
-                stages=stages, stages_per_worker=strategy.stages_per_worker, microbatches=strategy.microbatches
+                stages=stages,
+                stages_per_worker=strategy.stages_per_worker,
+                microbatches=strategy.microbatches,
+                extra_in_flight=strategy.extra_in_flight,
             )
             self._recomputed[stages] = {
                 stage for worker in range(spec.workers) for stage in recomputed_stages(schedule, spec, worker)
@@ -166,28 +172,48 @@ class CostTables:
 
     def slowest_times(self, assignment: Assignment) -> Floats:
         """Return (stage, i, j): the maximum of `stage_times` over the pipelines, of which there may be thousands."""
-        found: Floats = self._stage_times(assignment, distinct=True).max(3)
-        return found
+        seconds: Floats = self._stage_times(assignment, distinct=True).max(3)
+        return seconds
 
     def pipeline_times(self, devices: Sequence[int], *, replicas: int) -> Floats:
         """Return the (stage, i, j) times of one of `replicas` pipelines, without the links to the others."""
-        return self._stage_times(tuple((each,) for each in devices), distinct=False, replicas=replicas)[..., 0]
+        return self._stage_times(tuple((device,) for device in devices), distinct=False, replicas=replicas)[..., 0]
+
+    def hosts_of(self, assignment: Assignment) -> list[list[str]]:
+        """Return the host of each device of an assignment."""
+        return [list(map(self.problem.host_of, row)) for row in assignment]
+
+    def kinds_of(self, devices: Sequence[int]) -> list[int]:
+        """Return the distinct kinds of these devices."""
+        return sorted({self.problem.devices[number][1] for number in devices})
+
+    def between_passes(self, assignment: Assignment) -> tuple[Floats, Floats]:
+        """Return the (stage, i, j) seconds per batch in which a stage's slowest device updates, and awaits replicas."""
+        stages = len(assignment)
+        replicas = len(assignment[0])
+        slowest = [max(self.kinds_of(row), key=lambda kind: self.problem.kinds[kind].batch_s) for row in assignment]
+        kinds = np.array(slowest)[:, None]
+        busy = np.stack([self.busy(stage, stages, replicas=replicas)[row] for stage, row in enumerate(kinds)])
+        waits = self.exchange_waits(busy, self.hosts_of(assignment), kinds)[:, 0]
+        return (self.updates + self.averaging(replicas))[slowest], waits
 
     def _stage_times(self, assignment: Assignment, *, distinct: bool, replicas: int = 0) -> Floats:
         """Return `stage_times`; with `distinct`, only for one of the pipelines that have equal devices and links."""
         stages = len(assignment)
         replicas = replicas or len(assignment[0])
         devices = self.problem.devices
-        hosts = [[devices[number][0].host for number in row] for row in assignment]
+        hosts = self.hosts_of(assignment)
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
         messages = self.message_times(hosts) * self.strategy.steps(stages)  # (boundary, pipeline, block behind it)
         if distinct:
-            alike = {(kinds[:, each].tobytes(), messages[:, each].tobytes()): each for each in range(replicas)}
+            alike = {
+                (kinds[:, pipeline].tobytes(), messages[:, pipeline].tobytes()): pipeline
+                for pipeline in range(replicas)
+            }
             kinds = kinds[:, list(alike.values())]
             messages = messages[:, list(alike.values())]
         times = np.stack([self.busy(stage, stages, replicas=replicas)[row] for stage, row in enumerate(kinds)])
-        if self.problem.message_s is not free_links and len(hosts[0]) > 1 and not self.strategy.compressed:
-            times = self._with_exchange(times, hosts, kinds)
+        times = times + self.exchange_waits(times, hosts, kinds)
         times = np.maximum(times, messages[:-1, :, :, None])  # (stage, pipeline, i, j)
         times = np.maximum(times, messages[1:, :, None, :])
         memory_limit = self.memory_limit[kinds]
@@ -270,27 +296,71 @@ class CostTables:
         exposed_s: Floats = np.maximum(0.0, link_s - hidden_s)
         return exposed_s
 
-    def _with_exchange(self, busy: Floats, hosts: Sequence[Sequence[str]], kinds: Indices) -> Floats:
-        """Add to (stage, pipeline, i, j) times the wait for the other replicas' data, if they are on other hosts."""
+    def exchange_waits(self, busy: Floats, hosts: Sequence[Sequence[str]], kinds: Indices) -> Floats:
+        """Return the (stage, pipeline, i, j) seconds per batch for which a stage waits for the other replicas' data.
+
+        Args:
+            busy: (stage, pipeline, i, j) seconds per batch of the stage's own work.
+            kinds: (stage, pipeline) the kind of each device.
+        """
+        strategy = self.strategy
+        replicas = len(hosts[0])
+        if self.problem.message_s is free_links or replicas == 1 or strategy.compressed or strategy.in_background:
+            return np.zeros_like(busy)
+        is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
         link_s = self._exchange_times(hosts)[:, None]
-        averaging_s = self.averaging(len(hosts[0]))[kinds]
+        if strategy.combines_hosts:  # on a CPU, that path is part of the work
+            path_s = np.stack([self._host_path_times(row) for row in hosts])[:, None]
+            link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
+        work = np.where(np.isfinite(busy), busy, 0.0)
         exposed_s = self.exposed_exchange(
-            link_s, batch_s=busy, backward_s=self.backwards[kinds], averaging_s=averaging_s
+            link_s, batch_s=work, backward_s=self.backwards[kinds], averaging_s=self.averaging(replicas)[kinds]
         )
-        spans_hosts = np.array([len(set(row)) > 1 for row in hosts])[:, None, None, None]
-        times: Floats = np.maximum(busy + spans_hosts * exposed_s, link_s)
-        return times
+        if strategy.batches_per_wave(len(hosts)) > 1:  # the next wave waits for the pull
+            exposed_s = np.broadcast_to(link_s, exposed_s.shape)
+        # Between the CPUs of a host, the exchange is part of their work.
+        on_one_host = np.array([len(set(row)) == 1 for row in hosts])[:, None]
+        exposed_s = np.where((is_cpu & on_one_host)[:, :, None, None], 0.0, exposed_s)
+        waits: Floats = np.maximum(exposed_s, link_s - work)
+        return waits
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
-        """Return (stage, i, j) seconds per batch for which a ring all-reduce occupies its slowest link."""
-        replicas = len(hosts[0])
-        rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
-        sharing = link_users([link for ring in rings for link in ring], self.problem.relay_host)
-        share = self._ring_bytes(replicas)
-        lines = [{(self.line(*link), sharing[link]) for link in ring} for ring in rings]
-        slowest = [np.max([_on_line(line, share * users) for line, users in ring], axis=0) for ring in lines]
-        found: Floats = np.stack(slowest) * self.exchanges
-        return found
+        """Return (stage, i, j) seconds per batch that a stage's exchange takes on the slowest link of its ring.
+
+        The other stages send the rest of the model, partly at the same time and over the same links.
+        """
+        relay_host = self.problem.relay_host
+        members = [self._ring_members(row) for row in hosts]
+        rings = [{(row[at - 1], row[at]) for at in range(len(row))} for row in members]
+        all_users = link_users([link for ring in rings for link in ring], relay_host)
+        times = []
+        for row, ring in zip(members, rings, strict=True):
+            stage_bytes = self._ring_bytes(len(row))
+            if self.strategy.uses_servers and len(set(row)) > 1:  # each replica of another host pushes and pulls
+                stage_bytes = stage_bytes * len(hosts[0]) / self.strategy.batches_per_wave(len(hosts))
+            other_stage_bytes = (stage_bytes[0, -1] - stage_bytes) * (stage_bytes > 0) / max(1, len(hosts) - 1)
+            stage_users = link_users(ring, relay_host)
+            loads = {(self.line(*link), stage_users[link], all_users[link] - stage_users[link]) for link in ring}
+            on_links = [
+                _on_line(line, users * stage_bytes + CONTENTION * others * other_stage_bytes)
+                for line, users, others in loads
+            ]
+            times.append(np.max(on_links, axis=0))
+        seconds: Floats = np.stack(times) * self.exchanges
+        return seconds
+
+    def _ring_members(self, hosts: Sequence[str]) -> Sequence[str]:
+        """Return the hosts of those that exchange with each other: the replicas, or else one for each host."""
+        if (self.strategy.combines_hosts or self.strategy.uses_servers) and len(set(hosts)) > 1:
+            return list(dict.fromkeys(hosts))
+        return hosts
+
+    def _host_path_times(self, hosts: Sequence[str]) -> Floats:
+        """Return (i, j) seconds per batch in which the replicas on these hosts copy, sum and encrypt an average."""
+        members = Counter(hosts)
+        sent_share = self.strategy.sent_share(len(members))
+        per_byte_s = max(MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n) for n in members.values())
+        return self.trained * per_byte_s * self.exchanges
 
     def line(self, source: str, to: str) -> tuple[float, float]:
         """Return a link's seconds for the first byte and per byte. Its model is linear, so two samples determine it."""
@@ -335,10 +405,10 @@ def _spans(values: Sequence[float], empty: float = 0.0) -> Floats:
 
 def _largest(values: Sequence[float]) -> Floats:
     """Return the (i, j) maxima of the values i to j - 1."""
-    found = np.zeros((len(values) + 1, len(values) + 1))
+    maxima = np.zeros((len(values) + 1, len(values) + 1))
     for i in range(len(values)):
-        found[i, i + 1 :] = np.maximum.accumulate(values[i:])
-    return found
+        maxima[i, i + 1 :] = np.maximum.accumulate(values[i:])
+    return maxima
 
 
 def _before(size: int) -> NDArray[np.bool_]:
@@ -346,12 +416,15 @@ def _before(size: int) -> NDArray[np.bool_]:
 
 
 @cache
-def _held(schedule: Schedule, stages: int, microbatches: int) -> list[tuple[int, int, int]]:
-    return [_held_by(schedule, PipelineSpec(stages=stages, microbatches=microbatches), each) for each in range(stages)]
+def _held(schedule: Schedule, stages: int, microbatches: int, extra_in_flight: int = 0) -> list[tuple[int, int, int]]:
+    spec = PipelineSpec(stages=stages, microbatches=microbatches, extra_in_flight=extra_in_flight)
+    return [_held_by(schedule, spec, worker) for worker in range(stages)]
 
 
 def _held_by(schedule: Schedule, spec: PipelineSpec, worker: int) -> tuple[int, int, int]:
-    batches = -(-2 * spec.stages // spec.microbatches)  # until the pipe is full
+    batches = ceil(
+        (2 * spec.stages + min(spec.extra_in_flight, spec.stages)) / spec.microbatches
+    )  # until the pipe is full
     order = list(updates_of(schedule, spec, worker, range(batches * spec.microbatches)))
     in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
     split = accumulate(action.op.traits.makes_input_gradients - action.op.traits.ends_graph for action in order)
@@ -367,8 +440,8 @@ def remaining_seconds(tables: CostTables) -> Floats:
 def relative_speeds(tables: CostTables) -> Floats:
     """Return (kind,) upper bounds of a device's speed relative to the fastest device at each block; at most 1."""
     blocks = _of_blocks(tables)
-    found: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)
-    return found
+    speeds: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)
+    return speeds
 
 
 def _of_blocks(tables: CostTables) -> Floats:
@@ -384,7 +457,7 @@ def speeds_of(pipelines: int, *, shared: bool) -> Callable[[Floats], Floats]:
 
     def speeds(times: Floats) -> Floats:
         with np.errstate(divide="ignore"):
-            found: Floats = pipelines / times[..., 0] if shared else (1 / times).sum(-1)
-        return found
+            batches_per_s: Floats = pipelines / times[..., 0] if shared else (1 / times).sum(-1)
+        return batches_per_s
 
     return speeds

@@ -9,11 +9,10 @@ from math import inf, log
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost, DeviceCosts, Profile
 from pipeline.placement import LOCAL, AvailableDevice, Device, Placement
-from pipeline.planning.links import profiled_host
+from pipeline.planning.links import CPU, profiled_host
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
-CPU = "cpu"  # its name in profiles
 SAME_BENCHMARK = 1.15  # the ratio within which two devices' benchmarks count as equal
 
 
@@ -103,7 +102,7 @@ def kinds_of(
         like, speed = _measurements_for(offer, measured)
         kind = DeviceKind(
             name=offer.name or like[0].conditions.device,
-            costs={each: _scaled(like, max(1, batch // each), speed) for each in sorted(parts)},
+            costs={count: _scaled(like, max(1, batch // count), speed) for count in sorted(parts)},
             memory_bytes=_memory(offer, like, offers),
             cores=None if offer.name else like[0].cores,
             is_cpu=not offer.name and like[0].conditions.device == CPU,
@@ -121,18 +120,18 @@ def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequenc
         return offer.memory_gb * GB
     host = offer.device.host
     on_cores = like[0].conditions.device == CPU
-    known = [each.memory_bytes for each in like if each.memory_bytes and (each.host == host or not on_cores)]
+    known = [entry.memory_bytes for entry in like if entry.memory_bytes and (entry.host == host or not on_cores)]
     if not known:
         return inf
-    return min(known) / (sum(each.device.host == host for each in offers) if on_cores else 1)
+    return min(known) / (sum(other.device.host == host for other in offers) if on_cores else 1)
 
 
 def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
     """Return the measurements to use for a device, and its speed relative to them."""
     host = offer.device.host
     for fits in (
-        [each for each in measured if each.conditions.device == offer.name and each.host == host],
-        [each for each in measured if each.conditions.device == offer.name],
+        [entry for entry in measured if entry.conditions.device == offer.name and entry.host == host],
+        [entry for entry in measured if entry.conditions.device == offer.name],
     ):
         if fits:
             return fits, 1.0
@@ -143,7 +142,7 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
         reference = _of_device(offer.device, on_host, may_be_gpu=True)
     like = [entry for entry in candidates if entry.conditions.device == reference.conditions.device]
     if offer.name and offer.speed is None:
-        known = ", ".join(dict.fromkeys(each.conditions.device for each in measured))
+        known = ", ".join(dict.fromkeys(entry.conditions.device for entry in measured))
         raise UserError(
             f"{offer.device} is a {offer.name}, but the profile has only {known}; give it a speed: {{speed: 2}}"
         )
@@ -151,7 +150,7 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
 
 
 def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tuple[BlockCost, ...]:
-    nearest = min(measured, key=lambda each: abs(log(each.conditions.batch / samples)))
+    nearest = min(measured, key=lambda entry: abs(log(entry.conditions.batch / samples)))
     return resized(nearest.costs, samples / nearest.conditions.batch, speed=speed)
 
 

@@ -98,8 +98,8 @@ def best_chain(
         steps = np.stack([ends[best], options.choices[option[best]]], axis=1)
         path = np.concatenate([plans.path[plan[best]], steps[:, None]], axis=1)
         plans = _PartialPlans(ends[best], used[best], times[best], path)
-    found = plans.path[0]
-    return StageChain(float(speed(plans.times[:1])[0]), tuple(map(int, found[:, 0])), tuple(map(int, found[:, 1])))
+    stage_ends, choices = plans.path[0].T.tolist()
+    return StageChain(float(speed(plans.times[:1])[0]), tuple(stage_ends), tuple(choices))
 
 
 def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices]:

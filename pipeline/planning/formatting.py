@@ -36,17 +36,17 @@ def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     argv += [word for name, value in strategy.options for word in (option(name), str(value))]
     argv += ["--batch-size", ",".join(map(str, proposal.batch_sizes))] if proposal.batch_sizes else []
     argv += ["--microbatches", _microbatches(proposal)] if strategy.parts else []
-    is_split = any(len(each.counts) > 1 for each in proposal.pipelines)
+    is_split = any(len(pipeline.counts) > 1 for pipeline in proposal.pipelines)
     return argv + (["--partition", _partitions(proposal)] if is_split else [])
 
 
 def _microbatches(proposal: Proposal) -> str:
-    counts = [each.microbatches for each in proposal.pipelines]
+    counts = [pipeline.microbatches for pipeline in proposal.pipelines]
     return ",".join(map(str, counts if len(set(counts)) > 1 else counts[:1]))
 
 
 def _partitions(proposal: Proposal) -> str:
-    return format_partitions([each.counts for each in proposal.pipelines])
+    return format_partitions([pipeline.counts for pipeline in proposal.pipelines])
 
 
 def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:
@@ -95,7 +95,8 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
     verdict = f"it is {ahead:.1%} faster"
     if ahead < 0:
-        first_plan, second = (each.proposal for each in plans[:2])
+        first_plan = plans[0].proposal
+        second = plans[1].proposal
         is_sized = second.batch_sizes and second.approximations <= first_plan.approximations
         cost = "micro-batches of several sizes" if is_sized else "stale weights or another synchroniser"
         verdict = f"it is {-ahead:.1%} slower, too little to accept {cost}"
@@ -119,12 +120,19 @@ def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     lines = ['"""Layouts that heturun plan has made, the best first. In a table, a row is a stage."""', ""]
     lines += ["from pipeline.placement import pipelines, rcpu, rgpu", ""]
     for number, plan in enumerate(plans, 1):
-        by_pipeline = [each.devices for each in plan.proposal.pipelines]
-        is_table = len(set(plan.proposal.depths)) == 1
-        opening, closing = ("[", "]") if is_table else ("pipelines(", ")")
+        by_pipeline = [pipeline.devices for pipeline in plan.proposal.pipelines]
+        if len(set(plan.proposal.depths)) == 1:
+            opening = "["
+            closing = "]"
+            rows = list(zip(*by_pipeline, strict=True))
+        else:
+            opening = "pipelines("
+            closing = ")"
+            rows = by_pipeline
         lines.append(f"plan_{number} = {opening}  # {plan.samples_per_s:.4g} samples/s predicted")
-        for row in zip(*by_pipeline, strict=True) if is_table else by_pipeline:
-            devices = [problem.devices[each][0] for each in row]
-            lines.append(f"    [{', '.join(f'r{each.kind}({each.host!r}, {each.index})' for each in devices)}],")
+        for row in rows:
+            devices = [problem.devices[index][0] for index in row]
+            calls = [f"r{device.kind}({device.host!r}, {device.index})" for device in devices]
+            lines.append(f"    [{', '.join(calls)}],")
         lines.append(closing)
     return "\n".join([*lines, "my_device = plan_1", ""])

@@ -47,12 +47,12 @@ def interleaved(
         kinds = tuple(replace(kind, memory_bytes=share * kind.memory_bytes) for kind in problem.kinds)
         return even(CostTables(replace(problem, kinds=kinds), strategy), by_stage)
 
-    found = balanced(1 / stages_per_worker) or balanced(inf)
-    assert found is not None, "memory is unlimited, and there are enough blocks"
-    start = replace(proposal, strategy=strategy, counts=found.counts)
+    split = balanced(1 / stages_per_worker) or balanced(inf)
+    assert split is not None, "memory is unlimited, and there are enough blocks"
+    start = replace(proposal, strategy=strategy, counts=split.counts)
     if not spec.v_shaped:
         return start
     times = StepTimes(problem, strategy, rows)
     is_bound = fits(start)
-    counts = times.improved(start.counts, lambda each: not is_bound or fits(replace(start, counts=each)))
+    counts = times.improved(start.counts, lambda candidate: not is_bound or fits(replace(start, counts=candidate)))
     return replace(start, counts=counts)

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import accumulate, pairwise
+from math import ceil
 from typing import NamedTuple
 
 from pipeline.models.partition import stage_ranges
@@ -63,7 +64,8 @@ class LayoutTimes:
         problem = self.problem
         strategy = self.strategy
         parts = self.strategy.microbatches
-        count, size = (microbatches, 1) if strategy.definition.splits_batches else (1, microbatches)
+        count = microbatches if strategy.definition.splits_batches else 1
+        size = 1 if strategy.definition.splits_batches else microbatches
         kinds = tuple(replace(kind, costs={count: resized(kind.costs[parts], size)}) for kind in problem.kinds)
         if strategy.stages_per_worker > 1:
             schedule = "zb-h1" if strategy.definition.splits_backward else "1f1b"
@@ -75,7 +77,7 @@ class LayoutTimes:
         """Return the micro-batches of one of this many equal pipelines."""
         if self.total is None:
             return self.strategy.microbatches * (self._alone if pipelines == 1 else 1)
-        return -(-self.total // pipelines)
+        return ceil(self.total / pipelines)
 
     def _stages(self, devices: Sequence[int], counts: Sequence[int]) -> list[tuple[int, int, int, int]]:
         """Return each stage's worker, kind of device, first block and end."""
@@ -158,7 +160,7 @@ class LayoutTimes:
         return [tuple(users[link] for link in row) for row in links]
 
     def _times(self, pipelines: Pipelines) -> list[PipelineTime]:
-        return [self.time_of(each, len(pipelines)) for each in pipelines]
+        return [self.time_of(plan, len(pipelines)) for plan in pipelines]
 
     def with_shares(self, pipelines: Pipelines) -> Pipelines | None:
         """Return the pipelines with the micro-batches that make them fastest; None if there is no valid division."""
@@ -168,9 +170,9 @@ class LayoutTimes:
             shares = _shares_of(total, self._times(pipelines))
         if sum(shares) != total:
             return None
-        found = tuple(each._replace(microbatches=share) for each, share in zip(pipelines, shares, strict=True))
-        is_short = self.strategy.definition.delayed and any(each.microbatches < len(each.devices) for each in found)
-        return None if is_short else found
+        divided = tuple(plan._replace(microbatches=share) for plan, share in zip(pipelines, shares, strict=True))
+        is_short = self.strategy.definition.delayed and any(plan.microbatches < len(plan.devices) for plan in divided)
+        return None if is_short else divided
 
     def speed(self, pipelines: Pipelines) -> float:
         """Return the job's micro-batches per second."""
@@ -207,7 +209,7 @@ class LayoutTimes:
         the last section first, so under a flush only the backwards through the first i blocks hide their exchange.
         """
         strategy = self.strategy
-        if len(pipelines) == 1 or strategy.compressed:
+        if len(pipelines) == 1 or strategy.compressed or strategy.in_background:
             return 0.0
         costs = self._costs
         averaging = self._averaging(len(pipelines))
@@ -217,7 +219,9 @@ class LayoutTimes:
         backward_s = 0.0
         exposed_s = 0.0
         for i, j, devices in self._sections(pipelines):
-            ring_s = self._ring_s(devices, float(costs.trained[i, j]) * strategy.sent_share(len(devices)))
+            one_per_host = list({self.problem.host_of(device): device for device in devices}.values())
+            ring = one_per_host if strategy.combines_hosts and len(one_per_host) > 1 else devices
+            ring_s = self._ring_s(ring, float(costs.trained[i, j]) * strategy.sent_share(len(ring)))
             for link, seconds in ring_s.items():
                 occupied_s[link] += seconds
             kinds = {self.problem.devices[device][1] for device in devices}
@@ -241,12 +245,12 @@ class LayoutTimes:
 
     def _sections(self, pipelines: Pipelines) -> list[tuple[int, int, list[int]]]:
         """Return the first block and the end of each range between two cuts, and its device in every pipeline."""
-        cuts = sorted({cut for each in pipelines for cut in accumulate(each.counts, initial=0)})
+        cuts = sorted({cut for plan in pipelines for cut in accumulate(plan.counts, initial=0)})
         holders = [
-            [each.devices[worker] for worker, _, i, j in self._stages(each.devices, each.counts) for _ in range(i, j)]
-            for each in pipelines
+            [plan.devices[worker] for worker, _, i, j in self._stages(plan.devices, plan.counts) for _ in range(i, j)]
+            for plan in pipelines
         ]
-        return [(i, j, [each[i] for each in holders]) for i, j in pairwise(cuts)]
+        return [(i, j, [by_block[i] for by_block in holders]) for i, j in pairwise(cuts)]
 
     def _ring_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
         """Return how long each link of a ring is occupied. Between the CPUs of a host that is work, not waiting."""
@@ -270,13 +274,13 @@ class LayoutTimes:
         """Return an upper bound of the share of its memory that the fullest device needs."""
         loads = [0.0]
         for plan in pipelines:
-            limits = [self.problem.kind_of(each).memory_bytes for each in plan.devices]
+            limits = [self.problem.kind_of(device).memory_bytes for device in plan.devices]
             if min(limits) < float("inf"):
                 needs = self.tables(plan.microbatches).needs(len(plan.counts), replicas=len(pipelines))
-                own = [0.0] * len(limits)
+                worker_loads = [0.0] * len(limits)
                 for stage, (worker, _, i, j) in enumerate(self._stages(plan.devices, plan.counts)):
-                    own[worker] += float(needs[stage, i, j]) / limits[worker]
-                loads += own
+                    worker_loads[worker] += float(needs[stage, i, j]) / limits[worker]
+                loads += worker_loads
         return max(loads)
 
 
@@ -295,10 +299,10 @@ def _shares_of(total: int, times: Sequence[PipelineTime]) -> list[int]:
     >>> _shares_of(32, [PipelineTime(1.0, 0.0), PipelineTime(3.0, 0.0)])
     [24, 8]
     """
-    end_s = (total + sum(each.fixed_s / each.period_s for each in times)) / sum(1 / each.period_s for each in times)
-    shares = [max(1, int((end_s - each.fixed_s) / each.period_s)) for each in times]
+    end_s = (total + sum(time.fixed_s / time.period_s for time in times)) / sum(1 / time.period_s for time in times)
+    shares = [max(1, int((end_s - time.fixed_s) / time.period_s)) for time in times]
     shares = shares if sum(shares) <= total else [1] * len(times)
-    queue = [(each.seconds(shares[number] + 1), number) for number, each in enumerate(times)]
+    queue = [(time.seconds(shares[number] + 1), number) for number, time in enumerate(times)]
     heapq.heapify(queue)
     for _ in range(total - sum(shares)):
         number = queue[0][1]

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from math import comb
+from math import ceil, comb
 
 from pipeline.planning.problem import Assignment, Problem
 
@@ -39,10 +39,10 @@ def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]
 
     Kinds of adjacent speed are merged, those with the fewest devices first.
     """
-    groups = [[number] for number in sorted(range(len(problem.kinds)), key=lambda each: problem.kinds[each].batch_s)]
+    groups = [[number] for number in sorted(range(len(problem.kinds)), key=lambda kind: problem.kinds[kind].batch_s)]
     sizes = [sum(kind == group[0] for _, kind in problem.devices) for group in groups]
     while comb(pipelines + len(groups) - 1, pipelines) > most:
-        at = min(range(len(groups) - 1), key=lambda each: sizes[each] + sizes[each + 1])
+        at = min(range(len(groups) - 1), key=lambda index: sizes[index] + sizes[index + 1])
         groups[at : at + 2] = [groups[at] + groups[at + 1]]
         sizes[at : at + 2] = [sizes[at] + sizes[at + 1]]
     return groups
@@ -54,7 +54,7 @@ def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[A
     by_host = defaultdict[str, list[int]](list)
     for number in fastest[: stages * pipelines]:
         by_host[problem.devices[number][0].host].append(number)
-    hosts = sorted(by_host.values(), key=lambda there: sum(1 / problem.kind_of(each).batch_s for each in there))
+    hosts = sorted(by_host.values(), key=lambda there: sum(1 / problem.kind_of(device).batch_s for device in there))
     interleaved_order = [number for host in hosts[::-1] for number in host]
     yield in_pipelines(interleaved_order, stages)
     yield in_stages(interleaved_order, pipelines)
@@ -64,14 +64,14 @@ def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[A
 def _paired(hosts: Sequence[Sequence[int]], stages: int) -> list[int]:
     """Pair the fastest host with the slowest, half a pipeline from each; an odd host in the middle stays alone."""
     half = max(1, stages // 2)
-    found = list[int]()
-    for at in range(-(-len(hosts) // 2)):
+    ordered = list[int]()
+    for at in range(ceil(len(hosts) / 2)):
         pair = [list(hosts[-1 - at]), list(hosts[at]) if at < len(hosts) // 2 else []]
         while any(pair):
             for host in pair:
-                found += host[:half]
+                ordered += host[:half]
                 del host[:half]
-    return found
+    return ordered
 
 
 def in_pipelines(numbers: Sequence[int], stages: int) -> Assignment:

@@ -9,7 +9,9 @@ from pipeline.planning.problem import MessageTime
 
 OTHER_HOSTS = "*"  # the far end of a relay's link
 CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
+CPU = "cpu"  # its name in profiles
 INTRA_HOST_LINK = (1e-4, 2e9)  # default latency in seconds, and bytes per second
+INTRA_HOST_GPU_LINK = (5e-5, 12e9)  # PCIe 3 with 16 lanes
 INTER_HOST_LINK = (2e-4, 1.25e9)  # 10 Gbit/s
 
 
@@ -18,17 +20,36 @@ def profiled_host(host: str) -> str:
     return host.partition(CLONE_SEPARATOR)[0]
 
 
+def is_of_gpus(profile: Profile) -> bool:
+    """Return whether a profile's first device is a GPU."""
+    return profile.conditions.device != CPU
+
+
 def link_between(source: str, to: str, *, profile: Profile | None, bandwidth: float | None) -> tuple[float, float]:
     """Return a link's latency and bytes per second: from the profile, else `bandwidth`, else a default."""
     hosts = (profiled_host(source), profiled_host(to))
     known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
     link = profile.link(*hosts) if profile is not None and known else None
+    if link is None and profile is not None and source == to:  # a host that was not profiled is like one that was
+        link = next((inside for inside in profile.links if inside.source == inside.target), None)
     if link is not None:
         largest_bytes = max(link.sizes[-1], 1 << 20)
         return link.seconds[0], largest_bytes / max(1e-9, link.time_s(largest_bytes) - link.seconds[0])
     if source == to:
-        return INTRA_HOST_LINK
+        return INTRA_HOST_GPU_LINK if profile is not None and is_of_gpus(profile) else INTRA_HOST_LINK
     return INTER_HOST_LINK if bandwidth is None else (INTER_HOST_LINK[0], bandwidth)
+
+
+def describe_guessed_links(profile: Profile, bandwidth: float | None) -> str:
+    """Return a line on the speeds that are assumed for the links between GPUs; "" if any was measured or given."""
+    if not is_of_gpus(profile) or profile.links or bandwidth is not None:
+        return ""
+    inside = INTRA_HOST_GPU_LINK[1] / 1e9
+    between = INTER_HOST_LINK[1] * 8 / 1e9
+    return (
+        f"assuming {inside:g} GB/s between a host's GPUs and {between:g} Gbit/s between hosts; "
+        "heturun profile measures them, for --profile"
+    )
 
 
 def occupied_links(source: str, to: str, relay_host: str | None) -> list[tuple[str, str]]:

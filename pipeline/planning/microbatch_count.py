@@ -6,6 +6,7 @@ Nothing here is timed, so equal runs choose the same number, on which dropout ma
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import ceil
 
 ROOM = 0.5  # of the memory that the smallest micro-batches leave free, larger ones may take this share
 
@@ -20,7 +21,7 @@ def fastest_count(batch: int, counts: range, *, steps: Callable[[int], float], o
     >>> fastest_count(64, range(4, 17), steps=lambda count: count + 3, overhead=1.0)
     13
     """
-    return min(counts, key=lambda count: steps(count) * (overhead + -(-batch // count)))
+    return min(counts, key=lambda count: steps(count) * (overhead + ceil(batch / count)))
 
 
 def fitting_count(batch: int, counts: range, *, load: Callable[[int], float]) -> int:
@@ -34,7 +35,7 @@ def fitting_count(batch: int, counts: range, *, load: Callable[[int], float]) ->
     >>> fitting_count(8, range(1, 9), load=lambda count: 0.2 + 0.8 / count)
     2
     """
-    by_size = {-(-batch // count): count for count in reversed(counts)}  # the fewest micro-batches of each size
+    by_size = {ceil(batch / count): count for count in reversed(counts)}  # the fewest micro-batches of each size
     loads: dict[int, float] = {}
     for count in by_size.values():
         loads[count] = load(count)
@@ -42,4 +43,4 @@ def fitting_count(batch: int, counts: range, *, load: Callable[[int], float]) ->
         limit = max(least, least + ROOM * (1 - least))
         if loads[count] > limit:
             break
-    return min(count for count, each in loads.items() if each <= limit)
+    return min(count for count, needed in loads.items() if needed <= limit)

@@ -26,7 +26,8 @@ from pipeline.planning.layouts import in_pipelines, regular_layouts
 from pipeline.planning.problem import MIN_GAIN, Assignment, PipelinePlan, Problem, Proposal, Strategy
 from pipeline.planning.search import FEW, even
 
-MULTISETS, MULTISETS_PER_GROUP = 256, 64  # the most that are packed at once: all devices, or else a group of hosts
+MULTISETS = 256  # the most that are packed at once, of all devices
+MULTISETS_PER_GROUP = 64  # or else of a group of hosts
 MAX_PACKED = 128  # more devices are arranged only in rectangles
 DEVICE_COST = 0.02  # a device is left out unless it adds this share of the mean device's speed
 
@@ -46,26 +47,26 @@ def fastest(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | Non
 
     Its pipelines are in the order of the devices, so that the first device's pipeline still writes the job's files.
     """
-    enough = (each for each in dict.fromkeys(layouts) if len(each) >= times.problem.min_pipelines)
+    enough = (layout for layout in dict.fromkeys(layouts) if len(layout) >= times.problem.min_pipelines)
     divided = filter(None, map(times.with_shares, enough))
     bounds = [(_discounted(times.speed_bound(layout), layout), layout) for layout in divided]
     best = None
     best_merit = 0.0
-    for bound, layout in sorted(bounds, key=lambda each: -each[0]):
+    for bound, layout in sorted(bounds, key=lambda pair: -pair[0]):
         if bound <= best_merit:
             break
-        if (found := merit(times, layout)) > best_merit and times.load(layout) <= 1:
-            best = tuple(sorted(layout, key=lambda each: min(each.devices)))
-            best_merit = found
+        if (layout_merit := merit(times, layout)) > best_merit and times.load(layout) <= 1:
+            best = tuple(sorted(layout, key=lambda plan: min(plan.devices)))
+            best_merit = layout_merit
     return best
 
 
 def packed_proposal(problem: Problem, strategy: Strategy) -> Proposal | None:
     """Return the best layout whose pipelines have the strategy's micro-batches on average; None if none fits."""
     times = LayoutTimes(problem, replace(strategy, min_stages=1))
-    deep = (each for each in candidates(times) if max(len(plan.devices) for plan in each) >= strategy.min_stages)
-    found = fastest(times, deep)
-    return None if found is None else Proposal.of(strategy, found, times.speed(found) / strategy.microbatches)
+    deep = (layout for layout in candidates(times) if max(len(plan.devices) for plan in layout) >= strategy.min_stages)
+    best = fastest(times, deep)
+    return None if best is None else Proposal.of(strategy, best, times.speed(best) / strategy.microbatches)
 
 
 def merit(times: LayoutTimes, layout: Pipelines) -> float:
@@ -87,13 +88,13 @@ def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:
     tables = times.tables(times.typical_share(len(assignment[0])))
     if len(assignment) * strategy.stages_per_worker > times.problem.num_blocks:
         return None
-    found = even(tables, assignment)
-    if found is not None and strategy.stages_per_worker > 1:
-        start = Proposal(strategy, assignment, found.counts, found.batches_per_s)
-        found = interleaved(
-            times.problem, start, strategy.stages_per_worker, lambda each: times.load(each.pipelines) <= 1
+    proposal = even(tables, assignment)
+    if proposal is not None and strategy.stages_per_worker > 1:
+        start = Proposal(strategy, assignment, proposal.counts, proposal.batches_per_s)
+        proposal = interleaved(
+            times.problem, start, strategy.stages_per_worker, lambda candidate: times.load(candidate.pipelines) <= 1
         )
-    return None if found is None else found.pipelines
+    return None if proposal is None else proposal.pipelines
 
 
 def _rectangles(times: LayoutTimes) -> Iterator[Pipelines]:
@@ -101,14 +102,17 @@ def _rectangles(times: LayoutTimes) -> Iterator[Pipelines]:
     problem = times.problem
     number = len(times.problem.devices)
     total = times.total
-    largest = sorted(range(number), key=lambda each: -problem.kind_of(each).memory_bytes)
+    largest = sorted(range(number), key=lambda device: -problem.kind_of(device).memory_bytes)
     for stages in range(times.strategy.min_stages, _most_stages(times) + 1):
-        widths = range(min(number // stages, total or number), 0, -1)
-        for pipelines in widths if number <= FEW else dict.fromkeys([*widths[:2], widths[len(widths) // 2]]):
-            given, by_memory = (in_pipelines(each[: stages * pipelines], stages) for each in (range(number), largest))
-            for assignment in dict.fromkeys([given, *regular_layouts(problem, stages, pipelines), by_memory]):
-                if (found := rectangle(times, assignment)) is not None:
-                    yield found
+        widths = list(range(min(number // stages, total or number), 0, -1))
+        if number > FEW:
+            widths = list(dict.fromkeys([*widths[:2], widths[len(widths) // 2]]))
+        for pipelines in widths:
+            as_listed = in_pipelines(range(number)[: stages * pipelines], stages)
+            by_memory = in_pipelines(largest[: stages * pipelines], stages)
+            for assignment in dict.fromkeys([as_listed, *regular_layouts(problem, stages, pipelines), by_memory]):
+                if (layout := rectangle(times, assignment)) is not None:
+                    yield layout
 
 
 def _most_stages(times: LayoutTimes) -> int:
@@ -146,18 +150,24 @@ class Packer:
         share = times.typical_share(replicas)
         if times.total is not None and replicas > 1:
             share = max(1, round(times.total * sum(map(self._problem.speed_of, devices)) / self._whole_speed))
-        host_memory = {problem.host_of(each): problem.kind_of(each).memory_bytes for each in devices}
+        host_memory = {problem.host_of(device): problem.kind_of(device).memory_bytes for device in devices}
         largest = sorted(
             devices,
-            key=lambda each: (-host_memory[host := problem.host_of(each)], host, -problem.kind_of(each).memory_bytes),
+            key=lambda device: (
+                -host_memory[host := problem.host_of(device)],
+                host,
+                -problem.kind_of(device).memory_bytes,
+            ),
         )
         orders = permutations(devices) if len(devices) <= 3 else (devices, tuple(largest), tuple(largest[::-1]))
         distinct = {
-            tuple((problem.host_of(each), problem.devices[each][1]) for each in o): o for o in list(orders)[::-1]
+            tuple((problem.host_of(device), problem.devices[device][1]) for device in o): o for o in list(orders)[::-1]
         }
         plans = filter(None, (self.partitioned(order, replicas=replicas) for order in sorted(distinct.values())))
-        found = [(share / times.time_of(plan, replicas).seconds(share), plan) for plan in plans]
-        return max(found, key=lambda each: float(f"{each[0]:.6g}"), default=None)  # equal ones keep the given order
+        with_speeds = [(share / times.time_of(plan, replicas).seconds(share), plan) for plan in plans]
+        return max(
+            with_speeds, key=lambda pair: float(f"{pair[0]:.6g}"), default=None
+        )  # equal ones keep the given order
 
     def layouts(self) -> Iterator[Pipelines]:
         """Yield the best single pipelines and, if pipelines may differ, the best packings of each size."""
@@ -165,15 +175,16 @@ class Packer:
             return
         together: Packed = {0: (0.0, ())}
         for classes in self._groups():
-            multisets = list(product(*(range(len(each) + 1) for each in classes)))[1:]
-            alone = (self._pipeline(_taken(classes, each), replicas=1) for each in multisets)
+            multisets = list(product(*(range(len(members) + 1) for members in classes)))[1:]
+            alone = (self._pipeline(_taken(classes, multiset), replicas=1) for multiset in multisets)
             yield from ((plan,) for _, plan in filter(None, alone))
             if self._times.strategy.packs:
-                own: Packed = {0: (0.0, ())}
+                single: Packed = {0: (0.0, ())}
                 for speed, layout in self._packings(classes, multisets):
-                    yield from [layout] if len(layout) > 1 else []
-                    _keep(own, speed, layout)
-                for (one_speed, one), (other_speed, other) in list(product(together.values(), own.values())):
+                    if len(layout) > 1:
+                        yield layout
+                    _keep(single, speed, layout)
+                for (one_speed, one), (other_speed, other) in list(product(together.values(), single.values())):
                     _keep(together, one_speed + other_speed, one + other)
                 yield from (layout for _, layout in together.values() if len(layout) > 1)
 
@@ -184,11 +195,11 @@ class Packer:
         for number, (device, kind) in enumerate(self._problem.devices):
             classes[device.host, kind].append(number)
             speeds[device.host] += self._problem.speed_of(number)  # type: ignore[assignment]
-        if prod(len(each) + 1 for each in classes.values()) <= MULTISETS:
+        if prod(len(members) + 1 for members in classes.values()) <= MULTISETS:
             return [list(classes.values())]
         groups: list[list[list[int]]] = [[]]
-        for key in sorted(classes, key=lambda each: (-speeds[each[0]], each[0])):
-            if groups[-1] and prod(len(each) + 1 for each in (*groups[-1], classes[key])) > MULTISETS_PER_GROUP:
+        for key in sorted(classes, key=lambda class_key: (-speeds[class_key[0]], class_key[0])):
+            if groups[-1] and prod(len(members) + 1 for members in (*groups[-1], classes[key])) > MULTISETS_PER_GROUP:
                 groups.append([])
             groups[-1].append(classes[key])
         return groups
@@ -197,23 +208,30 @@ class Packer:
         self, classes: Sequence[Sequence[int]], multisets: Sequence[Multiset]
     ) -> Iterator[tuple[float, Pipelines]]:
         """Yield the best packing of each multiset, which come after their subsets, into each number of pipelines."""
-        single = {each: found for each in multisets if (found := self._pipeline(_taken(classes, each), replicas=2))}
+        single = {
+            multiset: alone
+            for multiset in multisets
+            if (alone := self._pipeline(_taken(classes, multiset), replicas=2))
+        }
         best: dict[Multiset, Packed] = {(0,) * len(classes): {0: (0.0, ())}}
-        place = {device: (number, at) for number, each in enumerate(classes) for at, device in enumerate(each)}
+        place = {device: (number, at) for number, members in enumerate(classes) for at, device in enumerate(members)}
         for whole in multisets:
             best[whole] = {}
             for part in product(*(range(count + 1) for count in whole)):
                 if part in single:
                     (speed, plan) = single[part]
                     rest = tuple(map(sub, whole, part))
-                    devices = tuple(classes[each][rest[each] + at] for each, at in map(place.__getitem__, plan.devices))
+                    devices = tuple(
+                        classes[class_index][rest[class_index] + at]
+                        for class_index, at in map(place.__getitem__, plan.devices)
+                    )
                     for rest_speed, others in best[rest].values():
                         _keep(best[whole], speed + rest_speed, (*others, PipelinePlan(devices, plan.counts)))
             yield from ((speed, tuple(sorted(layout))) for speed, layout in best[whole].values())
 
 
 def _taken(classes: Sequence[Sequence[int]], multiset: Multiset) -> tuple[int, ...]:
-    return tuple(device for each, count in zip(classes, multiset, strict=True) for device in each[:count])
+    return tuple(device for members, count in zip(classes, multiset, strict=True) for device in members[:count])
 
 
 def _keep(packed: Packed, speed: float, layout: Pipelines) -> None:

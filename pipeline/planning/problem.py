@@ -70,6 +70,11 @@ class Strategy:
         compressed: the exchange sends so little that links do not limit it.
         min_stages: the fewest workers per pipeline that are worth trying.
         overlap: the updates that run during an exchange. All-reduce has none, but overlaps the last backward.
+        in_background: no update waits for an exchange, which spans as many updates as it needs.
+        combines_hosts: the replicas of a host combine their weights, which then leave it once, through its memory.
+        uses_servers: the replicas push to parameter servers, and pull from them.
+        in_waves: they do so once for as many batches as the pipeline has stages.
+        extra_in_flight: as in `PipelineSpec`.
         fragments: the parts of the weights that are exchanged in turn.
         gathered: if not 0, each replica sends this share of its weights' bytes to every other one, in place of a ring.
         allows_shares: pipelines may have different numbers of micro-batches.
@@ -92,6 +97,11 @@ class Strategy:
     allows_shares: bool = False
     allows_unequal: bool = False
     options: tuple[tuple[str, float | str], ...] = ()
+    in_background: bool = False
+    combines_hosts: bool = False
+    uses_servers: bool = False
+    in_waves: bool = False
+    extra_in_flight: int = 0
 
     @cached_property
     def definition(self) -> Schedule:
@@ -105,10 +115,12 @@ class Strategy:
 
     def spec(self, workers: int) -> PipelineSpec:
         """Return the spec of one batch on this many workers."""
-        each = self.stages_per_worker
-        v_shaped = self.definition.v_shaped and self.stages_per_worker > 1
         return PipelineSpec(
-            stages=workers * each, stages_per_worker=each, v_shaped=v_shaped, microbatches=self.microbatches
+            stages=workers * self.stages_per_worker,
+            stages_per_worker=self.stages_per_worker,
+            v_shaped=self.definition.v_shaped and self.stages_per_worker > 1,
+            microbatches=self.microbatches,
+            extra_in_flight=self.extra_in_flight,
         )
 
     def steps(self, stages: int) -> float:
@@ -127,6 +139,10 @@ class Strategy:
         schedule = self.definition
         is_plain = self.stages_per_worker == 1 and not schedule.interleaves and self.schedule != "dp"
         return self.allows_unequal and is_plain and (schedule.flushes or self.synchroniser != "allreduce")
+
+    def batches_per_wave(self, stages: int) -> int:
+        """Return the batches whose updates a pipeline pushes to the servers together."""
+        return stages if self.in_waves else 1
 
     def sent_share(self, replicas: int) -> float:
         """Return the bytes that a replica sends to exchange all weights once, as a share of theirs."""
@@ -191,7 +207,7 @@ class Problem:
 
     def placement(self, name: str, pipelines: Sequence[PipelinePlan]) -> Placement:
         """Return the layout of these pipelines."""
-        return Placement.of_pipelines(name, [[self.devices[each][0] for each in plan.devices] for plan in pipelines])
+        return Placement.of_pipelines(name, [[self.devices[index][0] for index in plan.devices] for plan in pipelines])
 
 
 Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> device index
@@ -225,24 +241,26 @@ class Proposal:
     @cached_property
     def pipelines(self) -> tuple[PipelinePlan, ...]:
         columns = zip(*self.assignment, strict=True)
-        return self.unequal or tuple(PipelinePlan(each, self.counts, self.strategy.microbatches) for each in columns)
+        return self.unequal or tuple(
+            PipelinePlan(devices, self.counts, self.strategy.microbatches) for devices in columns
+        )
 
     @staticmethod
     def of(strategy: Strategy, pipelines: tuple[PipelinePlan, ...], batches_per_s: float) -> Proposal:
         """Return the proposal of these pipelines, as a rectangle if it is one."""
-        if len({(each.counts, each.microbatches) for each in pipelines}) > 1:
+        if len({(plan.counts, plan.microbatches) for plan in pipelines}) > 1:
             return Proposal(strategy, (), (), batches_per_s, unequal=pipelines)
-        assignment = tuple(zip(*(each.devices for each in pipelines), strict=True))
+        assignment = tuple(zip(*(plan.devices for plan in pipelines), strict=True))
         return Proposal(strategy, assignment, pipelines[0].counts, batches_per_s)
 
     @property
     def depths(self) -> tuple[int, ...]:
-        return tuple(len(each.devices) for each in self.pipelines)
+        return tuple(len(plan.devices) for plan in self.pipelines)
 
     @property
     def devices(self) -> tuple[int, ...]:
         """The index of each rank's device."""
-        return tuple(device for each in self.pipelines for device in each.devices)
+        return tuple(device for plan in self.pipelines for device in plan.devices)
 
     @property
     def num_stages(self) -> int:

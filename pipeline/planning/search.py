@@ -52,9 +52,9 @@ class _LayoutSize(NamedTuple):
 class _Best:
     """The fastest proposal for each strategy and number of stages."""
 
-    def __init__(self, kept: int) -> None:
+    def __init__(self, most: int) -> None:
         self._found: dict[tuple[Strategy, int], Proposal] = {}
-        self._kept = kept
+        self._most = most
 
     def take(self, proposal: Proposal | None) -> None:
         if proposal is not None and proposal.batches_per_s > self._speed_of((proposal.strategy, proposal.num_stages)):
@@ -62,36 +62,40 @@ class _Best:
 
     def to_beat(self, task: _LayoutSize) -> float:
         """Return the speed that a proposal must exceed to be kept."""
-        speeds = [each.batches_per_s for each in self.sorted()]
-        return max(self._speed_of(task.group), speeds[-1] if len(speeds) == self._kept else 0.0)
+        speeds = [proposal.batches_per_s for proposal in self.sorted()]
+        return max(self._speed_of(task.group), speeds[-1] if len(speeds) == self._most else 0.0)
 
     def sorted(self) -> list[Proposal]:
         """Return the kept proposals, the fastest first; ties go to fewer stages."""
-        return sorted(self._found.values(), key=lambda each: (-each.batches_per_s, each.num_stages))[: self._kept]
+        ranked = sorted(self._found.values(), key=lambda proposal: (-proposal.batches_per_s, proposal.num_stages))
+        return ranked[: self._most]
 
     def _speed_of(self, group: tuple[Strategy, int]) -> float:
         return self._found[group].batches_per_s if group in self._found else 0.0
 
 
-def search(problem: Problem, *, kept: int = KEPT) -> list[Proposal]:
+def search(problem: Problem, *, most: int = KEPT) -> list[Proposal]:
     """Return the best proposals, the fastest first, at most one per strategy and number of stages.
 
     The list is empty if the model does not fit into the devices' memory.
     """
-    best = _Best(kept)
+    best = _Best(most)
     promising = list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
         if task.limit > best.to_beat(task):
-            found = [
+            proposals = [
                 even(task.tables, assignment)
                 for assignment in set(regular_layouts(problem, task.stages, task.pipelines))
             ]
-            for proposal in found:
+            for proposal in proposals:
                 best.take(proposal)
-            promising.append((max((each.batches_per_s for each in found if each), default=0.0), task))
-    promising.sort(key=lambda each: (-each[0], -each[1].limit))
+            speed = max((proposal.batches_per_s for proposal in proposals if proposal), default=0.0)
+            promising.append((speed, task))
+    promising.sort(key=lambda pair: (-pair[0], -pair[1].limit))
     few = len(problem.devices) <= FEW
-    for _, task in promising if few else promising[:MAX_TASKS]:
+    if not few:
+        promising = promising[:MAX_TASKS]
+    for _, task in promising:
         for assignment in _free_assignments(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
             best.take(even(task.tables, assignment))
             best.take(_best_partition(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
@@ -149,12 +153,12 @@ def _best_partition(tables: CostTables, assignment: Assignment, *, above: float,
     times = tables.stage_times(assignment)
     speed = speeds_of(len(assignment[0]), shared=tables.strategy.shared)
     compared = times.max(3, keepdims=True) if tables.strategy.shared else times
-    found = best_chain(
+    chain = best_chain(
         [_rows_of(stage, speed(stage) > above) for stage in compared], tables.problem.num_blocks,
         np.zeros(0, np.int64), speed=speed, at_most=lambda used, ends: np.full(len(ends), np.inf), above=above,
         max_pairs=max_pairs,
     )  # fmt: skip
-    return None if found is None else _proposal(tables.strategy, assignment, found.ends, times)
+    return None if chain is None else _proposal(tables.strategy, assignment, chain.ends, times)
 
 
 def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
@@ -186,7 +190,8 @@ class FreeAssignment:
         self._pipelines = pipelines
         self._shared = shared
         self._speed = speeds_of(pipelines, shared=shared)
-        problem = self._problem = tables.problem
+        problem = tables.problem
+        self._problem = problem
         self._groups = groups_of(problem, pipelines, most=MAX_CHOICES)
         kinds = Counter(kind for _, kind in problem.devices)
         self._available = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
@@ -253,7 +258,7 @@ class FreeAssignment:
         for pipeline, group in enumerate(groups):
             left = Counter(host_of(number) for pool in pools for number in pool)
             beside = None if before is None else host_of(before[pipeline])
-            number = max(pools[group], key=lambda each: (host_of(each) == beside, left[host_of(each)]))
+            number = max(pools[group], key=lambda device: (host_of(device) == beside, left[host_of(device)]))
             pools[group].remove(number)
             row.append(number)
         return tuple(row)

@@ -1,8 +1,8 @@
 """Predict the time of a flushed batch for many partitions at once, and improve a partition by that time.
 
-Under a V schedule the stages need not be equal, only the workers: worker 0 may hold a cheap embedding and an expensive
-head. The slowest stage then says little, so the workers' programs are run on the terms of `cost_tables.py`. That
-compares the partitions and schedules of one layout; it does not rank layouts.
+The slowest stage does not show the waits for transfers. Under a V schedule it says even less, since only the workers
+need equal work: worker 0 may hold a cheap embedding and an expensive head. So the workers' programs are run on the
+terms of `cost_tables.py`. That compares the partitions and schedules of one layout; it does not rank layouts.
 """
 
 from __future__ import annotations
@@ -10,17 +10,16 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
-from itertools import permutations
 
 import numpy as np
 
 from pipeline.core.actions import BACKWARD_SHARES, Op
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
+from pipeline.planning.partition_search import Counts, improved_partition
 from pipeline.planning.problem import Assignment, Problem, Strategy
 from pipeline.schedules.program import programs
 from pipeline.schedules.validator import MessageKey, message_key, simulate
 
-Counts = tuple[int, ...]  # blocks per stage
 SPREAD_WEIGHT = 1e-3  # of the workers' unequal loads, which decide between partitions of the same time
 
 
@@ -34,16 +33,20 @@ class StepTimes:
     def __init__(self, problem: Problem, strategy: Strategy, rows: Assignment) -> None:
         self._problem = problem
         self._rows = rows
-        self._spec = spec = strategy.spec(len(rows))
-        found = programs(strategy.definition, spec, range(spec.microbatches))
-        self._spans = simulate({(0, worker): iter(actions) for worker, actions in enumerate(found)})  # in causal order
-        self._tables = tables = CostTables(problem, strategy)
+        spec = strategy.spec(len(rows))
+        self._spec = spec
+        by_worker = programs(strategy.definition, spec, range(spec.microbatches))
+        # The spans are in causal order.
+        self._spans = simulate({(0, worker): iter(actions) for worker, actions in enumerate(by_worker)})
+        tables = CostTables(problem, strategy)
+        self._tables = tables
         kinds = [
-            max((problem.devices[each][1] for each in row), key=lambda k: problem.kinds[k].batch_s) for row in rows
+            max((problem.devices[device][1] for device in row), key=lambda k: problem.kinds[k].batch_s) for row in rows
         ]
         self._forwards = tables.forwards[kinds]
         self._backwards = tables.backwards[kinds]
-        self._updates = (tables.updates + tables.averaging(len(rows[0])))[kinds]
+        updates, waits = tables.between_passes(rows)
+        self._updates = updates + waits
         self._messages = cache(self._message_times)
 
     def seconds(self, counts: Sequence[int]) -> float:
@@ -57,20 +60,15 @@ class StepTimes:
             self._workers_of(tie.owner, ends) != self._workers_of(tie.borrower, ends) for tie in self._tables.ties
         )
 
+    def scores(self, counts: Indices) -> Floats:
+        """Return the (partition,) times of (partition, stage) counts; of equal ones, even loads score lower."""
+        seconds, loads = self._run(counts)
+        scores: Floats = seconds + SPREAD_WEIGHT * loads.std(0)
+        return scores
+
     def improved(self, counts: Sequence[int], fits: Callable[[Counts], bool] = lambda counts: True) -> Counts:
-        """Move one block at a time between any two stages, while that saves time and the result `fits` into memory."""
-        best = tuple(counts)
-        unit = np.eye(len(counts), dtype=np.int64)
-        moves = np.array([0 * unit[0], *(unit[to] - unit[source] for source, to in permutations(range(len(best)), 2))])
-        while True:
-            candidates = moves + best
-            candidates = candidates[candidates.min(1) > 0]
-            seconds, loads = self._run(candidates)
-            scores = seconds + SPREAD_WEIGHT * loads.std(0)
-            better = (tuple(candidates[at].tolist()) for at in scores.argsort(kind="stable") if scores[at] < scores[0])
-            if (found := next(filter(fits, better), None)) is None:
-                return best
-            best = found
+        """Return `improved_partition` by the time of a batch."""
+        return improved_partition(counts, self.scores, fits)
 
     def _run(self, counts: Indices) -> tuple[Floats, Floats]:
         """Return the (partition,) seconds and the (worker, partition) busy seconds of (partition, stage) counts."""
@@ -104,11 +102,11 @@ class StepTimes:
         forward = self._forwards[worker, starts, ends]
         backward = self._backwards[worker, starts, ends]
         again = self._problem.recompute * forward
-        found = {Op.FORWARD: forward, Op.BACKWARD: backward + again}
-        found |= {
+        durations = {Op.FORWARD: forward, Op.BACKWARD: backward + again}
+        durations |= {
             op: share * backward + op.traits.makes_input_gradients * again for op, share in BACKWARD_SHARES.items()
         }
-        return found
+        return durations
 
     def _tied_seconds(self, ends: Indices) -> Floats:
         """Return the (partition,) seconds per batch that tied parameters add, given the (stage, partition) ends."""

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from pipeline.placement import Device, Placement, cpu, depths_text
 from pipeline.planning.balance import MAX_LOAD
-from pipeline.planning.device_types import CPU, SAME_BENCHMARK, resized
+from pipeline.planning.device_types import SAME_BENCHMARK, resized
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
-from pipeline.planning.links import message_time
+from pipeline.planning.links import CPU, message_time
 from pipeline.planning.packing import Packer, candidates, fastest, merit, rectangle
 from pipeline.planning.problem import DeviceKind, PipelinePlan, Problem
 from pipeline.replan.workload import Layout, Workload

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from math import ceil
 from typing import Any
 
 from typing_extensions import Self, override
@@ -17,7 +18,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import FilteredNames
 from pipeline.core.shares import proportional_shares
 from pipeline.errors import UserError
-from pipeline.schedules.orders import SCHEDULES, schedule_of
+from pipeline.schedules.orders import SCHEDULES, pipedream_window, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
@@ -57,6 +58,13 @@ class ScheduleConfig(TrainingConfig):
     )
     microbatch_counts: tuple[int, ...] | None = None
     nominal_microbatches: int | None = None
+    extra_in_flight: int = flag(
+        0,
+        "under pipedream, batches in flight beyond one per stage: each hides the transfers across one more stage "
+        "boundary, and makes the gradients before it one update staler",
+        metavar="N",
+        ge=0,
+    )
     batchnorm: str = flag(
         "microbatch",
         "update BatchNorm's running statistics per micro-batch, or once per batch",
@@ -72,13 +80,14 @@ class ScheduleConfig(TrainingConfig):
 
     @override
     def __post_init__(self) -> None:
-        given: object = self.microbatches
-        if isinstance(given, list):
-            object.__setattr__(self, "microbatches", given := tuple(given))
+        counts: object = self.microbatches
+        if isinstance(counts, list):
+            counts = tuple(counts)
+            object.__setattr__(self, "microbatches", counts)
         super().__post_init__()
-        if isinstance(given, tuple):
-            self._divide_batch(given)
-        elif self.microbatch_counts and max(self.microbatch_counts) != given:  # one count has replaced them
+        if isinstance(counts, tuple):
+            self._divide_batch(counts)
+        elif self.microbatch_counts and max(self.microbatch_counts) != counts:  # one count has replaced them
             object.__setattr__(self, "microbatch_counts", None)
         may_split = self.pipeline in SPLITTING or is_plugin(self.pipeline)
         if not may_split and self.num_microbatches > 1:
@@ -86,16 +95,25 @@ class ScheduleConfig(TrainingConfig):
                 f"--microbatches {self.microbatches_text} with --pipeline {self.pipeline}, which does not split "
                 "batches; choose gpipe or 1f1b, or a smaller --batch-size"
             )
-        if any(self.microbatches_of(each) > size for each, size in enumerate(self.batch_sizes or (self.batch_size,))):
+        if any(
+            self.microbatches_of(pipeline) > size
+            for pipeline, size in enumerate(self.batch_sizes or (self.batch_size,))
+        ):
             raise UserError(
                 f"--microbatches {self.microbatches_text} from --batch-size {self.batch_size_text}: "
                 "a micro-batch needs a sample; give fewer micro-batches"
             )
-        fixed, held = (2, "two stages") if self.pipeline in V_SHAPED else (1, "one stage")
+        fixed = 2 if self.pipeline in V_SHAPED else 1
         if self.num_stages_per_worker != fixed and self.pipeline not in INTERLEAVING:
+            stages = "two stages" if fixed == 2 else "one stage"
             raise UserError(
-                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds {held} "
-                "there; choose interleaved or zb-interleaved"
+                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds "
+                f"{stages} there; choose interleaved or zb-interleaved"
+            )
+        if self.extra_in_flight and self.pipeline != "pipedream":
+            raise UserError(
+                f"--extra-in-flight {self.extra_in_flight} with --pipeline {self.pipeline}, which fixes its batches in "
+                "flight; leave it out, or choose pipedream"
             )
         if self.pipeline in FLUSHING:
             self._refuse_lagged_norm()
@@ -107,14 +125,14 @@ class ScheduleConfig(TrainingConfig):
 
     def _divide_batch(self, counts: tuple[int, ...]) -> None:
         """Give each pipeline its share of the global batch, unless --batch-size lists the shares itself."""
-        given = f"--microbatches {','.join(map(str, counts))}"
+        typed = f"--microbatches {','.join(map(str, counts))}"
         nominal = self.batch_sizes or (self.batch_size,) * len(counts)
         if not counts or len(nominal) != len(counts):
-            raise UserError(f"{given} with --batch-size {self.batch_size_text}: give one count for each pipeline")
+            raise UserError(f"{typed} with --batch-size {self.batch_size_text}: give one count for each pipeline")
         if sum(counts) > sum(nominal):
             raise UserError(
-                f"{given} from --batch-size {self.batch_size_text}, a global batch of {sum(nominal)}: a micro-batch "
-                f"needs a sample; give fewer micro-batches, or --batch-size {-(-sum(counts) // len(counts))} or more"
+                f"{typed} from --batch-size {self.batch_size_text}, a global batch of {sum(nominal)}: a micro-batch "
+                f"needs a sample; give fewer micro-batches, or --batch-size {ceil(sum(counts) / len(counts))} or more"
             )
         sizes = self.batch_sizes or proportional_shares(sum(nominal), counts)
         values = {"microbatches": max(counts), "microbatch_counts": counts, "batch_size": max(sizes)}
@@ -208,9 +226,13 @@ class ScheduleConfig(TrainingConfig):
         return self.stages_per_worker or (2 if self.pipeline in INTERLEAVING or self.pipeline in V_SHAPED else 1)
 
     def stage_placement(self, workers: int) -> PipelineSpec:
-        """Return a spec that says only which of a pipeline's `workers` holds which stage."""
-        each = self.num_stages_per_worker
-        return PipelineSpec(stages=workers * each, stages_per_worker=each, v_shaped=self.pipeline in V_SHAPED)
+        """Return a spec that says only which of a pipeline's `workers` holds which stage, and how far it runs ahead."""
+        return PipelineSpec(
+            stages=workers * self.num_stages_per_worker,
+            stages_per_worker=self.num_stages_per_worker,
+            v_shaped=self.pipeline in V_SHAPED,
+            extra_in_flight=self.extra_in_flight,
+        )
 
 
 def stored_microbatches(stored: Mapping[str, Any]) -> int | None:
@@ -223,7 +245,8 @@ def stored_microbatches(stored: Mapping[str, Any]) -> int | None:
 
 def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:
     """Return a warning if SGD's momentum and learning rate are too high for PipeDream's stale gradients, else ""."""
-    staleness = (stages - 1) // schedule.accumulate
+    in_flight = pipedream_window(0, PipelineSpec(stages=stages, extra_in_flight=schedule.extra_in_flight))
+    staleness = (in_flight - 1) // schedule.accumulate
     if schedule.pipeline not in STALE_SCHEDULES or optimizer.optimizer != "sgd" or staleness < RISKY_STALENESS:
         return ""
     if optimizer.momentum <= SAFE_MOMENTUM or optimizer.learning_rate <= SAFE_LEARNING_RATE:

@@ -156,7 +156,7 @@ class _VirtualPipeline:
         return _meets_pipeline(action)
 
     def _compute(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
-        for worker in [each for each in free if each.at is not None and not each.must_launch]:
+        for worker in [candidate for candidate in free if candidate.at is not None and not candidate.must_launch]:
             assert worker.at is not None
             if worker.at.op in NOMINAL_COST:
                 worker.busy_until = self._now + NOMINAL_COST[worker.at.op]

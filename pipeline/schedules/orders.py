@@ -110,7 +110,20 @@ def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Prog
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
     """Return the 1F1B order without flushes."""
-    return compute_order(feed, spec.workers - worker)
+    return compute_order(feed, pipedream_window(worker, spec))
+
+
+def pipedream_window(worker: int, spec: PipelineSpec) -> int:
+    """Return the micro-batches that a worker has in flight without flushes.
+
+    A worker that is one ahead of the next has no time to spare, so it waits while an activation travels there and its
+    gradient back. Each extra batch hides that at one more boundary, the earliest first.
+
+    >>> [pipedream_window(worker, PipelineSpec(stages=4, extra_in_flight=2)) for worker in range(4)]
+    [6, 4, 2, 1]
+    """
+    extra = min(spec.extra_in_flight, spec.workers - 1)
+    return spec.workers - worker + max(0, extra - worker)
 
 
 def whole_model(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -301,15 +314,15 @@ def _overlapped(forwards: Iterable[Action], backwards: Iterator[Action], window:
     yield from backwards
 
 
-def schedule_of(given: str) -> Schedule:
+def schedule_of(name: str) -> Schedule:
     """Return the schedule for a `--pipeline` value: a registered name, or FILE.py:NAME.
 
     Raises:
         UserError: the name is unknown, or the plug-in is missing or is not a `Schedule`.
     """
-    if not is_plugin(given):
-        return find_schedule(given)
-    found = load_object(given, option="--pipeline")
-    if not isinstance(found, Schedule):
-        raise UserError(f"--pipeline {given} is {found!r:.60}; write a Schedule, as pipeline/schedules/orders.py does")
-    return found
+    if not is_plugin(name):
+        return find_schedule(name)
+    plugin = load_object(name, option="--pipeline")
+    if not isinstance(plugin, Schedule):
+        raise UserError(f"--pipeline {name} is {plugin!r:.60}; write a Schedule, as pipeline/schedules/orders.py does")
+    return plugin

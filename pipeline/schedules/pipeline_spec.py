@@ -50,6 +50,7 @@ class PipelineSpec:
         stages: stages of the whole model.
         v_shaped: whether each worker's two stages are placed in a V.
         microbatches: micro-batches per batch; 1 for PipeDream, whose unit is the batch.
+        extra_in_flight: under PipeDream, the batches in flight beyond one per worker.
         accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
         first: the batch from which accumulation is counted in a resumed epoch or a segment.
         replicas: the pipelines that reduce gradients together.
@@ -69,6 +70,7 @@ class PipelineSpec:
     stages_per_worker: int = 1
     v_shaped: bool = False
     microbatches: int = 1
+    extra_in_flight: int = 0
     accumulate: int = 1
     batches_per_epoch: int | None = None
     first: int = 0
@@ -112,8 +114,8 @@ class PipelineSpec:
 
     def stages_of(self, worker: int) -> Mapping[int | None, int]:
         """Return a worker's stages, keyed by the `stage` field of its actions, which is None if it holds only one."""
-        held = (worker, self.stages - 1 - worker) if self.v_shaped else range(worker, self.stages, self.workers)
-        return {None: worker} if len(held) == 1 else {stage: stage for stage in held}
+        stages = (worker, self.stages - 1 - worker) if self.v_shaped else range(worker, self.stages, self.workers)
+        return {None: worker} if len(stages) == 1 else {stage: stage for stage in stages}
 
     def partner(self, action: Action, worker: int) -> Partner | None:
         """Return the other end of the message that `worker` sends or receives in `action`, or None if there is none.

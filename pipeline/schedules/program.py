@@ -48,29 +48,29 @@ def program(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[
     >>> render(program(SCHEDULES["pipedream"], PipelineSpec(stages=2), 1, range(2)))
     'RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 U1'
     """
-    return _in_launch_order(lambda each: _unordered(schedule, spec, each, feed), spec, worker)
+    return _in_launch_order(lambda other: _unordered(schedule, spec, other, feed), spec, worker)
 
 
 def programs(schedule: Schedule, spec: PipelineSpec, feed: Sequence[int]) -> list[list[Action]]:
     """Return every worker's `program` as a list; the shared launch order is computed only once."""
     unordered = [_unordered(schedule, spec, worker, feed) for worker in range(spec.workers)]
     if not spec.ordered:
-        return [list(each) for each in unordered]
-    found: list[list[Action]] = [[] for _ in unordered]
+        return [list(actions) for actions in unordered]
+    by_worker: list[list[Action]] = [[] for _ in unordered]
     for worker, action in launch_order(unordered, spec):
-        found[worker].append(action)
-    return found
+        by_worker[worker].append(action)
+    return by_worker
 
 
 def receive_buffers(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
     """Return the peak number of received but unused messages in an ordered program, per peer and channel."""
-    return most_received_ahead([_unordered(schedule, spec, each, feed) for each in range(spec.workers)], worker, spec)
+    return most_received_ahead([_unordered(schedule, spec, other, feed) for other in range(spec.workers)], worker, spec)
 
 
 def _in_launch_order(program_of: Callable[[int], Program], spec: PipelineSpec, worker: int) -> Program:
     if not spec.ordered or spec.workers == 1:
         return program_of(worker)
-    return with_exchanges([program_of(each) for each in range(spec.workers)], worker, spec)
+    return with_exchanges([program_of(other) for other in range(spec.workers)], worker, spec)
 
 
 def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
@@ -99,7 +99,7 @@ def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Progra
     """Return the evaluation program: 1F1B with acknowledgements for backwards, so that no worker runs far ahead."""
     whole = replace(spec, microbatches=len(feed))
     return _in_launch_order(
-        lambda each: with_transfers(one_forward_one_backward(each, whole, feed), each, spec), spec, worker
+        lambda other: with_transfers(one_forward_one_backward(other, whole, feed), other, spec), spec, worker
     )
 
 
@@ -110,13 +110,13 @@ def edges(schedule: Schedule, spec: PipelineSpec) -> frozenset[tuple[int, int, s
     norms and batch indices are not included, since they go from host to host.
     """
     feed = range(spec.microbatches * spec.accumulate)
-    found = set()
+    routes = set()
     for worker in range(spec.workers):
         for action in (*program(schedule, spec, worker, feed), *forward_only(spec, worker, range(1))):
             partner = spec.partner(action, worker) if action.op.traits.sends else None
             if partner is not None:
-                found.add((worker, *partner))
-    return frozenset(found)
+                routes.add((worker, *partner))
+    return frozenset(routes)
 
 
 def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mapping[int, int]:
@@ -144,16 +144,16 @@ def peak_versions(order: Iterable[Action]) -> int:
     """Return the peak number of weight versions on a worker: those in flight, a kept one, and the newest."""
     current = 0
     peak = 1
-    kept: list[int] = []  # at most one
+    kept_versions: list[int] = []  # at most one
     version_of: dict[tuple[int, int | None], int] = {}
     for op, microbatch, stage in order:
         if op.traits.begins_graph:
-            version_of[microbatch, stage] = min([*kept, current])
+            version_of[microbatch, stage] = min([*kept_versions, current])
         elif op is Op.KEEP_WEIGHTS:
-            kept = [current]
+            kept_versions = [current]
         elif op.traits.ends_graph:
             del version_of[microbatch, stage]
         elif op is Op.UPDATE:
             current += 1
-            peak = max(peak, len({*version_of.values(), *kept, current}))
+            peak = max(peak, len({*version_of.values(), *kept_versions, current}))
     return peak

@@ -160,7 +160,7 @@ class _BlockingRun(_Run):
     """A simulation in which a message stays with its sender until both ends reach an exchange."""
 
     specs: Mapping[int, PipelineSpec] = field(kw_only=True)  # by pipeline
-    held: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
+    unsent: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
     released: dict[WorkerId, float] = field(default_factory=dict)  # worker -> time of its completed exchange
 
     @override
@@ -181,7 +181,7 @@ class _BlockingRun(_Run):
     def send(self, worker: _Runner, action: Action) -> None:
         partner = self.specs[worker.place[0]].partner(action, worker.place[1])
         assert partner is not None
-        self.held.setdefault((worker.place, partner.worker), []).append(action)
+        self.unsent.setdefault((worker.place, partner.worker), []).append(action)
 
     def _exchange(self, worker: _Runner, action: Action) -> float | None:
         peer = self.workers[worker.place[0], action.peer]
@@ -190,9 +190,10 @@ class _BlockingRun(_Run):
             return None
         if peer.place in self.released:  # the peer has not left its previous exchange
             return None
-        now = self.released[peer.place] = max(worker.clock, peer.clock)
+        now = max(worker.clock, peer.clock)
+        self.released[peer.place] = now
         for sender, sending, receiving in ((worker, action, theirs), (peer, theirs, action)):
-            messages = self.held.pop((sender.place, sending.peer), [])
+            messages = self.unsent.pop((sender.place, sending.peer), [])
             if not bool(messages) == sending.op.traits.launches_sends == receiving.op.traits.launches_receives:
                 raise DeadlockError(f"{worker} at {action} finds {theirs} of {peer}")
             for sent in messages:

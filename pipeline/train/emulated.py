@@ -4,22 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import permutations
+from pathlib import Path
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pipeline.cluster.world import World
 from pipeline.core.actions import Op
 from pipeline.core.stateless_rng import draw
+from pipeline.errors import UserError
+from pipeline.hetero.emulator.device import Durations, EmulatedDevice
 from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock, SleepClock
+from pipeline.hetero.emulator.profiled_model import profiled_model
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
+from pipeline.hetero.throttled_transport import ThrottledTransport
 from pipeline.loading.loader import Batch, Key
-from pipeline.models.profile_file import BlockCost
+from pipeline.models.layered import LayeredModel
+from pipeline.models.partition import stage_ranges
+from pipeline.models.profile_file import BlockCost, Profile, TiedSize, read_profile_file
+from pipeline.planning.device_types import resized
+from pipeline.planning.links import link_between
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.lr.large_batch import batches_per_update
-from pipeline.train.plan import EmulatedTiming, Task
+from pipeline.train.plan import EmulatedTiming, RunPlan, Task, microbatch_size
+from pipeline.transport.protocol import Transport
 
 STEPS = 100  # updates per epoch without --max-steps
 SAMPLE_BYTES = 8  # sent between two stages
@@ -62,24 +74,110 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Dea
     Raises:
         UserError: --emulate is invalid.
     """
-    emulation = parse_emulate(settings.emulate or "")
-    _warm_up(emulation)
+    clock = clock or SleepClock()
+    if settings.emulates_profile:
+        _warm_up(Emulation(0, 0))
+        by_block = [_durations(cost) for cost in emulated_profile(settings).costs]
+        timing = EmulatedTiming({}, clock, by_block)
+    else:
+        emulation = parse_emulate(settings.emulate or "")
+        _warm_up(emulation)
+        seconds = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
+        timing = EmulatedTiming(seconds, clock)
     accumulate = batches_per_update(settings, pipelines=pipelines)
     size = settings.global_batch_size(pipelines) * accumulate * (settings.max_steps or STEPS)
     rows = samples(size, draw(settings.seed)).numpy()
-    seconds = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
-    num_blocks = settings.emulate_blocks or stages * settings.num_stages_per_worker
     return Task(
-        model=emulated_model(num_blocks, emulation),
+        model=model_to_emulate(settings, stages=stages),
         criterion=EmulatedCriterion(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
-        emulated_timing=EmulatedTiming(seconds, clock or SleepClock()),
+        emulated_timing=timing,
     )
+
+
+def model_to_emulate(settings: Settings, *, stages: int) -> LayeredModel:
+    """Return the model of --emulate for pipelines of up to `stages` workers."""
+    if settings.emulates_profile:
+        profile = emulated_profile(settings)
+        return profiled_model(profile.costs, _trained_ties(profile), batch=profile.conditions.batch)
+    num_blocks = settings.emulate_blocks or stages * settings.num_stages_per_worker
+    return emulated_model(num_blocks, parse_emulate(settings.emulate or ""))
+
+
+def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile:
+    """Return the first device and the links of the profile that --emulate names, scaled to the run's micro-batches.
+
+    Args:
+        parts: scale it to one of so many equal parts of the largest batch instead.
+
+    Raises:
+        UserError: the file is not a profile, or conflicts with --emulate-blocks.
+    """
+    profile = read_profile_file(Path(settings.emulate or ""))
+    if settings.emulate_blocks not in (None, len(profile.costs)):
+        raise UserError(
+            f"--emulate-blocks {settings.emulate_blocks}, but --emulate {settings.emulate} has {len(profile.costs)} "
+            "blocks; leave out --emulate-blocks"
+        )
+    if not profile.conditions.batch:
+        raise UserError(f"--emulate {settings.emulate}: its batch is 0; give the samples that it was measured with")
+    names = {cost.name for cost in profile.costs}
+    if any(tie.owner not in names or tie.borrower not in names for tie in _trained_ties(profile)):
+        raise UserError(f"--emulate {settings.emulate} ties a parameter to a block that it lacks; measure again")
+    samples = max(1, settings.batch_size // (parts or settings.num_microbatches))
+    costs = resized(profile.costs, samples / profile.conditions.batch)
+    return Profile(replace(profile.conditions, batch=samples), costs, links=profile.links, data=profile.data)
+
+
+def _trained_ties(profile: Profile) -> list[TiedSize]:
+    if profile.data is None or profile.data.tied is None:
+        return []
+    return [tie for tie in profile.data.tied if not tie.frozen]
+
+
+def _durations(cost: BlockCost) -> Durations:
+    return {Op.FORWARD: cost.forward_s, Op.BACKWARD: cost.backward_s, Op.UPDATE: cost.update_s}
+
+
+def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, worker: int) -> EmulatedDevice:
+    """Return a worker's device, on which each stage takes as long as its blocks together."""
+    settings = plan.settings
+    share = settings.relative_microbatch_size(pipeline)
+    if timing.by_block:  # they are scaled to the profile of the run
+        samples = settings.batch_size_of(pipeline) / settings.microbatches_of(pipeline)
+        share = samples / microbatch_size(settings)
+    by_block = timing.by_block or [timing.seconds] * sum(plan.counts)
+    ranges = stage_ranges(plan.counts)
+    by_stage = {}
+    update_s = 0.0
+    for key, stage in plan.spec.stages_of(worker).items():
+        start, stop = ranges[stage]
+        blocks = by_block[start:stop]
+        by_stage[key] = {op: share * sum(block[op] for block in blocks) for op in (Op.FORWARD, Op.BACKWARD)}
+        update_s += sum(block.get(Op.UPDATE, 0.0) for block in blocks)
+    durations = next(iter(by_stage.values()))
+    if update_s:  # a worker updates all its stages in one action
+        durations[Op.UPDATE] = update_s
+    return EmulatedDevice(durations, timing.clock, by_stage=by_stage)
+
+
+def with_emulated_links(transport: Transport, settings: Settings, world: World) -> Transport:
+    """Under --emulate FILE, slow the messages between stages down to the speed of the profile's links."""
+    if not settings.emulates_profile or world.num_stages == 1:
+        return transport
+    profile = emulated_profile(settings)
+    limits = {}
+    for source, to in permutations(world.row, 2):
+        _, bytes_per_s = link_between(source.host, to.host, profile=profile, bandwidth=settings.bandwidth)
+        limits[source.stage, to.stage] = bytes_per_s
+    return ThrottledTransport(transport, stage=world.stage, limits=limits, device=world.device)
 
 
 def emulated_block_costs(settings: Settings, names: Sequence[str], *, parts: int) -> tuple[BlockCost, ...]:
     """Return the costs that --emulate gives these blocks, for one of `parts` equal parts of the largest batch."""
+    if settings.emulates_profile:
+        return emulated_profile(settings, parts=parts).costs
     emulation = parse_emulate(settings.emulate or "")
     batch_sizes = settings.batch_sizes or (settings.batch_size,)
     pipeline = batch_sizes.index(settings.batch_size)  # the one with the largest batch

@@ -92,10 +92,15 @@ def untrimmed_size(split: Split) -> int:
 
 @dataclass(frozen=True)
 class EmulatedTiming:
-    """The minimum duration of each forward and backward under --emulate, and the clock that measures it."""
+    """The minimum duration of a block's operations under --emulate, and the clock that measures it.
+
+    Attributes:
+        by_block: in place of `seconds`, if the blocks differ.
+    """
 
     seconds: Mapping[Op, float]
     clock: DeadlineClock
+    by_block: Sequence[Mapping[Op, float]] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -41,7 +41,7 @@ from pipeline.replan.workload_report import report_workload
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.trackers import check_installed
-from pipeline.schedules.orders import schedule_of
+from pipeline.schedules.orders import pipedream_window, schedule_of
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
@@ -58,7 +58,9 @@ from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_
 from pipeline.train.choices.microbatches import choose_microbatches
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.choices.schedule import choose_schedule
+from pipeline.train.choices.speed_advice import log_speed_advice
 from pipeline.train.decisions import Decisions
+from pipeline.train.emulated import with_emulated_links
 from pipeline.train.legacy_arguments import defaults_of_ignored_options, with_log_lines
 from pipeline.train.loop.worker import Worker
 from pipeline.train.lr.large_batch import describe_large_batch, macrobatch_accumulation
@@ -152,7 +154,7 @@ def open_worker(
     hooks.before_build(collectives)
     world.barrier("preparing the model")
 
-    transport = transport or open_transport(plan, world)
+    transport = with_emulated_links(transport or open_transport(plan, world), settings, world)
     transport = throttled(
         transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
@@ -216,6 +218,8 @@ def plan_and_check(
     check_stages(plan, task, collectives)
     if trains:
         report_workload(plan, memory, collectives, profile=profile)
+        if collectives.is_leader and not collectives.joined_late:
+            log_speed_advice(plan, memory, profile=profile)
     if not collectives.joined_late:  # else the job has checked them already
         outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, last_worker=plan.spec.last_worker)
         outputs = [output for output in outputs if trains or output.name == "export"]
@@ -373,6 +377,8 @@ def describe_run(plan: RunPlan, world: World) -> str:
         parts.append(f"{plan.settings.microbatches_text} micro-batches in batches of {plan.settings.batch_size_text}")
     elif spec.microbatches > 1:
         parts.append(f"{spec.microbatches} micro-batches a batch")
+    if spec.extra_in_flight:
+        parts.append(f"{pipedream_window(0, spec)} batches in flight")
     if spec.norm:
         lag = depths_text(world.placement.depths)
         is_lagged = plan.settings.lags_norm(max(world.placement.depths))

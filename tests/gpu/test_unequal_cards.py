@@ -5,6 +5,7 @@ import os
 import re
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 
 import pytest
 import torch
@@ -15,7 +16,8 @@ from pipeline.analysis.plan import propose
 from pipeline.analysis.simulate import simulate
 from pipeline.placement import AvailableDevice, cpu, grid
 from pipeline.settings import default_settings
-from pipeline.train.profiling import benchmark, measure
+from pipeline.train.choices import speed_advice
+from pipeline.train.profiling import benchmark, link_costs, measure
 from tests import simulated_gpu
 from tests.helpers.log_capture import logged_lines
 from tests.simulated_gpu import Machine
@@ -41,6 +43,7 @@ SCENARIOS = {
     "profile of one kind": (FAST_FIRST, "--profile fast.json --dry-run", "6,2"),
     "missing profile": (FAST_FIRST, "--profile written.json", "6,2"),
     "equal cards": (("slow card", "slow card"), "--dry-run", "4,4"),
+    "a poor partition": (("fast card", "fast card"), "--partition 1,7", "1,7"),
 }
 
 
@@ -61,6 +64,9 @@ def install_cards(names):
     kernels.Call.run_on_device = run_timed
     benchmark.perf_counter = measure.perf_counter = lambda: now_s
     measure.PASSES = measure.QUICK_PASSES = 1  # this clock has no noise
+    link_costs.perf_counter = count(step=1e-6).__next__
+    link_costs.REPEATS = 1
+    speed_advice.LONG_RUN_UPDATES = 1
     torch.cuda.get_device_name = lambda device=None: names[streams.device_index(device)]
 
 
@@ -110,9 +116,21 @@ def test_speeds_are_measured_and_printed_only_if_the_cards_differ(outputs):
     assert "the devices differ" not in outputs["equal cards"]
 
 
+def test_the_start_names_options_that_would_be_much_faster(outputs):
+    (line,) = [line for line in outputs["a poor partition"].splitlines() if "predicted to be faster" in line]
+    assert re.search(r"bf16.* \(2.0 times\) or --partition 4,4 \(1.7 times\)$", line)
+
+
 def test_profiling_warns_of_a_kind_of_card_that_has_no_worker(outputs):
     assert re.search(r"the slow card of \S+ is not measured", outputs["measuring one kind"])
     assert "is not measured" not in outputs["measuring"]
+
+
+def test_profiling_measures_the_link_between_the_cards_which_is_otherwise_named_as_a_guess(outputs, directory):
+    (link,) = json.loads((directory / "both.json").read_text())["links"]
+    assert link["from"] == link["to"] and link["bytes"][0] == 1 and len(link["bytes"]) > 1
+    assert "between the GPUs of" in outputs["measuring"]
+    assert "assuming 12 GB/s" in outputs["equal cards"] and "assuming 12 GB/s" not in outputs["profile"]
 
 
 @pytest.mark.usefixtures("outputs")

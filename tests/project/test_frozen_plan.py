@@ -15,6 +15,7 @@ AFTER_STARTUP = ("train/loop", "train/saving", "train/evaluation", "api/hf_train
 DERIVES_SETTINGS = {
     "train/decisions.py:_in_effect": "the one place that combines what was asked with what was decided",
     "train/lr/schedules.py:with_scaled_lr": "an argument for the learning rate's schedule, which nobody keeps",
+    "train/choices/speed_advice.py:predicted_gains": "candidates whose speed is only printed",
     "api/loop.py:_follow_loader": "a DataLoader's num_workers is a request of the user",
 }
 BATCH_OPTIONS = {

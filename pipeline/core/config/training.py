@@ -174,7 +174,7 @@ class PlacementConfig(Config):
     partition: str | None = flag(
         None,
         "blocks per stage, as in 4,4,4,4 or, for each pipeline, 16/6,5,5; or balanced, or reference (default: "
-        "SDPipe's partition if it has one for the model and layout, else balanced by measured cost)",
+        "balanced by measured cost; on CPUs, SDPipe's partition if it has one for the model and layout)",
         metavar="A,B",
     )
     profile: str | None = flag(

@@ -3,9 +3,9 @@
     device  |---- F4 ----|------ B4 ------|-X-|---- F5 ----|
     host    | F4 zzzzzzzzz | B4 zzzzzzzzzz |U4|X4|L5| F5 zzz |      a sleep ends late, loading takes time
 
-As on a GPU with queued work, host time between operations is hidden: updates (counted in the backward's time), loading,
-oversleeping. The device is delayed by waiting for messages and partners, by mixing, which uses its memory, and by a
-host that falls more than `MAX_RUN_AHEAD_S` behind.
+As on a GPU with queued work, host time between operations is hidden: updates without a time of their own,
+loading, oversleeping. The device is delayed by waiting for messages and partners, by mixing, which uses its memory,
+and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
 """
 
 from __future__ import annotations
@@ -18,23 +18,29 @@ from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
 MAX_RUN_AHEAD_S = 0.01  # host time between two operations that the device's queue hides
 NO_WAIT_S = 1e-4  # a shorter wait means that the message had already arrived
+Durations = Mapping[Op, float]
+
+
+def _with_halves(durations: Durations) -> Durations:
+    """Add the durations of a split backward's halves, unless they are given."""
+    if Op.BACKWARD not in durations:
+        return durations
+    halves = {op: share * durations[Op.BACKWARD] for op, share in BACKWARD_SHARES.items()}
+    return {**halves, **durations}
 
 
 class EmulatedDevice:
     """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler.
 
     Args:
-        blocks: `Action.stage` -> the blocks of that stage, if the durations are those of one block.
+        by_stage: `Action.stage` -> the durations on that stage, for a worker with several.
     """
 
     def __init__(
-        self, durations: Mapping[Op, float], clock: DeadlineClock, *, blocks: Mapping[int | None, int] | None = None
+        self, durations: Durations, clock: DeadlineClock, *, by_stage: Mapping[int | None, Durations] | None = None
     ) -> None:
-        self._blocks = blocks or {}
-        halves = {
-            op: share * durations[Op.BACKWARD] for op, share in BACKWARD_SHARES.items() if Op.BACKWARD in durations
-        }
-        self._durations = {**halves, **durations}
+        self._durations = _with_halves(durations)
+        self._by_stage = {stage: _with_halves(seconds) for stage, seconds in (by_stage or {}).items()}
         self._clock = clock
         self._free_at = inf  # when the device finishes its queued work; unknown at first
 
@@ -44,7 +50,7 @@ class EmulatedDevice:
 
     def _wrapped(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
         if op in self._durations:
-            return self._lasting(handler, self._durations[op])
+            return self._lasting(op, handler)
         if op.traits.waits:
             return self._waiting(handler)
         return self._holding(handler) if op.traits.holds_device else handler
@@ -60,11 +66,11 @@ class EmulatedDevice:
         self._free_at = self.now() + seconds
         self._clock.wait_until(self._free_at)
 
-    def _lasting(self, handler: Callable[[Action], object], seconds: float) -> Callable[[Action], object]:
+    def _lasting(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
         def act(action: Action) -> None:
             began = self.now()
             handler(action)
-            self._free_at = began + seconds * self._blocks.get(action.stage, 1)
+            self._free_at = began + self._by_stage.get(action.stage, self._durations)[op]
             self._clock.wait_until(self._free_at)
 
         return act

@@ -27,7 +27,7 @@ SPREAD = 0.5  # standard deviation of the samples
 MEASURED = 4096  # weights that enter the reported loss
 
 
-class _EmulatedOp(torch.autograd.Function):
+class EmulatedOp(torch.autograd.Function):
     """The forward and backward of an emulated block."""
 
     @staticmethod
@@ -62,7 +62,7 @@ class EmulatedBlock(nn.Module):
 
     @override
     def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = _EmulatedOp.apply(x, self.weight, self._memory)
+        y: Tensor = EmulatedOp.apply(x, self.weight, self._memory)
         return y
 
 
@@ -96,7 +96,7 @@ def emulated_model(stages: int, emulation: Emulation) -> LayeredModel:
     """Return a model with blocks for so many stages. `EmulatedDevice` gives its operations their duration."""
     build = partial(EmulatedBlock, emulation)
     blocks = tuple(Block(f"stage{stage}", f"stage{stage}.", build) for stage in range(stages))
-    return LayeredModel("emulated", blocks, 0, 0, _sample, reference_cut=(1,) * stages)
+    return LayeredModel("emulated", blocks, 0, 0, sample_inputs, reference_cut=(1,) * stages)
 
 
 def samples(size: int, seed: int) -> Tensor:
@@ -105,5 +105,6 @@ def samples(size: int, seed: int) -> Tensor:
     return torch.stack((values, torch.zeros(size)), 1)
 
 
-def _sample(batch: int) -> Tensors:
+def sample_inputs(batch: int) -> Tensors:
+    """Return the same inputs of the first block at every call."""
     return (samples(batch, 0),)

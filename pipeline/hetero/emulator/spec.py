@@ -1,4 +1,4 @@
-"""Parse --emulate: each stage's forward and backward time, and the size of its weights."""
+"""Parse --emulate: each stage's forward and backward time and the size of its weights, or the name of a profile."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ class Emulation(NamedTuple):
     param_mb: float = 1.0
 
 
+def names_profile(text: str | None) -> bool:
+    """Return whether a value of --emulate is the name of a profile file."""
+    return text is not None and text.lower().endswith(".json")
+
+
 def parse_emulate(text: str) -> Emulation:
     """Parse 'FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB]', or raise `UserError`.
 
@@ -24,12 +29,11 @@ def parse_emulate(text: str) -> Emulation:
     Emulation(forward_ms=2.0, backward_ms=3.0, param_mb=1.0)
     """
     try:
-        forward_ms, backward_ms, *rest = (float(word) for word in text.split(","))
-        emulation = Emulation(forward_ms, backward_ms, *rest)
+        emulation = Emulation(*map(float, text.split(",")))
     except (ValueError, TypeError):
         raise UserError(
-            f"--emulate {text}: expected milliseconds of a forward and a backward, and megabytes of weights "
-            "if not 1, as in 2,3 or 2,3,10"
+            f"--emulate {text}: expected a profile FILE.json, or milliseconds of a forward and a backward, and "
+            "megabytes of weights if not 1, as in 2,3 or 2,3,10"
         ) from None
     if not all(math.isfinite(number) for number in emulation) or min(emulation) < 0 or emulation.param_mb == 0:
         raise UserError(f"--emulate {text}: expected times of 0 or more and megabytes above 0, as in 2,3 or 2,3,10")

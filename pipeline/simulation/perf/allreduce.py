@@ -100,15 +100,15 @@ class TimedReducer:
         return counts
 
     def open(self) -> None:
-        for each in reversed(self._sums):
-            each.begun(self._update)
+        for all_reduce in reversed(self._sums):
+            all_reduce.begun(self._update)
 
     def finish(self) -> None:
         started = self._now()
-        for each in reversed(self._sums):
-            each.ended(self._update)
-        for each in self._sums:
-            each.wait(self._update)
+        for all_reduce in reversed(self._sums):
+            all_reduce.ended(self._update)
+        for all_reduce in self._sums:
+            all_reduce.wait(self._update)
         self._update += 1
         self.waited_s += self._now() - started
 
@@ -157,21 +157,27 @@ class AllReduceWorker(TimedWorker):
             pipeline=self.place.pipeline,
             microbatches=job.microbatches,
         )
-        segments = self.segments = Segments(
+        self.segments = Segments(
             step_schedule=run.segments.step_schedule, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
         self.reducer = TimedReducer([run.sums[section] for section in self.sections], run.engine.time)
         self.mixer = NullMixer()
-        self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, segments)
+        self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, self.segments)
         spec = job.shape(self.place.pipeline, replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch)
         self._make_executor(spec)
         self.train()
-        self.position = self.ended = "finished"
+        self.position = "finished"
+        self.ended = "finished"
         run.ended()
 
     @override
     def _reduced_bytes(self) -> float:
         return ring_bytes(sum(self.job.weight_bytes[section] for section in self.sections), self.job.pipelines)
+
+    @property
+    @override
+    def rounds(self) -> float:
+        return 0.0  # it shares gradients
 
     @property
     @override

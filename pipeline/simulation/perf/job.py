@@ -49,6 +49,7 @@ class TimedJob(VirtualJob):
         by_pipeline: each pipeline's own costs, if their partitions or numbers of micro-batches differ.
         server_hosts: the hosts of the parameter servers and of the coordinator.
         pace: (from, to) -> the speed of the link between two hosts.
+        extra_in_flight: as in `PipelineSpec`.
         recompute: whether a backward reruns its forward.
         cores: host -> the slowdown of workers that share its cores.
         fixed: whether replicas use a static all-reduce instead of the coordinator.
@@ -70,6 +71,7 @@ class TimedJob(VirtualJob):
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
     speed_between: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE
+    extra_in_flight: int = 0
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
     fixed: bool = False
@@ -79,7 +81,7 @@ class TimedJob(VirtualJob):
 
     @override
     def shape(self, pipeline: int = 0, **more: Any) -> PipelineSpec:
-        return super().shape(pipeline, ties=tuple(self.link_bytes), **more)
+        return super().shape(pipeline, ties=tuple(self.link_bytes), extra_in_flight=self.extra_in_flight, **more)
 
     def of(self, pipeline: int) -> TimedJob:
         """Return the job with one pipeline's own costs."""
@@ -87,7 +89,7 @@ class TimedJob(VirtualJob):
 
     @cached_property
     def _own_jobs(self) -> list[TimedJob]:
-        return [replace(self, by_pipeline=(), **each._asdict()) for each in self.by_pipeline]
+        return [replace(self, by_pipeline=(), **costs._asdict()) for costs in self.by_pipeline]
 
     def row(self, pipeline: int) -> list[Place]:
         """Return the workers of a pipeline."""

@@ -56,7 +56,8 @@ class Collectives:
         if meeting is None:
             if key in self._broken:
                 raise GroupBroken(self._broken[key])
-            meeting = self._open[key] = (self._engine.future(), {}, members)
+            meeting = (self._engine.future(), {}, members)
+            self._open[key] = meeting
         known, values, _ = meeting
         values[me.pipeline] = memo
         if len(values) == len(members):

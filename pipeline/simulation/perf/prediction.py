@@ -21,6 +21,7 @@ from pipeline.core.io.formatting import human_bytes
 from pipeline.placement import Placement
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.run import TimedRun
+from pipeline.simulation.perf.worker import TimedWorker
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +35,7 @@ class WorkerPrediction:
     waited: float
     batches: int
     memory_bytes: int
+    updates_per_round: float | None = None  # from one average with other replicas to the next, if it makes any
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +92,7 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
     started = min(worker.began for worker in working)
     seconds = max(worker.stopped for worker in workers) - started
     makespan = max(worker.last for worker in workers) - min(worker.first for worker in working)
-    found = tuple(
+    predictions = tuple(
         WorkerPrediction(
             pipeline=worker.place.pipeline,
             stage=worker.place.stage,
@@ -98,6 +100,7 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
             busy=worker.busy_s / seconds,
             waited=worker.waited_s / seconds,
             batches=worker.batches,
+            updates_per_round=_updates_per_round(worker),
             memory_bytes=memory_bytes[rank % len(memory_bytes)],
         )
         for rank, worker in enumerate(workers)
@@ -108,23 +111,36 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         updates=run.segments.step_schedule.total_updates,
         makespan_bubble=1 - mean(worker.busy_s for worker in workers) / makespan,
         span_bubble=1 - mean(worker.busy_s / (worker.last - worker.first) for worker in working),
-        waited=mean(worker.waited for worker in found),
-        workers=found,
+        waited=mean(worker.waited for worker in predictions),
+        workers=predictions,
         links=tuple((source, to, round(nbytes)) for (source, to), nbytes in sorted(run.network.sent.items())),
     )
 
 
-def format_prediction(found: Prediction, title: str, *, by_worker: bool = False) -> str:
+def _updates_per_round(worker: TimedWorker) -> float | None:
+    rounds = worker.rounds
+    return worker.batches / worker.job.accumulate / rounds if rounds else None
+
+
+def _round_lines(prediction: Prediction) -> list[str]:
+    spans = [worker.updates_per_round for worker in prediction.workers if worker.updates_per_round is not None]
+    if not spans:
+        return []
+    return [f"updates per average    {mean(spans):.1f}   (up to {max(spans):.1f} on one worker)"]
+
+
+def format_prediction(prediction: Prediction, title: str, *, by_worker: bool = False) -> str:
     """Format a prediction as a table: the job, each stage averaged over pipelines or each worker, and the links."""
     rows = defaultdict[str, list[WorkerPrediction]](list)
-    for worker in found.workers:
+    for worker in prediction.workers:
         rows[f"{worker.pipeline:>8} " * by_worker + f"{worker.stage:>5}"].append(worker)
     lines = [
         f"{title}: predicted, not measured",
-        f"samples/s              {found.samples_per_s:.4g}",
-        f"bubble of the makespan {found.makespan_bubble:.1%}   (idle from the first op of all to the last)",
-        f"bubble of the span     {found.span_bubble:.1%}   (idle between a worker's own first and last op)",
-        f"waiting for replicas   {found.waited:.1%}",
+        f"samples/s              {prediction.samples_per_s:.4g}",
+        f"idle in the makespan   {prediction.makespan_bubble:.1%}   (from the first op of all to the last)",
+        f"idle in the span       {prediction.span_bubble:.1%}   (between a worker's own first and last op)",
+        f"waiting for replicas   {prediction.waited:.1%}",
+        *_round_lines(prediction),
         "",
         f"{'pipeline ' * by_worker}stage {'busy':>7} {'waits':>7} {'memory':>9}  devices",
     ]
@@ -135,7 +151,9 @@ def format_prediction(found: Prediction, title: str, *, by_worker: bool = False)
         waited = mean(worker.waited for worker in here)
         lines.append(f"{label} {busy:>7.1%} {waited:>7.1%} {human_bytes(here[0].memory_bytes):>9}  {shown}")
     lines += ["", f"{'link':<24} {'an update':>10} {'a second':>10}"]
-    for source, to, nbytes in found.links:
+    for source, to, nbytes in prediction.links:
         route = f"{source} to {to}" if source != to else f"inside {source}"
-        lines.append(f"{route:<24} {human_bytes(nbytes / found.updates):>10} {human_bytes(nbytes / found.seconds):>10}")
+        lines.append(
+            f"{route:<24} {human_bytes(nbytes / prediction.updates):>10} {human_bytes(nbytes / prediction.seconds):>10}"
+        )
     return "\n".join(lines)

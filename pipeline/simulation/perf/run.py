@@ -67,14 +67,15 @@ class TimedConnection(VirtualConnection):
 class TimedClient(VirtualClient):
     """The client of a job without losses. Group requests, made at every update, bypass the session for speed."""
 
-    def __init__(self, *given: Any, **more: Any) -> None:
-        super().__init__(*given, **more)
+    def __init__(self, *arguments: Any, **more: Any) -> None:
+        super().__init__(*arguments, **more)
         self._groups: dict[int, Future[Group]] = {}
 
     @override
     def ready(self, step: int, scope: str = "", section: int | None = None) -> Future[Group]:
         header = self._session.once(READY)
-        future = self._groups[header.number] = self._engine.future()
+        future: Future[Group] = self._engine.future()
+        self._groups[header.number] = future
         self.line.send((header, JoinGroup(step, scope, section)))
         return future
 
@@ -92,8 +93,8 @@ class TimedClient(VirtualClient):
 class TimedCoordinator(VirtualCoordinator):
     """The real state machine and timer, with batched delivery; `delay_s` must be constant."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._in_flight: dict[float, Outgoing] = {}  # requests by arrival time
 
     @override

@@ -75,16 +75,15 @@ class TimedPipe(Pipe):
 
     def edge(self, edge: Edge) -> TimedEdge:
         """Return the channel object that sender and receiver share."""
-        found = self._edges.get(edge)
-        if found is None:
+        if edge not in self._edges:
             source, to, _ = edge
             nbytes = self._bytes_on(*edge)
             limit = self._limits.get((source, to))
             due = self._network.way(self._row[source].host, self._row[to].host, nbytes)
             if limit is not None:
                 due = partial(self._limited, due, (source, to), nbytes / limit)
-            found = self._edges[edge] = TimedEdge(self.engine, due)
-        return found
+            self._edges[edge] = TimedEdge(self.engine, due)
+        return self._edges[edge]
 
     def _limited(self, due: Callable[[], float], ends: tuple[int, int], seconds: float) -> float:
         """Return the arrival time under a --hetero bandwidth limit, which all channels of two workers share."""

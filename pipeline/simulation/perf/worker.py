@@ -58,8 +58,8 @@ def jitter_factors(spread: float, *seed: int) -> Iterator[float]:
 
 @cache
 def _quantiles(spread: float) -> tuple[float, ...]:
-    found = [exp(spread * NormalDist().inv_cdf((number + 0.5) / JITTER_PERIOD)) for number in range(JITTER_PERIOD)]
-    return tuple(each / fmean(found) for each in found)
+    factors = [exp(spread * NormalDist().inv_cdf((number + 0.5) / JITTER_PERIOD)) for number in range(JITTER_PERIOD)]
+    return tuple(factor / fmean(factors) for factor in factors)
 
 
 Act = Callable[[Action], object]
@@ -126,7 +126,7 @@ def _durations(stage: Mapping[Op, float | Sequence[float]], op: Op) -> Iterator[
     """Return an operation's successive times on a stage; half of a backward takes its share, unless it was measured."""
     if op in stage:
         return _in_turn(stage[op])
-    return (BACKWARD_SHARES[op] * each for each in _in_turn(stage[Op.BACKWARD]))
+    return (BACKWARD_SHARES[op] * backward_s for backward_s in _in_turn(stage[Op.BACKWARD]))
 
 
 def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
@@ -178,7 +178,12 @@ class TimedWorker(VirtualWorker):
     pipe: TimedPipe
 
     def __init__(self, run: TimedSimulation, place: Place, pipe: Pipe, incarnation: int) -> None:
-        self.began = self.stopped = self.first = self.last = self.busy_s = self.waited_before_s = 0.0
+        self.began = 0.0
+        self.stopped = 0.0
+        self.first = 0.0
+        self.last = 0.0
+        self.busy_s = 0.0
+        self.waited_before_s = 0.0
         self.batches = 0
         self._engine = run.engine
         super().__init__(run, place, pipe, incarnation)
@@ -238,15 +243,15 @@ class TimedWorker(VirtualWorker):
     def _computing(self, handlers: Handlers) -> Handlers:
         """Return the handlers of the operations that take time."""
         seconds = self._seconds()
-        held = self.spec.stages_of(self.place.stage)
-        found = {
-            op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
+        stages = self.spec.stages_of(self.place.stage)
+        timed = {
+            op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in stages.items()}) for op in SLOWED
         }
         if Op.UPDATE in seconds:
             update = handlers[Op.UPDATE]
             lasting = self._lasting(seconds[Op.UPDATE][0])
-            found[Op.UPDATE] = lambda action: (update(action), lasting(action))
-        return found
+            timed[Op.UPDATE] = lambda action: (update(action), lasting(action))
+        return timed
 
     def _lasting(self, seconds: Iterator[float]) -> Act:
         return lambda action: self.wait(next(seconds))
@@ -254,38 +259,43 @@ class TimedWorker(VirtualWorker):
     def _messages(self) -> Handlers:
         """Return the handlers that send and receive activations and their gradients."""
         me = self.place.stage
-        found = defaultdict[Op, dict[int | None, Act]](dict)
+        by_op = defaultdict[Op, dict[int | None, Act]](dict)
         for name, buffers in make_buffers(me, self.spec).items():
             for op, (other, channel, _) in buffers.routes.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
-                found[op][name] = edge.put if op.traits.sends else edge.take
-        return {op: _by_stage(handlers) for op, handlers in found.items()}
+                by_op[op][name] = edge.put if op.traits.sends else edge.take
+        return {op: _by_stage(handlers) for op, handlers in by_op.items()}
 
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
         """Return the successive durations of each timed operation, by stage of the model."""
         job = self.job
         worker = self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
-        found = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
-        twice = recomputed_stages(schedule_of(job.schedule), self.spec, worker) if job.recompute else ()
-        for again in (*self.spec.stages_of(worker).values(), *twice) if job.recompute else ():
-            for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
-                found[op][again] = map(add, _durations(stages[again], Op.FORWARD), found[op][again])
+        by_op = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
+        if job.recompute:
+            twice = recomputed_stages(schedule_of(job.schedule), self.spec, worker)
+            for again in (*self.spec.stages_of(worker).values(), *twice):
+                for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
+                    by_op[op][again] = map(add, _durations(stages[again], Op.FORWARD), by_op[op][again])
         if job.batch_shares:
             share = job.batch_shares[self.place.pipeline] * self.run.job.microbatches / job.microbatches
-            found = {op: [(share * each for each in stage) for stage in seconds] for op, seconds in found.items()}
-        updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.spec.stages_of(worker).values()]
+            by_op = {
+                op: [(share * duration for duration in stage) for stage in seconds] for op, seconds in by_op.items()
+            }
+        updates = [stages[index].get(Op.UPDATE, 0.0) for index in self.spec.stages_of(worker).values()]
         cores = job.cores.get(self.place.host)
         if cores is not None:
-            found = {op: [self._jittered(each, cores.spread) for each in seconds] for op, seconds in found.items()}
+            by_op = {
+                op: [self._jittered(durations, cores.spread) for durations in seconds] for op, seconds in by_op.items()
+            }
             updates.append(self._reduced_bytes() / cores.reduce_bytes_per_s)
-        return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
+        return by_op | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
 
     def _jittered(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
         """Add jitter to durations; the forwards and backwards of one batch get the same factor."""
         for factor in jitter_factors(spread, self.job.seed, self.place.pipeline, self.place.stage):
-            for each in islice(seconds, self.job.microbatches):
-                yield each * factor
+            for duration in islice(seconds, self.job.microbatches):
+                yield duration * factor
 
     def _reduced_bytes(self) -> float:
         """Return the bytes that this worker sends in the all-reduce of one update."""
@@ -318,6 +328,11 @@ class TimedWorker(VirtualWorker):
     def on_sync_point(self, segment: int) -> None:
         self.stopped = self._engine.now
         self.replicas.size_and_index()
+
+    @property
+    def rounds(self) -> float:
+        """The averages with other replicas that each of its sections has made, on average."""
+        return self.elastic_group.stats.now().mixed / len(self.sections)
 
     @property
     def waited_s(self) -> float:

@@ -9,12 +9,23 @@ from math import inf
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
 from pipeline.placement import Placement
 from pipeline.planning.balance import LayoutCosts
-from pipeline.planning.device_types import CPU, costs_by_rank
-from pipeline.planning.links import message_time
+from pipeline.planning.device_types import costs_by_rank
+from pipeline.planning.links import CPU, message_time
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SPARSELOCO_DENSITY
-from pipeline.sync.registry import ASYNCHRONOUS, OVERLAPPING, SECTIONED, SYNCHRONISERS, WEIGHTED, resolve_local_steps
+from pipeline.sync.registry import (
+    ASYNCHRONOUS,
+    GOSSIPING,
+    MIXING,
+    OVERLAPPING,
+    SECTIONED,
+    SERVED,
+    SYNCHRONISERS,
+    WEIGHTED,
+    resolve_local_steps,
+)
 
 VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor; any other is taken to be like int8
 
@@ -35,6 +46,11 @@ def strategy_of(settings: Settings) -> Strategy:
         compressed=settings.compressor is not None or (registered is not None and registered.compresses),
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
+        in_background=name in ASYNCHRONOUS and make_synchroniser(settings).timing == "background",
+        combines_hosts=name in MIXING and name not in GOSSIPING and not settings.streams,
+        uses_servers=name in SERVED,
+        in_waves=registered is not None and registered.servers and bool(registered.schedule),
+        extra_in_flight=settings.extra_in_flight,
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
     )

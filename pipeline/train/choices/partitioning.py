@@ -16,15 +16,18 @@ from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import choose_partition, even_partition, given_blocks, needs_profile, stage_ranges
-from pipeline.models.profile_file import Profile, profile_of, save_profile
+from pipeline.models.profile_file import DeviceCosts, Profile, profile_of, save_profile
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
+from pipeline.placement import Placement
 from pipeline.planning.balance import LayoutCosts
+from pipeline.planning.links import describe_guessed_links
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import Settings
 from pipeline.train.checks.output_paths import Output, check_outputs_writable, rank_outputs
 from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.train.emulated import emulated_profile
 from pipeline.train.plan import AMP, Task, microbatch_size, plan_run
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, Sizes, separate_pipelines
@@ -42,6 +45,7 @@ BALANCED_BY = (  # the settings on which a balanced partition depends
     "microbatches",
     "accumulate",
     "recompute",
+    "extra_in_flight",
 )
 
 
@@ -61,7 +65,12 @@ def resolve_partitions(
     """
     world = collectives.world
     choose = partial(choose_partitions, settings, task, world, profile=profile, memory=memory, resume=resume)
-    if all(static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)):
+    pipelines = separate_pipelines(settings, world)
+    is_static = all(static_partition(settings, task, world, pipeline) for pipeline in pipelines)
+    # Ranks may differ in their devices, and in the checkpoints that they see.
+    may_leave_reference = resume is not None or _may_use_gpus(settings, world.placement)
+    has_reference = any(_defaults_to_reference(settings, task, world, pipeline) for pipeline in pipelines)
+    if is_static and not (has_reference and may_leave_reference):
         return choose()
 
     def check_and_choose() -> Partitions:
@@ -86,6 +95,12 @@ def choose_partitions(
     partitions = []
     for pipeline in separate_pipelines(settings, world):
         counts = static_partition(settings, task, world, pipeline)
+        if counts and _defaults_to_reference(settings, task, world, pipeline):
+            resumed_counts = resumed_partition(settings, task, world, pipeline, resume=resume)
+            if resumed_counts is not None:
+                counts = resumed_counts
+            elif world.device.type == "cuda":
+                counts = None
         if not counts:
             counts = balanced_partition(
                 settings, task, world, profile=profile, memory=memory, pipeline=pipeline, resume=resume
@@ -94,6 +109,21 @@ def choose_partitions(
     if len(partitions) == 1:  # all pipelines share it
         partitions *= world.num_pipelines
     return tuple(partitions)
+
+
+def _may_use_gpus(settings: Settings, placement: Placement) -> bool:
+    if placement.is_shape:
+        return settings.device != "cpu"
+    return any(worker.device.kind == "gpu" for worker in placement.workers())
+
+
+def _defaults_to_reference(settings: Settings, task: Task, world: World, pipeline: int | None) -> bool:
+    """Return whether a pipeline of several stages has SDPipe's partition only because the user gave none."""
+    depths = world.placement.depths
+    if partition_of(settings.partition, depths, pipeline or 0) is not None or settings.emulate is not None:
+        return False
+    stages = depths[pipeline or 0] * settings.num_stages_per_worker
+    return stages > 1 and static_partition(settings, task, world, pipeline) is not None
 
 
 def static_partition(
@@ -108,7 +138,7 @@ def static_partition(
     try:
         model = _counted_model(task.model, given_blocks(spec))
         if needs_profile(model, spec, rows, stages_per_worker=per_worker):
-            if settings.emulate_blocks is None:
+            if settings.emulate_blocks is None or settings.emulates_profile:
                 return None
             # Emulated blocks are equal, and their times cannot be measured.
             return even_partition(len(model.blocks), len(rows) * per_worker)
@@ -171,7 +201,8 @@ def balanced_partition(
         return resumed_counts
     costs, counts = balance(settings, memory, profile=profile, pipeline=pipeline)
     heading = "" if pipeline is None else f"the stages{whose}:\n"
-    profile.tables.append(heading + costs.table(counts))
+    guess = describe_guessed_links(measured_profile(settings, task, world, profile), settings.bandwidth)
+    profile.tables.append(heading + costs.table(counts) + (f"\n{guess}" if guess else ""))
     return _converted(counts, profile.model, task)
 
 
@@ -182,24 +213,39 @@ def balance(
     task = memory.task
     world = memory.world
     _write_missing_profile(settings, task, world, profile)
-    measured = profile.read() or profile.quick
-    if measured is None:
-        measured = _quick_profile(settings, task, world)
-        profile.quick = measured
+    measured = measured_profile(settings, task, world, profile)
     sizes = Sizes(measured.costs, tied_size(profile.model))
     placement = world.placement
-    by_rank = profile.devices.costs_by_rank(measured, world)
+    by_rank = costs_of_ranks(settings, measured, world, profile)
     if pipeline is not None:
         by_rank = [by_rank[rank] for rank in placement.ranks_of(pipeline)]
         placement = placement.alone(pipeline)
     costs = layout_costs(settings, placement, measured, sizes.tied, by_rank)
-    if memory.is_ample(settings):
+    if settings.emulates_profile or memory.is_ample(settings):
         return costs, costs.balanced()
 
     def load(counts: Sequence[int]) -> float:
         return memory.load(settings, _converted(counts, profile.model, task), pipeline) or 0.0
 
     return costs, costs.balanced(memory.stage_loads(settings, sizes, pipeline), load)
+
+
+def measured_profile(settings: Settings, task: Task, world: World, profile: ProfileCache) -> Profile:
+    """Return the costs of the blocks: as emulated, from --profile, or from a quick measurement that is made once."""
+    if settings.emulates_profile:
+        return emulated_profile(settings)
+    measured = profile.read() or profile.quick
+    if measured is None:
+        measured = _quick_profile(settings, task, world)
+        profile.quick = measured
+    return measured
+
+
+def costs_of_ranks(settings: Settings, measured: Profile, world: World, profile: ProfileCache) -> list[DeviceCosts]:
+    """Return the costs on each rank's device; emulated devices are all alike."""
+    if settings.emulates_profile:
+        return [measured.all_devices[0]] * world.size
+    return profile.devices.costs_by_rank(measured, world)
 
 
 def _write_missing_profile(settings: Settings, task: Task, world: World, profile: ProfileCache) -> None:

@@ -51,6 +51,7 @@ from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync.registry import SERVED
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
+from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
 from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
 from pipeline.train.loop.build_replicas import make_sync_components
@@ -386,10 +387,7 @@ class Worker(ABC):
         timing = self.task.emulated_timing
         device = None
         if timing is not None:
-            share = self.settings.relative_microbatch_size(self.world.pipeline)
-            blocks = {key: self.plan.counts[stage] for key, stage in self.plan.spec.stages_of(self.world.stage).items()}
-            seconds = {op: duration * share for op, duration in timing.seconds.items()}
-            device = EmulatedDevice(seconds, timing.clock, blocks=blocks if self.settings.emulate_blocks else None)
+            device = emulated_device(timing, self.plan, pipeline=self.world.pipeline, worker=self.world.stage)
         attempt = current_attempt(os.environ)
         straggler = make_straggler(
             self.slowdowns,

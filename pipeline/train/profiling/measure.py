@@ -1,9 +1,10 @@
-"""The job of `heturun profile`: measure the blocks on every device, and the links between hosts.
+"""The job of `heturun profile`: measure the blocks on every device, and the links between devices.
 
 w0: cpu cpu gpu   w1: cpu    round 0: the CPUs of w0 and of w1    a host measures one kind of device at a time;
                              round 1: the GPU of w0               workers that share its cores do so concurrently
                              then:    the CPUs of w0              an all-reduce of gradients
                              then:    w0 ─► w1, w1 ─► w0          a message, answered by one byte
+                             then:    two GPUs of a host          the same, from one's memory to the other's
 """
 
 from __future__ import annotations
@@ -11,14 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import permutations
 from pathlib import Path
 from statistics import median
 from time import perf_counter
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
@@ -29,7 +28,6 @@ from pipeline.models.profile_file import (
     MAX_SPREAD,
     BlockCost,
     DeviceCosts,
-    LinkCost,
     Profile,
     ProfiledData,
     SharedCores,
@@ -61,19 +59,17 @@ from pipeline.train.checks.precision import warn_of_emulated_bfloat16
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, Task, microbatch_size
 from pipeline.train.profiling.device_survey import RankDevice, rank_device, with_gpu_indices
+from pipeline.train.profiling.link_costs import measure_links
 from pipeline.train.profiling.memory_model import device_memory
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
-LONG_S = 1.0  # no larger message is tried after one that takes this long
 REPEATS = 5
 BUCKETS = 8  # of the gradients whose all-reduce is timed
 PASSES = 5  # for a profile
 PROFILE_S = 20.0  # after this long, no further pass begins
 QUICK_PASSES = 3  # for a partition without a profile
 QUICK_S = 3.0
-RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
 
 
 def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
@@ -105,7 +101,7 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
     rate = None
     if concurrent_groups:
         rate = _allreduce_bandwidth(concurrent_groups, world, shared_memory=not settings.no_shared_memory)
-    links = _links([host for host, _ in places], world.rank)
+    links = measure_links(rank_devices, world)
     gathered = collectives.gather_to_zero(
         {"passes": list(map(device_values, local_passes)), "rate": rate, "links": list(map(link_values, links))}
     )
@@ -242,23 +238,6 @@ def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], sl
     return measuring
 
 
-def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequence[int] = SIZES) -> LinkCost:
-    """Measure the one-way time of each message size, from round trips that are answered by one byte.
-
-    The round trip of one byte is twice the latency, and the reply's latency is subtracted. Stops after the first size
-    that takes longer than `LONG_S`.
-    """
-    times: dict[int, float] = {}
-    for size in sizes:
-        round_trip(size)  # warms up
-        times[size] = median(round_trip(size) for _ in range(REPEATS))
-        if times[size] > LONG_S:
-            break
-    latency_s = times[sizes[0]] / 2
-    one_way_s = tuple(max(seconds - latency_s, latency_s) for seconds in times.values())
-    return LinkCost(source, target, tuple(times), one_way_s)
-
-
 def format_profile(profile: Profile) -> str:
     """Format a profile: the blocks on every device, and the latency and bandwidth of every link."""
     parts = []
@@ -271,7 +250,10 @@ def format_profile(profile: Profile) -> str:
             parts.append(f"concurrent workers differ in speed by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
     for link in profile.links:
         rate = link.sizes[-1] / link.seconds[-1]
-        parts.append(f"{link.source} -> {link.target}: {link.seconds[0] * 1e3:.3g} ms, {rate / 1e6:.4g} MB/s")
+        route = f"{link.source} -> {link.target}"
+        if link.source == link.target:
+            route = f"between the GPUs of {link.source}"
+        parts.append(f"{route}: {link.seconds[0] * 1e3:.3g} ms, {rate / 1e6:.4g} MB/s")
     return "\n".join(parts)
 
 
@@ -304,41 +286,3 @@ def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World, *, 
         rates.append((reducer.bytes_sent - sent_before) / (perf_counter() - start))
     reducer.close()
     return median(rates[1:])  # the first one warms up
-
-
-def _links(hosts: Sequence[str], rank: int) -> list[LinkCost]:
-    """Measure the links from this host, if this is its first rank; all ranks visit the links in the same order."""
-    first_rank = {host: hosts.index(host) for host in hosts}
-    links = []
-    for source, target in permutations(first_rank, 2):
-        if rank == first_rank[source]:
-            links.append(link_cost(source, target, partial(_round_trip, to=first_rank[target])))
-            dist.send(torch.tensor([0]), first_rank[target])  # ends its `_echo`
-        elif rank == first_rank[target]:
-            _echo(first_rank[source])
-    return links
-
-
-def _round_trip(size: int, *, to: int) -> float:
-    """Return the seconds for sending `size` bytes, announced beforehand, and receiving the reply."""
-    message = torch.zeros(size, dtype=torch.uint8)
-    reply = torch.zeros(1, dtype=torch.uint8)
-    dist.send(torch.tensor([size]), to)
-    dist.recv(reply, to)  # the receiver is ready
-    start = perf_counter()
-    dist.send(message, to)
-    dist.recv(reply, to)
-    return perf_counter() - start
-
-
-def _echo(source: int) -> None:
-    """Reply to the messages of `_round_trip` until a size of 0 is announced."""
-    size = torch.tensor([0])
-    reply = torch.zeros(1, dtype=torch.uint8)
-    dist.recv(size, source)
-    while int(size):
-        message = torch.empty(int(size), dtype=torch.uint8)
-        dist.send(reply, source)
-        dist.recv(message, source)
-        dist.send(reply, source)
-        dist.recv(size, source)

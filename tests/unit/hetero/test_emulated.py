@@ -265,7 +265,8 @@ def test_emulated_blocks_take_their_time_each(tmp_path: Path) -> None:
 
 def test_an_emulated_stage_lasts_as_long_as_its_blocks() -> None:
     clock = FakeClock()
-    forward = EmulatedDevice(DURATIONS_S, clock, blocks={0: 5, 3: 2}).wrap({Op.FORWARD: lambda action: None})
+    by_stage = {0: {Op.FORWARD: 5 * DURATIONS_S[Op.FORWARD]}, 3: {Op.FORWARD: 2 * DURATIONS_S[Op.FORWARD]}}
+    forward = EmulatedDevice(DURATIONS_S, clock, by_stage=by_stage).wrap({Op.FORWARD: lambda action: None})
     for stage, expected in ((0, 0.010), (3, 0.014)):
         forward[Op.FORWARD](Action(Op.FORWARD, 0, stage))
         assert clock.time_s == pytest.approx(expected)

@@ -42,7 +42,8 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.train.profiling import memory_check
-from pipeline.train.profiling.measure import combine_measurements, device_costs, link_cost, measure, rounds
+from pipeline.train.profiling.link_costs import link_cost
+from pipeline.train.profiling.measure import combine_measurements, device_costs, measure, rounds
 from pipeline.train.profiling.memory_model import MemoryModel, Sizes
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint

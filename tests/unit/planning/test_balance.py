@@ -29,6 +29,7 @@ from pipeline.models.profile_file import (
 )
 from pipeline.models.profiler import blocks_and_sizes, conditions_of, profile_blocks
 from pipeline.placement import AvailableDevice, Placement, grid, rcpu
+from pipeline.planning.problem import MIN_GAIN
 from pipeline.planning.search import best_partition
 from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.choices.partitioning import balanced_partition
@@ -58,20 +59,27 @@ def with_last(**values):
     st.integers(1, 3),
     st.integers(1, 2),
 )
-def test_the_slowest_stage_is_as_fast_as_in_any_partition(blocks, stages, replicas, accumulate):
+def test_the_slowest_stage_or_round_trip_is_about_as_fast_as_in_any_partition(blocks, stages, replicas, accumulate):
     costs = [BlockCost("b", each, 2 * each, sent * 40, size, update_s=step) for each, sent, size, step in blocks]
 
     def slowest(ends):
-        times = [blocks[end - 1][1] * 40 / 10 for end in ends[:-1]]
+        messages = [blocks[end - 1][1] * 40 / 10 for end in ends[:-1]]
+        passes = []
+        updates = []
         for start, end in pairwise((0, *ends)):
             forward, _, size, step = map(sum, zip(*blocks[start:end], strict=True))
-            times.append(3 * forward + (step + size * 2 * (replicas - 1) / replicas / 0.5) / accumulate)
-        return max(times)
+            passes.append(3 * forward)
+            updates.append((step + size * 2 * (replicas - 1) / replicas / 0.5) / accumulate)
+        trips = [
+            (updates[first] + sum(passes[first:stop]) + 2 * sum(messages[first : stop - 1])) / (stop - first)
+            for first, stop in combinations(range(stages + 1), 2)
+        ]
+        return max(messages + trips)
 
     words = f"--bandwidth 10 --accumulate {accumulate}"
     counts = costs_of(costs, grid(stages, replicas), words, cores=SharedCores(0.0, 0.5)).balanced()
     best = min(slowest((*cut, len(blocks))) for cut in combinations(range(1, len(blocks)), stages - 1))
-    assert slowest([sum(counts[: stage + 1]) for stage in range(stages)]) == pytest.approx(best)
+    assert slowest([sum(counts[: stage + 1]) for stage in range(stages)]) <= MIN_GAIN * best + 1e-6
 
 
 @pytest.mark.parametrize(

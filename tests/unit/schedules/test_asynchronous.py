@@ -59,6 +59,19 @@ def test_the_lagged_norm_costs_no_time(name, ordered):
         assert duration(name, replace(free, norm=True), 24) > duration(name, free, 24)
 
 
+@pytest.mark.parametrize("extra", [1, 2, 9])
+def test_extra_batches_in_flight_add_weight_versions_from_the_first_stage_on_and_never_deadlock(extra):
+    spec = PipelineSpec(stages=4, extra_in_flight=extra)
+    versions = [peak_versions(updates_of(SCHEDULES["pipedream"], spec, worker, range(20))) for worker in range(4)]
+    assert versions == {1: [5, 3, 2, 1], 2: [6, 4, 2, 1], 9: [7, 5, 3, 1]}[extra]
+    for more in ({"replicas": 2}, {"mixing": 1, "first_come": True}, {"accumulate": 2}):
+        ordered = replace(spec, ties=((0, 3), (1, 2)), ordered=True, norm=True, lagged_norm=True, **more)
+        for batches in (1, 5, 16):
+            validate(SCHEDULES["pipedream"], ordered, batches)
+    with pytest.raises(UserError, match=f"--extra-in-flight {extra} with --pipeline 1f1b"):
+        Settings(pipeline="1f1b", extra_in_flight=extra)
+
+
 @pytest.mark.parametrize("name", ["pipedream", "2bw", "deep"])
 def test_programs_with_a_lagged_norm_finish_when_sends_block(name):
     for workers in range(1, 7):

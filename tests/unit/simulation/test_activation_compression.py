@@ -72,7 +72,8 @@ def test_the_balanced_partition_cuts_at_a_large_output_only_if_that_is_compresse
     profile = Profile(Conditions("m", 8, "4", "cpu", "float32"), tuple(blocks))
 
     def balanced(compression, *hosts):
-        return layout_costs(options(WORDS, compression), on_hosts(*hosts), profile, ()).balanced()
+        settings = options(f"{WORDS} --extra-in-flight 1", compression)  # which hides most of the 5 s
+        return layout_costs(settings, on_hosts(*hosts), profile, ()).balanced()
 
     assert balanced("int8", "w0", "w1") == (2, 2)
     assert balanced(None, "w0", "w1") == balanced("int8", "w0", "w0") != (2, 2)

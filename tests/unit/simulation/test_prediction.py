@@ -132,7 +132,7 @@ def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     found = json.loads(capsys.readouterr().out)
     assert main(["trace", str(tmp_path)]) == 0
     said = capsys.readouterr().out
-    (bubble,) = (float(line.split()[-1].rstrip("%")) / 100 for line in said.splitlines() if line.startswith("bubble  "))
+    (bubble,) = (float(line.split()[-1].rstrip("%")) / 100 for line in said.splitlines() if line.startswith("idle  "))
     assert bubble == pytest.approx(found["makespan_bubble"], abs=0.02)
     assert re.search(r"pipeline 1 stage 0: compute ms per micro-batch +90.00\n", said) and "pipeline 1 as fast" in said
 
@@ -200,7 +200,7 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
     assert found["samples_per_s"] == pytest.approx(64 / (0.03 / 2 * 5), rel=0.03), "two stages, four micro-batches"
     assert main(["simulate", "--profile", str(profile), *command]) == 0
     text = capsys.readouterr().out
-    assert "bubble of the makespan 20." in text and "localhost:cpu3" in text
+    assert "idle in the makespan   20." in text and "localhost:cpu3" in text
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,169 @@
+"""Profiles of ResNet-50 and BERT-base on a GPU, by arithmetic, for `--emulate FILE` and `heturun simulate`.
+
+    python bench/gpu_profiles.py resnet50 resnet50.json
+    python bench/gpu_profiles.py resnet50 small.json --stretch 3 --shrink 256 --timings measured.json
+
+The GPU multiplies at 11 TFLOP/s in float32, as a V100 does, and a backward takes twice as long as its forward. Each
+value that a convolution puts out costs another 0.11 ns, for the normalisation and activation that follow it. The sizes
+are exact. A batch has 64 samples, and a host's GPUs are joined by 12 GB/s.
+
+To emulate many GPUs on few cores, --stretch makes everything slower by one factor: the blocks and the links. --shrink
+divides all sizes and the links' speeds by another. Neither changes the ratio of any two times.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from pipeline.models.profile_file import (  # noqa: E402
+    BlockCost,
+    Conditions,
+    LinkCost,
+    Profile,
+    ProfiledData,
+    TiedSize,
+    read_profile_file,
+    save_profile,
+)
+from pipeline.planning.device_types import resized  # noqa: E402
+
+BATCH = 64
+FLOPS = 11e12
+VALUE_S = 1.1e-10  # forward and backward
+MEMORY_BYTES_PER_S = 900e9
+FLOAT_BYTES = 4
+GPU_LINK_BYTES_PER_S = 12e9
+LATENCY_S = 5e-5
+LARGE_BYTES = 1 << 24
+HOSTS = ("w0", "w1")
+
+
+def block(name: str, *, products: float, outputs: int, parameters: int, values: int = 0, passes: int) -> BlockCost:
+    """Return a block's costs for a batch.
+
+    Args:
+        products, outputs, values: its multiply-adds, its outputs and those of its convolutions, per sample.
+        passes: how often the optimiser step reads or writes as many bytes as the parameters have.
+    """
+    seconds = BATCH * (3 * 2 * products / FLOPS + values * VALUE_S)
+    parameter_bytes = FLOAT_BYTES * parameters
+    update_s = passes * parameter_bytes / MEMORY_BYTES_PER_S
+    return BlockCost(
+        name, seconds / 3, 2 * seconds / 3, FLOAT_BYTES * BATCH * outputs, parameter_bytes, update_s=update_s
+    )
+
+
+def convolutions(name: str, layers: list[tuple[int, int, int, int]], *, outputs: int) -> BlockCost:
+    """Return the costs of convolutions with BatchNorm, each (channels in, channels out, kernel, side of its output)."""
+    products = 0
+    values = 0
+    parameters = 0
+    for channels_in, channels_out, kernel, side in layers:
+        weights = channels_in * channels_out * kernel**2
+        products += weights * side**2
+        values += channels_out * side**2
+        parameters += weights + 2 * channels_out
+    return block(name, products=products, outputs=outputs, parameters=parameters, values=values, passes=5)
+
+
+def resnet50() -> Profile:
+    """Return the profile of ResNet-50 on images of 224 pixels, with SGD."""
+    costs = [convolutions("stem", [(3, 64, 7, 112)], outputs=64 * 56**2)]
+    channels = 64
+    side = 56
+    for level, count in enumerate((3, 4, 6, 3)):
+        width = 64 << level
+        output_side = 56 >> level
+        for index in range(count):
+            layers = [(channels, width, 1, side), (width, width, 3, output_side), (width, 4 * width, 1, output_side)]
+            if index == 0:
+                layers.append((channels, 4 * width, 1, output_side))
+            channels = 4 * width
+            side = output_side
+            costs.append(convolutions(f"layer{level + 1}.{index}", layers, outputs=channels * side**2))
+    costs.append(block("head", products=channels * 1000, outputs=1000, parameters=(channels + 1) * 1000, passes=5))
+    return Profile(Conditions("resnet50", BATCH, "3x224x224", "cuda", "float32"), tuple(costs))
+
+
+def bert_base() -> Profile:
+    """Return the profile of BERT-base on 128 tokens, of which the head scores 20, with AdamW."""
+    tokens = 128
+    masked = 20
+    hidden = 768
+    vocabulary = 30522
+    outputs = tokens * hidden
+    table = vocabulary * hidden
+    costs = [
+        block("embeddings", products=0, outputs=outputs, parameters=table + 516 * hidden, values=outputs, passes=7)
+    ]
+    for index in range(12):
+        products = tokens * (12 * hidden**2 + 2 * tokens * hidden)
+        parameters = 12 * hidden**2 + 13 * hidden
+        costs.append(block(f"layer.{index}", products=products, outputs=outputs, parameters=parameters, passes=7))
+    products = masked * (hidden**2 + table) + hidden**2
+    parameters = 2 * hidden**2 + 6 * hidden + vocabulary
+    head = block("head", products=products, outputs=masked * vocabulary, parameters=parameters, passes=7)
+    costs.append(replace(head, parameter_bytes=head.parameter_bytes + FLOAT_BYTES * table))  # a copy, not updated here
+    tie = TiedSize("embeddings", "head", FLOAT_BYTES * table, "word_embeddings")
+    data = ProfiledData(("int64",), tied=(tie,))
+    return Profile(Conditions("bert-base", BATCH, str(tokens), "cuda", "float32"), tuple(costs), data=data)
+
+
+MODELS = {"resnet50": resnet50, "bert-base": bert_base}
+
+
+def read_timings(path: Path) -> Profile:
+    """Return a measured profile, scaled to the batch."""
+    profile = read_profile_file(path)
+    costs = resized(profile.costs, BATCH / profile.conditions.batch)
+    return Profile(replace(profile.conditions, batch=BATCH), costs, data=profile.data)
+
+
+def on_two_hosts(profile: Profile, *, gbit: float, stretch: float = 1.0, shrink: float = 1.0) -> Profile:
+    """Return the profile with the links of two hosts, stretched and shrunk."""
+    costs = tuple(
+        BlockCost(
+            cost.name,
+            stretch * cost.forward_s,
+            stretch * cost.backward_s,
+            round(cost.output_bytes / shrink),
+            round(cost.parameter_bytes / shrink),
+            update_s=stretch * cost.update_s,
+        )
+        for cost in profile.costs
+    )
+    links = []
+    for source, target in product(HOSTS, repeat=2):
+        bytes_per_s = GPU_LINK_BYTES_PER_S if source == target else gbit * 1e9 / 8
+        latency_s = stretch * LATENCY_S
+        large_s = latency_s + stretch * shrink * LARGE_BYTES / bytes_per_s
+        links.append(LinkCost(source, target, (1, LARGE_BYTES), (latency_s, large_s)))
+    data = profile.data
+    if data is not None and data.tied:
+        data = replace(data, tied=tuple(replace(tie, nbytes=round(tie.nbytes / shrink)) for tie in data.tied))
+    return Profile(profile.conditions, costs, links=tuple(links), data=data)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("out", type=Path)
+    parser.add_argument("--timings", type=Path, help="a profile that was measured on a GPU, in place of the arithmetic")
+    parser.add_argument("--gbit", type=float, default=100, help="the link between the hosts w0 and w1")
+    parser.add_argument("--stretch", type=float, default=1.0)
+    parser.add_argument("--shrink", type=float, default=1.0)
+    options = parser.parse_args()
+    profile = read_timings(options.timings) if options.timings else MODELS[options.model]()
+    options.out.parent.mkdir(parents=True, exist_ok=True)
+    save_profile(options.out, on_two_hosts(profile, gbit=options.gbit, stretch=options.stretch, shrink=options.shrink))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,157 @@
+"""Say at start-up which options the cost model predicts to make a run much faster. None of them is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError, attempt
+from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
+from pipeline.models.profiler import tied_size
+from pipeline.placement import Placement
+from pipeline.planning.balance import MAX_LOAD
+from pipeline.planning.device_types import resized
+from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.checks.precision import AMP_SPELLINGS, compute_dtype, lacks_bfloat16
+from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.train.choices.partitioning import balance, costs_of_ranks, measured_profile
+from pipeline.train.plan import RunPlan
+from pipeline.train.profiling.benchmark import benchmark
+from pipeline.train.profiling.memory_model import MemoryModel
+from pipeline.train.profiling.profile_cache import ProfileCache
+
+logger = get_logger(__name__)
+
+WORTH_SAYING = 1.2  # the least predicted speed-up
+LONG_RUN_UPDATES = 1000  # from here on, a few seconds of measuring are worth their time
+MAX_MIXED_SPEED = 2.0  # over float32; layers that are limited by memory gain no more from half the bytes
+Gains = dict[str, float]  # an option as it is typed -> its predicted speed-up
+
+
+def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
+    """Log one line if other options are predicted to be much faster. Only long runs on GPUs measure anything for it."""
+    settings = plan.settings
+    world = memory.world
+    is_long = plan.step_schedule is not None and plan.step_schedule.total_updates >= LONG_RUN_UPDATES
+    may_measure = world.device.type == "cuda" and is_long and settings.emulate is None
+    has_costs = settings.emulates_profile or profile.quick is not None or isinstance(attempt(profile.read), Profile)
+    if plan.unequal or not (has_costs or may_measure):
+        return
+    gains = attempt(lambda: _gains_of_run(plan, memory, profile, may_measure=may_measure))
+    if not isinstance(gains, UserError) and (line := describe_gains(gains)):  # training needs no costs
+        logger.info(line)
+
+
+def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache, *, may_measure: bool) -> Gains:
+    settings = plan.settings
+    world = memory.world
+    measured = measured_profile(settings, memory.task, world, profile)
+    if len(measured.costs) != sum(plan.counts):  # a profile of whole levels
+        return {}
+    with GENERATOR_LOCK:
+        tied = tied_size(profile.model)
+    best_counts = plan.counts
+    if not profile.tables:  # else the partition is the balanced one
+        _, best_counts = balance(settings, memory, profile=profile)
+
+    def fits(candidate: Settings) -> bool:
+        if settings.emulates_profile or memory.is_ample(candidate):
+            return True
+        return (memory.load(candidate, plan.counts) or 1.0) <= MAX_LOAD
+
+    return predicted_gains(
+        settings,
+        world.placement,
+        measured,
+        counts=plan.counts,
+        best_counts=best_counts,
+        tied=tied,
+        by_rank=costs_of_ranks(settings, measured, world, profile),
+        mixed=_mixed_precision(settings, memory) if may_measure else None,
+        fits=fits,
+    )
+
+
+def _mixed_precision(settings: Settings, memory: MemoryModel) -> tuple[str, float] | None:
+    """Return the option for mixed precision on this GPU and the speed of its matrix products, if the run has none."""
+    device = memory.world.device
+    with GENERATOR_LOCK:
+        if compute_dtype(memory.task.model.skeletons, settings.amp) is not torch.float32:
+            return None
+    name = "bf16"
+    dtype = torch.bfloat16
+    if lacks_bfloat16(device):
+        if settings.elastic:  # it refuses float16
+            return None
+        name = "fp16"
+        dtype = torch.float16
+    speed = benchmark(device, dtype) / benchmark(device, torch.float32)
+    return AMP_SPELLINGS[memory.world.amp_source].format(name), speed
+
+
+def predicted_gains(
+    settings: Settings,
+    placement: Placement,
+    profile: Profile,
+    *,
+    counts: Sequence[int],
+    best_counts: Sequence[int],
+    tied: Sequence[TiedSize],
+    by_rank: Sequence[DeviceCosts],
+    mixed: tuple[str, float] | None = None,
+    fits: Callable[[Settings], bool] = lambda candidate: True,
+) -> Gains:
+    """Return the speed-up of each option that the run could add, taken alone.
+
+    Args:
+        counts, best_counts: the run's partition, and the balanced one.
+        mixed: the option for mixed precision, and how many times as fast it multiplies matrices.
+        fits: whether the run's memory suffices under other settings.
+    """
+
+    def batch_s(candidate: Settings, partition: Sequence[int], devices: Sequence[DeviceCosts] = by_rank) -> float:
+        return layout_costs(candidate, placement, profile, tied, devices).batch_s(partition)
+
+    seconds = {}
+    if settings.synchroniser == "preduce" and not settings.overlap_sync:
+        overlapped = replace(settings, overlap_sync=True)
+        if fits(overlapped):
+            seconds["--overlap-sync"] = batch_s(overlapped, counts)
+    seconds[f"--partition {','.join(map(str, best_counts))}"] = batch_s(settings, best_counts)
+    if settings.pipeline == "pipedream" and not settings.extra_in_flight and len(counts) > 1:
+        deeper = replace(settings, extra_in_flight=len(counts) - 1)
+        if fits(deeper):
+            seconds[f"--extra-in-flight {deeper.extra_in_flight}"] = batch_s(deeper, counts)
+    if mixed is not None:
+        option, speed = mixed
+        in_half = {device: _in_half_precision(device, min(speed, MAX_MIXED_SPEED)) for device in set(by_rank)}
+        seconds[option] = batch_s(settings, counts, [in_half[device] for device in by_rank])
+    current_s = batch_s(settings, counts)
+    return {option: current_s / candidate_s for option, candidate_s in seconds.items() if candidate_s > 0}
+
+
+def _in_half_precision(device: DeviceCosts, speed: float) -> DeviceCosts:
+    """Return the costs with activations of half the size, and passes that are `speed` times as fast."""
+    halved = resized(device.costs, 0.5)
+    costs = tuple(
+        replace(half, forward_s=full.forward_s / speed, backward_s=full.backward_s / speed)
+        for half, full in zip(halved, device.costs, strict=True)
+    )
+    return replace(device, costs=costs)
+
+
+def describe_gains(gains: Gains) -> str:
+    """Return the line that names the options which are worth it, the best first; "" if none is.
+
+    >>> describe_gains({"--amp bf16": 1.1, "--overlap-sync": 1.84})
+    'this run is predicted to be faster with --overlap-sync (1.8 times)'
+    """
+    options = sorted(gains, key=gains.__getitem__, reverse=True)
+    parts = [f"{option} ({gains[option]:.1f} times)" for option in options if gains[option] > WORTH_SAYING]
+    if not parts:
+        return ""
+    return f"this run is predicted to be faster with {' or '.join(parts)}"

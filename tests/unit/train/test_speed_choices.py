@@ -1,0 +1,84 @@
+"""The default partition on GPUs, and the line at start-up that names faster options."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+import torch
+
+from bench.gpu_profiles import on_two_hosts, resnet50
+from pipeline.analysis.simulate import settings_of
+from pipeline.analysis.stage_costs import profiled_costs
+from pipeline.placement import grid, load_placement
+from pipeline.train.choices import partitioning
+from pipeline.train.choices.speed_advice import describe_gains, predicted_gains
+from pipeline.train.profiling.memory_model import MemoryModel
+from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.zoo import make_model
+from tests.conftest import ROOT
+from tests.helpers.tiny_task import tiny_task
+from tests.unit.planning.test_balance import world_of
+
+LAYOUT = load_placement("pipe_4_4", directory=ROOT)
+PROFILE = on_two_hosts(resnet50(), gbit=10)
+REFERENCE = (5, 4, 4, 5)
+BALANCED = (3, 4, 5, 6)
+README = "--preduce --overlap-sync --extra-in-flight 2"
+
+
+def settings_with(flags):
+    return settings_of(ROOT / "train_resnet.py", f"--model resnet50 --dataset imagenet --batch-size 64 {flags}".split())
+
+
+@pytest.fixture(scope="module")
+def task():
+    return replace(tiny_task(), model=make_model("resnet50", num_classes=1000, stem="imagenet", image_size=224))
+
+
+@pytest.mark.parametrize(
+    ("device", "flags", "stored", "counts"),
+    [
+        ("cpu", "", None, REFERENCE),
+        ("cuda", "", None, BALANCED),
+        ("cuda", "--partition reference", None, REFERENCE),
+        ("cuda", "--resume old", REFERENCE, REFERENCE),
+        ("cpu", "--resume old", BALANCED, BALANCED),
+    ],
+)
+def test_gpus_measure_their_partition_unless_it_is_given_or_resumed(task, device, flags, stored, counts):
+    settings = settings_with(f"{README} {flags}")
+    world = world_of(grid(4, 1))
+    profile = ProfileCache(settings, task, world.device)
+    profile.quick = PROFILE
+    memory = MemoryModel(task, world)
+    world.device = torch.device(device)
+    with (
+        mock.patch.object(memory, "is_ample", return_value=True),
+        mock.patch.object(partitioning, "checkpoint_partition", return_value=(stored, settings.to_values())),
+    ):
+        assert partitioning.choose_partitions(settings, task, world, profile=profile, memory=memory) == (counts,)
+
+
+def test_simulate_takes_the_default_partition_of_the_profiled_device():
+    on_cpus = replace(PROFILE, conditions=replace(PROFILE.conditions, device="cpu"))
+    assert profiled_costs(settings_with(README), LAYOUT, PROFILE).counts == BALANCED
+    assert profiled_costs(settings_with(README), LAYOUT, on_cpus).counts == REFERENCE
+
+
+def advice(flags, counts, **more):
+    by_rank = [PROFILE.all_devices[0]] * LAYOUT.size
+    gains = predicted_gains(
+        settings_with(flags), LAYOUT, PROFILE, counts=counts, best_counts=BALANCED, tied=(), by_rank=by_rank, **more
+    )
+    return describe_gains(gains)
+
+
+def test_start_up_names_the_options_that_gain_over_a_fifth():
+    assert advice(README, BALANCED) == ""
+    assert advice(README, BALANCED, mixed=("--amp bf16", 1.1)) == ""
+    assert advice(README, BALANCED, mixed=("--amp bf16", 8.0)).endswith("faster with --amp bf16 (2.0 times)")
+    assert advice(README, REFERENCE).endswith("faster with --partition 3,4,5,6 (1.4 times)")
+    assert "faster with --overlap-sync (" in advice("--preduce", BALANCED)
+    assert advice("--preduce", BALANCED, fits=lambda settings: False) == ""
