@@ -55,6 +55,7 @@ class PipeDream(Experiment):
 
     flags = "--pipeline pipedream"
     network = ResidualNetwork
+    staleness_per_stage = 1
 
     @override
     def reference(self) -> Outcome:
@@ -64,7 +65,7 @@ class PipeDream(Experiment):
             versions.append(copy.deepcopy(model))
             stale_model = copy.deepcopy(model)
             for index in range(len(model.layers)):
-                delay = self.num_stages - 1 - index // LAYERS_PER_STAGE
+                delay = self.staleness_per_stage * (self.num_stages - 1 - index // LAYERS_PER_STAGE)
                 stale_model.layers[index] = versions[max(step - delay, 0)].layers[index]
             loss = stale_model(batch["inputs"].to(self.device), batch["labels"].to(self.device))["loss"]
             gradients = torch.autograd.grad(loss, list(stale_model.parameters()))

@@ -56,6 +56,10 @@ class Experiment(ABC):
     def run(self) -> Outcome:
         """Train with heturun. All ranks call it, and the outcome of rank 0 counts."""
 
+    def measure(self) -> str:
+        """Return a line on speed for the report, or "". All ranks call it after `run`, and that of rank 0 counts."""
+        return ""
+
 
 def fit_with_sgd(model: nn.Module, rows: Sequence[Any], **options: Any) -> Result:
     """Train with plain SGD for one epoch, on the rows in their order."""

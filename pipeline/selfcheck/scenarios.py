@@ -63,6 +63,8 @@ SCENARIOS = {
         spreads_over="both",
     ),
     "pipedream": Scenario(entry_point="pipeline.selfcheck.asynchronous:PipeDream", help="PipeDream's stale weights"),
+    "overlap": Scenario(entry_point="pipeline.selfcheck.overlap:Overlap", help="PipeDream with --extra-in-flight"),
+    "resnet": Scenario(entry_point="pipeline.selfcheck.images:ResNet", help="fit: ResNet, loader processes"),
     "1f1b": Scenario(entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: 1F1B"),
     "allreduce": Scenario(
         entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: all-reduce", spreads_over="replicas"

@@ -89,13 +89,14 @@ class CheckWorker:
         if not self._wait_for_all(f"{name} begins", layout.size, agrees=is_ready):
             return
         actual = experiment.run()
+        measurement = experiment.measure()
         if self._device.type == "cuda":
             peak_bytes = torch.cuda.max_memory_allocated(self._device)
             _report(gpu=str(self._place), peak_bytes=peak_bytes, other_contexts=_other_contexts(self._device))
         self._wait_for_all(f"{name} ends", layout.size)  # so that no rank's error is charged to the next scenario
         if expected is not None:
             difference, tensor_name = largest_difference(actual, expected)
-            _report(scenario=name, difference=difference, tensor=tensor_name)
+            _report(scenario=name, difference=difference, tensor=tensor_name, measurement=measurement)
         self._wait_for_all(f"{name} is reported", layout.size)
 
     def _set_job(self, layout: Placement, flags: str) -> None:

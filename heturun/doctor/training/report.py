@@ -32,6 +32,7 @@ class Report:
         self._counts = Counter[str]()
         self._peak_bytes = Counter[str]()  # by GPU
         self._other_contexts: dict[str, list[int] | None] = {}  # by GPU
+        self._measurements: list[str] = []
         self._warnings: list[str] = []
         self._output: list[str] = []  # of the workers, since the last verdict
         self._excerpts: list[str] = []
@@ -88,6 +89,8 @@ class Report:
             error = message["reference_error"]
             self.add_scenario(FAILED, name, f"it fails without heturun too: {missing_compiler(error) or error}")
             return
+        if message.get("measurement"):
+            self._measurements.append(message["measurement"])
         layout = scenario.layout(self._devices)
         difference = message["difference"]
         detail = f"{layout.num_stages}x{layout.num_pipelines}, off by {difference:.1e} (limit {scenario.tolerance:g})"
@@ -101,7 +104,7 @@ class Report:
 
     def finish(self, seconds: float) -> None:
         """Print what follows the verdicts."""
-        lines = []
+        lines = list(self._measurements)
         for gpu, peak_bytes in sorted(self._peak_bytes.items()):
             contexts = self._other_contexts[gpu]
             others = "unknown" if contexts is None else ", ".join(map(str, contexts))
