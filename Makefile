@@ -17,7 +17,7 @@
 # make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
 #                   100,000 interleavings of HetPipe against its staleness bound; then compare 200 random training
 #                   jobs with plain PyTorch or the stock Trainer (20 minutes on two cores). SEEDS=200-999 draws others
-# make compare      compare synchronisers on this machine; writes out/compare/index.html (several minutes)
+# make compare      compare synchronisers for ResNet-50 on 16 emulated GPUs; writes out/compare/index.html
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
 # make bench        run the main benchmarks (docs/benchmarks.md has all commands)
@@ -141,17 +141,20 @@ search: env
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
 
-# Throughput is measured on emulated devices, so that four replicas fit on two cores; losses come from real training.
+# ResNet-50 on 16 emulated GPUs. They are 3 times slower than real ones, so that two cores keep up; a stall of 0.3 s
+# therefore stands for --hetero 0.1. A step of data parallelism has four times the samples, so it needs fewer.
+COMPARE = heturun compare -w 16 --launcher threads --hetero 0 --hetero slow:pipeline=3,stage=0,factor=3 --hetero 0.3
+COMPARED = python3 train_resnet.py --emulate out/compare/gpu.json --batch-size 64 --epochs 1 --momentum 0.5 --no-plots
 compare: env
-	heturun compare -w 4 --launcher threads --run allreduce --run preduce --run preduce:overlap-sync --run adpsgd \
-	    --run hetpipe:staleness=1 --run ef_sgd:compressor=sign --hetero 0 --hetero slow:pipeline=3,factor=5 \
-	    --warmup 5 --steps 30 --out out/compare/speeds \
-	    -- python3 train_resnet.py --placement 1x4 --pipeline dp --batch-size 8 --emulate 20,40
-	heturun compare -w 4 --launcher threads --run allreduce --run preduce:overlap-sync --run adpsgd \
-	    --hetero slow:pipeline=3,factor=5 --warmup 10 --steps 150 --out out/compare/losses \
-	    -- python3 train_resnet.py --placement 1x4 --pipeline dp --batch-size 32 --model examples/small.py:net \
-	    --dataset digits --learning-rate 0.02 --lr-schedule constant --validate-every 100
-	heturun report out/compare/speeds out/compare/losses --out out/compare
+	python3 bench/gpu_profiles.py resnet50 out/compare/gpu.json --stretch 3 --shrink 256
+	$(COMPARE) --run 'data parallelism, all-reduce: --sync allreduce' \
+	    --run 'data parallelism, partial reduce: --preduce --overlap-sync' \
+	    --warmup 2 --steps 10 --out out/compare/replicas -- $(COMPARED) --placement 1x16 --pipeline dp
+	$(COMPARE) --run 'pipelines, all-reduce: --extra-in-flight 2' --run 'pipelines, HetPipe: --pipeline hetpipe' \
+	    --run 'pipelines, AD-PSGD: --adpsgd --extra-in-flight 2' \
+	    --run 'pipelines, partial reduce: --preduce --overlap-sync --extra-in-flight 2' \
+	    --warmup 6 --steps 24 --out out/compare/pipelines -- $(COMPARED) --placement 4x4
+	heturun report out/compare/replicas out/compare/pipelines --out out/compare
 
 references: env
 	python3 examples/references/run_references.py $(if $(DATA),--data "$(DATA)") $(REFERENCES)

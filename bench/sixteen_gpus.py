@@ -1,0 +1,228 @@
+"""The main job on 16 emulated GPUs of two hosts: its share of the limit, and the error of `heturun simulate`.
+
+    python bench/sixteen_gpus.py                          about five minutes; needs root and Linux
+    python bench/sixteen_gpus.py --only readme --gbit 10 --timings resnet50.json
+    python bench/sixteen_gpus.py --simulate-only          seconds, anywhere
+
+The 16 workers are processes in two network namespaces, whose link `tc` limits. They run config/w0_w1.yml's layout with
+the real schedule, transports, coordinator, averaging and encryption. Only the computation is a sleep
+(`--emulate FILE`), with the times of bench/gpu_profiles.py, or for ResNet-50 those of --timings.
+
+So that two cores are not the bottleneck, --stretch slows the blocks, all links and the path through the host down by
+one factor. --shrink divides the weights, the activations and those speeds by another; `--shrink 1 --stretch 100` sends
+every byte. Results are scaled back. The simulation is of the job at its real size and speed.
+
+    samples/s     while the pipelines are full
+    limit         the speed of 16 GPUs that never communicate
+    round         updates from one average to the next, on the stage with the rarest ones
+    error         simulated / measured samples per second - 1; the status is 1 if one exceeds 10 %
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from bench.gpu_profiles import BATCH, MODELS, on_two_hosts, read_timings  # noqa: E402
+from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
+from pipeline.core.trace import kind  # noqa: E402
+from pipeline.models.profile_file import Profile, save_profile  # noqa: E402
+from pipeline.placement import load_placement  # noqa: E402
+from pipeline.report.recording import read_recordings  # noqa: E402
+from pipeline.report.summary import RankReport  # noqa: E402
+from tests.helpers.forking import plugin, proxy  # noqa: E402
+from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
+
+GPUS = 16
+MAX_ERROR = 0.1
+SIMULATED_STEPS = 400  # so that filling and draining the pipelines is negligible
+START_S = 120
+WORKER = ROOT / "bench" / "sixteen_gpus_worker.py"
+PLAIN = "--pipeline pipedream --preduce"
+FAST = f"{PLAIN} --overlap-sync"
+README = f"{FAST} --extra-in-flight 2 --momentum 0.5"
+
+
+class Case(NamedTuple):
+    """A job; `steps` are the updates per pipeline of its measured run."""
+
+    name: str
+    model: str
+    layout: str
+    flags: str
+    steps: int
+
+
+CASES = (
+    Case("readme", "resnet50", "pipe_4_4", README, 30),
+    Case("readme, slow GPU", "resnet50", "pipe_4_4", f"{README} --hetero slow:pipeline=3,stage=1,factor=3", 30),
+    Case("plain", "resnet50", "pipe_4_4", PLAIN, 18),
+    Case("all-reduce", "resnet50", "pipe_16_1", "--pipeline dp", 6),
+    Case("all-reduce, slow GPU", "resnet50", "pipe_16_1", "--pipeline dp --hetero slow:pipeline=3,factor=3", 4),
+    Case("bert", "bert-base", "pipe_4_4", FAST, 10),
+)
+
+
+class Speed(NamedTuple):
+    """A job's throughput, and the most updates that a worker makes per average; 0 if it averages no weights."""
+
+    samples_per_s: float
+    updates_per_round: float
+
+
+def arguments(case: Case, profile: Path, steps: int) -> list[str]:
+    common = f"--batch-size {BATCH} --epochs 1 --max-steps {steps} {case.flags}"
+    return ["--emulate", str(profile), "--placement", f"{ROOT / 'device_list.py'}:{case.layout}", *common.split()]
+
+
+def simulated(case: Case, profile: Profile, directory: Path) -> Speed:
+    path = directory / "full.json"
+    save_profile(path, profile)
+    settings = settings_of(ROOT / "train_resnet.py", arguments(case, path, SIMULATED_STEPS))
+    prediction = predict(settings, load_placement(case.layout, directory=ROOT), profile=None)
+    return Speed(prediction.samples_per_s, max(worker.updates_per_round or 0.0 for worker in prediction.workers))
+
+
+class Cluster:
+    """The two hosts, each with a server that forks the workers, which then need not import torch one by one."""
+
+    def __init__(self, net: TwoHosts) -> None:
+        self._net = net
+        self._environment = {
+            "PATH": os.environ["PATH"],
+            "HOME": os.path.expanduser("~root"),
+            "LANG": "C.UTF-8",
+            "LC_CTYPE": "C.UTF-8",  # else Python sets it under ssh, and a server forks only for its own environment
+            "OMP_NUM_THREADS": "1",
+            "PYTHONPATH": str(ROOT),
+        }
+
+    def _on(self, host: str, argv: Sequence[str]) -> list[str]:
+        """Return a command that runs in the namespaces of a host's ssh server."""
+        sshd = self._net.sshds[NAMES.index(host)]
+        return ["nsenter", "--target", str(sshd.pid), "--net", "--mount", "--uts", f"--wd={ROOT}", *argv]
+
+    @contextmanager
+    def fork_servers(self) -> Iterator[None]:
+        address = self._net.local / "fork" / "0.socket"
+        argv = [sys.executable, "-m", "tests.helpers.forking.server", str(address), str(os.getpid())]
+        argv += ["torch", "torch._dynamo", "torch.utils.tensorboard", "bench.sixteen_gpus_worker"]
+        environment = {**self._environment, "PADDING": " " * 65536}
+        directories = [self._net.private(host) / "fork" for host in NAMES]
+        with ExitStack() as servers:
+            for host, directory in zip(NAMES, directories, strict=True):
+                directory.mkdir()
+                for number in range(1, proxy.SERVERS):
+                    (directory / f"{number}.socket").symlink_to(address.name)
+                server = servers.enter_context(subprocess.Popen(self._on(host, argv), env=environment))
+                servers.callback(server.kill)
+            deadline = time.monotonic() + START_S
+            while time.monotonic() < deadline and not all((path / address.name).exists() for path in directories):
+                time.sleep(0.1)
+            yield
+
+    def measured(
+        self, case: Case, profile: Profile, directory: Path, *, gbit: float, stretch: float, shrink: float
+    ) -> Speed:
+        """Run a case, and return its speed as it would be without `stretch`."""
+        path = directory / "stretched.json"
+        save_profile(path, on_two_hosts(profile, gbit=gbit, stretch=stretch, shrink=shrink))
+        for host in NAMES:
+            self._net.limit(host, f"{round(gbit * 1e6 / stretch / shrink)}kbit")
+        launcher = [sys.executable, "-m", "heturun", "-c", "config/w0_w1.yml", "-i", str(self._net.key)]
+        launcher += ["--launcher", "ssh", "--env", f"BENCH_STRETCH={stretch}", "--env", f"BENCH_SHRINK={shrink}"]
+        outputs = ["--trace", str(directory / "trace"), "--out", str(directory), "--runs", str(directory / "runs")]
+        script = [sys.executable, str(WORKER), *arguments(case, path, case.steps), "--no-plots", *outputs]
+        environment = {
+            **self._environment,
+            "PYTHONPATH": os.pathsep.join([str(ROOT), str(plugin.SITE)]),
+            plugin.ENABLED: str(self._net.local / "fork"),
+        }
+        job = subprocess.run(
+            self._on(NAMES[0], [*launcher, *script]),
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=START_S + 2 * stretch * case.steps,
+        )
+        if job.returncode:
+            raise SystemExit(f"{case.name} ended with status {job.returncode}:\n{job.stdout[-4000:]}")
+        reports = [recording.report for recording in read_recordings(directory / "trace")]
+        samples_per_s = sum(steady_updates_per_s(report) * BATCH for report in reports if report.stage == 0)
+        return Speed(stretch * samples_per_s, max(map(updates_per_round, reports)))
+
+
+def steady_updates_per_s(report: RankReport) -> float:
+    """Return a first stage's rate from its first update to the one after its last forward, when the drain begins."""
+    last_forward = max(span.start for span in report.spans if kind(span.action) == "F")
+    ends = [span.end for span in report.spans if kind(span.action) == "U"]
+    steady = ends[: 1 + sum(end <= last_forward for end in ends)]
+    return (len(steady) - 1) / (steady[-1] - steady[0])
+
+
+def updates_per_round(report: RankReport) -> float:
+    groups = {name: count for name, count in (report.mixing or {}).items() if name.startswith("groups_of_")}
+    rounds = sum(groups.values()) - groups.get("groups_of_1", 0)
+    return report.samples / BATCH / rounds if rounds else 0.0
+
+
+def cells(speed: Speed, profile: Profile) -> str:
+    limit = GPUS * BATCH / sum(cost.forward_s + cost.backward_s for cost in profile.costs)
+    round_text = f"{speed.updates_per_round:.1f}" if speed.updates_per_round else ""
+    return f"{speed.samples_per_s:.0f} | {speed.samples_per_s / limit:.1%} | {round_text}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", action="append", choices=[case.name for case in CASES], help="repeatable")
+    parser.add_argument("--gbit", type=float, action="append", help="the hosts' link; repeatable (default: 10, 100)")
+    parser.add_argument("--timings", type=Path, help="a profile of ResNet-50 that was measured on a GPU")
+    parser.add_argument("--stretch", type=float, default=5.0)
+    parser.add_argument("--shrink", type=float, default=64.0)
+    parser.add_argument("--simulate-only", action="store_true")
+    options = parser.parse_args()
+    if not options.simulate_only and (reason := why_not()):
+        sys.exit(f"{reason}; --simulate-only needs no hosts")
+    profiles = {name: make() for name, make in MODELS.items()}
+    if options.timings:
+        profiles["resnet50"] = read_timings(options.timings)
+    cases = [case for case in CASES if not options.only or case.name in options.only]
+
+    errors = []
+    with ExitStack() as stack:
+        cluster = None
+        if not options.simulate_only:
+            cluster = Cluster(stack.enter_context(two_hosts(private=True)))
+            stack.enter_context(cluster.fork_servers())
+        print("| job | Gbit/s | simulated samples/s | of the limit | round | measured | of the limit | round | error |")
+        print("|---" + "|---:" * 8 + "|")
+        for case in cases:
+            profile = profiles[case.model]
+            for gbit in options.gbit or (10, 100):
+                directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                prediction = simulated(case, on_two_hosts(profile, gbit=gbit), directory)
+                row = f"| {case.name} | {gbit:g} | {cells(prediction, profile)} |"
+                if cluster is not None:
+                    scale = {"stretch": options.stretch, "shrink": options.shrink}
+                    speed = cluster.measured(case, profile, directory, gbit=gbit, **scale)
+                    errors.append(prediction.samples_per_s / speed.samples_per_s - 1)
+                    row += f" {cells(speed, profile)} | {errors[-1]:+.1%} |"
+                print(row, flush=True)
+    if any(abs(error) > MAX_ERROR for error in errors):
+        sys.exit(f"heturun simulate is off by more than {MAX_ERROR:.0%}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,69 @@
+"""The training script of bench/sixteen_gpus.py: train_resnet.py under --emulate, with a slower path through the host.
+
+The benchmark stretches times and shrinks sizes, so copying, summing and encrypting would cost next to nothing. Here an
+average therefore lasts at least as long as that work takes at the measured rates, stretched like everything else.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from heturun import run_recipe  # noqa: E402
+from pipeline.cli import parse_resnet  # noqa: E402
+from pipeline.core.host_path import MEASURED_HOST_PATH  # noqa: E402
+from pipeline.placement import Placement  # noqa: E402
+from pipeline.replicas.p2p.slices import count_slices  # noqa: E402
+from pipeline.replicas.shm.carrier import SharedMemoryCarrier  # noqa: E402
+from pipeline.replicas.sync_driver import CommContext  # noqa: E402
+from train_resnet import classification, images  # noqa: E402
+
+
+def slow_down_averages(hosts: Sequence[str], *, stretch: float, shrink: float) -> None:
+    """Add the path through the host to both ways of averaging; `hosts` has each pipeline's."""
+
+    def timed(average: Callable[[], Any], x: Tensor, members: Sequence[int]) -> Any:
+        began = time.perf_counter()
+        mean = average()
+        link_s = time.perf_counter() - began
+        nbytes = shrink * x.nbytes
+        by_host = Counter(hosts[member] for member in members)
+        sent_bytes = nbytes * (len(by_host) - 1)
+        path_s = stretch * MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=min(by_host.values()))
+        # At full size, the path works on one slice while the link carries another.
+        time.sleep(max(0.0, path_s - link_s) + min(path_s, link_s) / count_slices(nbytes))
+        return mean
+
+    average = CommContext.average
+    average_in_place = SharedMemoryCarrier.average_in_place
+
+    def slow_average(context: CommContext, group: Any, x: Tensor, part: int = 0) -> Any:
+        return timed(lambda: average(context, group, x, part), x, group.members)
+
+    def slow_in_place(carrier: SharedMemoryCarrier, x: Tensor, members: Sequence[int], *more: Any, **named: Any) -> Any:
+        return timed(lambda: average_in_place(carrier, x, members, *more, **named), x, members)
+
+    CommContext.average = slow_average  # type: ignore[method-assign, assignment]
+    SharedMemoryCarrier.average_in_place = slow_in_place  # type: ignore[method-assign, assignment]
+
+
+def main() -> None:
+    settings = parse_resnet(sys.argv[1:])
+    placement = Placement.from_json(os.environ["HETURUN_PLACEMENT"])
+    hosts = [devices[0].host for devices in placement.pipelines]
+    slow_down_averages(hosts, stretch=float(os.environ["BENCH_STRETCH"]), shrink=float(os.environ["BENCH_SHRINK"]))
+    run_recipe(settings, images, classification, directory=ROOT)
+
+
+if __name__ == "__main__":
+    main()
