@@ -1,4 +1,4 @@
-"""Lend this machine to a job that runs with --replan --listen. COMMAND runs here, in this directory and environment."""
+"""Lend this machine to a job that has --invite or --listen. COMMAND runs here, in this directory and environment."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -18,11 +19,15 @@ from heturun.commands.parser import add_trainer_option, subcommand_parser, worke
 from heturun.commands.run import working_directory
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.hosts import num_gpus
-from heturun.launch.process_plan import common_environment
+from heturun.launch.process_plan import common_environment, shown
 from heturun.launch.script_options import ScriptOptions, with_early_import, without_layout_flags
+from heturun.launch.supervisor.attempts import private_folder
+from heturun.launch.supervisor.status_server import serve_status
 from heturun.replan.host.assignment import HostConfig
+from heturun.replan.host.exports import check_target
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
+from heturun.replan.invitation import read_address
 from pipeline.cluster.channel import split_address
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
@@ -30,8 +35,10 @@ from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.errors import UserError
 
-USAGE = "heturun join HOST:PORT --key-file FILE [options] -- COMMAND..."
-EPILOG = """example:
+USAGE = "heturun join (INVITATION | HOST:PORT --key-file FILE) [options] -- COMMAND..."
+EPILOG = """examples:
+  heturun -w 1 --invite job.invite --trainer python3 sft.py                        on one PC
+  heturun join job.invite --export tuned --trainer -- python3 sft.py               on another, with a copy of the file
   heturun -w 2 --replan --listen 7000 --key-file job.key python3 train.py          on w0
   heturun join w0:7000 --key-file job.key -- python3 train.py --data /mnt/data     on any host with a copy of the key
 
@@ -46,8 +53,9 @@ def parser() -> Parser:
     """Return the parser for the arguments before `--`."""
     result = subcommand_parser("join", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = result.add_argument
-    add("launcher", metavar="HOST:PORT", help="the launcher's host, and the port of its --listen")
-    add("--key-file", type=Path, required=True, metavar="FILE", help="a copy of the launcher's key file")
+    add("launcher", metavar="INVITATION", help="a copy of the launcher's --invite file, or HOST:PORT of its --listen")
+    add("--key-file", type=Path, metavar="FILE", help="with HOST:PORT: a copy of the launcher's key file")
+    add("--export", type=Path, metavar="DIR", help="receive the trained weights in DIR when the job finishes")
     add("-w", "--workers", type=int, metavar="N", help="workers to offer (default: one per GPU, or one on the CPU)")
     add("--interface", metavar="NAME", help="where the other hosts reach this one (default: where the launcher does)")
     add(
@@ -66,16 +74,58 @@ def main(argv: Sequence[str]) -> int:
     (options, unknown) = parser().parse_known_args(argv[:at])
     command = argv[at + 1 :]
     _check(options, unknown, command)
-    key = read_key(options.key_file, remedy="copy the launcher's --key-file to this host")
-    dialling = ServiceOptions(launcher=options.launcher)
+    address, key = _address_and_key(options)
+    config = _config(options, command)
+    dialling = ServiceOptions(launcher=address)
     if options.wait_for_launcher is not None:
         dialling = replace(dialling, wait_s=options.wait_for_launcher, waits_for_name=True)
-    service = HostService(_config(options, command), dialling, key, _note)
+    if options.export is not None:
+        check_target(options.export)
+        dialling = replace(dialling, export=str(options.export.absolute()))
+    service = HostService(config, dialling, key, _note)
     service.handle_signals()
-    end = service.run()
-    kept = f"; its snapshots stay in {service.directory}" if service.directory.is_dir() else ""
-    _note(f"{end.text}{kept}")
-    return end.status
+    with private_folder() as folder:
+        serve_status(folder, command, partial(service.status.view, shown(command)))
+        end = service.run()
+    text = end.text
+    status = end.status
+    if options.export is not None and service.export_problem is None:
+        text += f"; the trained weights are in {options.export}"
+    elif options.export is not None and end.finished:
+        text += f", but {options.export} has received no weights: {service.export_problem}"
+        status = 1
+    if service.directory.is_dir():
+        text += f"; its snapshots stay in {service.directory}"
+    _note(text)
+    return status
+
+
+def _address_and_key(options: Namespace) -> tuple[str, bytes]:
+    """Return where the launcher is, and the job's key; raise `UserError` unless the options give both."""
+    if options.key_file is not None:
+        _check_address(options.launcher, "with the port of the launcher's --listen, as in w0:7000")
+        return options.launcher, read_key(options.key_file, remedy="copy the launcher's --key-file to this host")
+    path = Path(options.launcher)
+    if not os.path.lexists(path) and options.launcher.rpartition(":")[2].isdigit():
+        raise UserError(
+            f"{options.launcher} needs --key-file FILE, a copy of the launcher's; or give its --invite file"
+        )
+    remedy = "copy the launcher's --invite file to this host"
+    endpoint = read_address(path, option="invitation", remedy=remedy)
+    if endpoint is None:
+        raise UserError(f"invitation {path}: expected heturun-invite/HOST:PORT/KEY, with a key of 64 digits; {remedy}")
+    _check_address(endpoint.address, f"in {path}; {remedy}")
+    return endpoint.address, read_key(path, remedy=remedy, option="invitation")
+
+
+def _check_address(address: str, remedy: str) -> None:
+    try:
+        host, port = split_address(address)
+        host.encode("idna")
+    except ValueError:
+        port = 0
+    if not 0 < port < 65536:
+        raise UserError(f"{address}: expected HOST:PORT, {remedy}")
 
 
 def _note(line: str) -> None:
@@ -90,15 +140,6 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
     if unknown or not command:
         found = f"unexpected argument {unknown[0]}" if unknown else "nothing to run"
         raise UserError(f"{found}; put the command after --, e.g. -- python3 train_resnet.py")
-    try:
-        host, port = split_address(options.launcher)
-        host.encode("idna")
-    except ValueError:
-        port = 0
-    if not 0 < port < 65536:
-        raise UserError(
-            f"{options.launcher}: expected HOST:PORT, with the port of the launcher's --listen, as in w0:7000"
-        )
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)

@@ -62,7 +62,13 @@ def parser() -> Parser:
     )
     add = result.add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the command to run, with its own options")
-    add("-w", "--workers", type=int, metavar="N", help="run N workers on this machine")
+    add(
+        "-w",
+        "--workers",
+        type=int,
+        metavar="N",
+        help="run N workers on this machine; 0 if only hosts that join are to train",
+    )
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
     add_trainer_option(result)
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
@@ -109,6 +115,17 @@ def parser() -> Parser:
 
 def _add_replan_options(parser: Parser) -> None:
     add = parser.add_argument_group("changing hosts").add_argument
+    add(
+        "--invite",
+        type=Path,
+        metavar="FILE",
+        help="write what hosts join with to FILE; implies --replan, --listen, --relay and a key",
+    )
+    add(
+        "--public-address",
+        metavar="HOST[:PORT]",
+        help="with --invite: where hosts reach this one (default: its own address)",
+    )
     add("--replan", action="store_true", help="relaunch with a new layout when workers are lost or slow, or hosts join")
     add(
         "--replan-after", type=float, metavar="S", help="seconds for which a worker must be off its speed (default: 30)"
@@ -192,6 +209,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     command = with_early_import(worker_command(options, without_dashes(options.command)))
     options = parser().parse_args(_with_replan_options_first([*own_arguments, "--", *command], command))
     options.command = list(without_dashes(options.command))
+    _apply_invite(options)
     _check(options)
     _check_replan(options)
     if options.grace is not None:
@@ -203,6 +221,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     script_options = _script_options(options, command)
     is_auto = script_options.placement == "auto"
     options.guesses_layout = is_auto and options.replan and not script_options.profile
+    options.guesses_layout |= is_auto and options.workers == 0
     if is_auto and not options.guesses_layout:
         if options.print == "slurm":
             raise UserError(
@@ -223,6 +242,25 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
         print(report, flush=True)
     command = _with_layout_in_variable(options, command)
     return options, _plan(options, command, allocation)
+
+
+def _apply_invite(options: argparse.Namespace) -> None:
+    """Set the options that --invite stands for."""
+    if options.invite is None:
+        if options.public_address is not None:
+            raise UserError("--public-address has an effect only with --invite FILE; add that, or leave it out")
+        return
+    if options.key_file is not None:
+        raise UserError("--invite FILE holds the job's key; leave out --key-file")
+    from heturun.replan.invitation import choose_endpoint
+
+    endpoint = choose_endpoint(options.invite, listen=options.listen, public_address=options.public_address)
+    options.replan = True
+    options.relay = True
+    options.key_file = options.invite
+    options.public_address = endpoint.address
+    if options.listen is None:
+        options.listen = endpoint.port
 
 
 def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> list[str]:
@@ -266,11 +304,16 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
     from heturun.launch.backends.slurm import with_job_steps
+    from heturun.launch.cluster_config import this_machine
     from heturun.launch.dryrun import with_predicted_devices
     from heturun.launch.encryption import check_encryption
     from heturun.launch.script_options import ScriptOptions
 
     cluster = _cluster(options, command, allocation)
+    offered = cluster
+    may_lack_workers = options.listen is not None and options.workers is not None  # hosts that join may bring them
+    if may_lack_workers:
+        cluster = this_machine(workers=max(1, options.workers), servers=options.servers or 0)
     directory = working_directory()
     env = plan.common_environment(
         os.environ,
@@ -296,6 +339,8 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
         )
     if layout is None and options.replan:
         layout = _whole_cluster(cluster, one_pipeline=False)
+    if may_lack_workers and layout is not None and layout.size > cluster.chief.workers:
+        cluster = this_machine(workers=layout.size, servers=options.servers or 0)
 
     process_plan = plan.plan_job(
         cluster,
@@ -306,6 +351,8 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
         launching_host=next(iter(here), hosts.LOCAL if allocation is None else cluster.chief.host),
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
+    if may_lack_workers:
+        process_plan = replace(process_plan, cluster=offered)
     process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
     _check_pipelines(options, len(process_plan.pipelines()))
     if not options.print and options.workers is None:
@@ -434,7 +481,9 @@ def _check(options: argparse.Namespace) -> None:
     if options.config is None and options.workers is None and not slurm_gives_hosts:
         near = did_you_mean(next(iter(options.command), ""), COMMANDS)
         raise UserError(f"no hosts given; use -c FILE.yml, or -w N for N workers on this machine{near}")
-    if options.workers is not None and options.workers < 1:
+    if options.workers == 0 and options.listen is None:
+        raise UserError("-w 0: expected at least one worker, unless hosts join with --invite FILE; give e.g. -w 4")
+    if options.workers is not None and options.workers < 0:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     if options.servers is not None and options.servers < 0:
         raise UserError(f"-s {options.servers}: expected 0 or more servers")
@@ -496,6 +545,8 @@ def _check_replan(options: argparse.Namespace) -> None:
 
 
 def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
+    if options.listen is not None:  # hosts that join may bring the others
+        pipelines = max(pipelines, options.min_replicas or 0)
     if options.min_replicas is not None and not 1 <= options.min_replicas <= pipelines:
         raise UserError(f"--min-replicas {options.min_replicas}: expected 1 to {pipelines}, the pipelines of this job")
     if (options.max_restarts or 0) < 0:

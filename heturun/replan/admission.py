@@ -30,6 +30,7 @@ class Member:
         saved_step: that of its newest snapshot at that time, if it had one.
         was_admitted: its service has been a member before, under this launcher or another.
         speeds, memory: FLOP/s and bytes for each worker of a host that has joined by itself.
+        wants_export: it has joined with --export.
         leaving: it has received SIGTERM, and waits to be released.
         disk_problem: why it could not write to its state directory before the last attempt.
     """
@@ -48,6 +49,7 @@ class Member:
     speeds: tuple[float, ...] | None = None
     memory: tuple[float, ...] | None = None
     saved_step: int | None = None
+    wants_export: bool = False
     leaving: bool = False
     disk_problem: str | None = None
 
@@ -84,6 +86,7 @@ class Member:
             stored=None if hello["job"] is None else StoredJob.from_values(hello["job"]),
             saved_step=None if hello["saved_step"] is None else number(hello["saved_step"]),
             was_admitted=hello["admitted"] is True,
+            wants_export=hello.get("wants_export") is True,
         )
         member.set_devices(hello["devices"])
         return member

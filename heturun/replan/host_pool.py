@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 
@@ -21,6 +22,7 @@ class HostPool:
         self._members = members
         self._keeper = keeper
         self._releasing: Future[None] | None = None
+        self._left_out_until: dict[str, float] = {}
 
     def alive(self) -> Sequence[Member]:
         return self._members.alive()
@@ -30,19 +32,51 @@ class HostPool:
 
     def working(self) -> list[Member]:
         """Return the hosts that may get workers. One with a full disk only serves the snapshots that it has."""
-        return [member for member in self.staying() if not member.disk_problem]
+        left_out = self.left_out()
+        return [member for member in self.staying() if not member.disk_problem and member.name not in left_out]
+
+    def leave_out(self, host: str, seconds: float) -> None:
+        """Give a host no worker for a time. It stays a member, and serves its snapshots."""
+        self._left_out_until[host] = time.monotonic() + seconds
+
+    def left_out(self) -> frozenset[str]:
+        now = time.monotonic()
+        return frozenset(host for host, until in list(self._left_out_until.items()) if now < until)
+
+    def why_unable(self, member: Member) -> str:
+        """Return why a host cannot get a worker; "" if it can."""
+        if not member.node.workers:
+            return "it offers no worker"
+        if member.leaving:
+            return "it is leaving"
+        if member.disk_problem:
+            return "its disk is full"
+        if member.name in self.left_out():
+            return "its worker has failed, and it is tried again later"
+        return ""
+
+    def named(self, host: str | None) -> Member | None:
+        return next((member for member in self.alive() if member.name == host), None)
 
     def names(self) -> frozenset[str]:
         """Return the names of the hosts that stay."""
         return frozenset(member.name for member in self.staying())
 
     def availability(self) -> Availability:
-        """Return a value that changes when a host comes or goes, or its disk fills or is freed."""
-        return frozenset((member.id, bool(member.disk_problem)) for member in self.staying())
+        """Return a value that changes when a host comes or goes, or becomes able or unable to work."""
+        working = self.working()
+        return frozenset((member.id, member in working) for member in self.staying())
 
     def describe(self) -> str:
-        names = [member.name for member in self.staying() if member.node.workers]
+        left_out = self.left_out()
+        names = [member.name for member in self.staying() if member.node.workers and member.name not in left_out]
         return f"the hosts that are left ({', '.join(names)})"
+
+    def send_away(self, member: Member, reason: str, waiter: Waiter) -> None:
+        """End a host's part in the job for good, once its snapshots have other copies."""
+        member.leaving = True
+        waiter.wait_for(in_background(self._keeper.hand_over), f"copying the snapshots of {member.name}")
+        self._members.release(member.name, reason)
 
     def release(self, leaving: list[str]) -> None:
         """Have these hosts hand over their snapshots and exit, unless others are still doing so."""
@@ -60,5 +94,5 @@ class HostPool:
         for _ in range(2):  # a release may be under way that began during the attempt
             self.release([member.name for member in self.alive() if member.leaving])
             if self._releasing is not None:
-                waiter.wait_for(self._releasing)
-        waiter.wait_for(in_background(self._members.check_disks))
+                waiter.wait_for(self._releasing, "copying the snapshots of the hosts that leave")
+        waiter.wait_for(in_background(self._members.check_disks), "waiting for the hosts to check their disks")

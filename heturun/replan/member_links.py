@@ -52,6 +52,13 @@ class MemberLinks:
                 slow_links.append(LinkCost(one.name, other.name, _SIZES, seconds))
         return tuple(slow_links)
 
+    def slowest_of(self, host: Member) -> tuple[float, float] | None:
+        """Return the latency and the bytes per second of a host's slowest measured link, except the relay's own."""
+        links = [link for ends, link in list(self._measured.items()) if host.id in ends]
+        if not links or host.name == self._members.relay_host:
+            return None
+        return _slowest(links)
+
     def _to_relay(self, host: Member, relay: Member) -> _Link:
         """Return a host's link to the launcher. Until it is measured, it counts as the slowest of the others."""
         if self._members.network.share_machine(host, relay):

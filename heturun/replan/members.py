@@ -2,7 +2,8 @@
 
     dials ──► key ──► version ──► no other job's snapshots ──► reachable by all ──► model, data, options ──► member
 
-Services that this launcher has started, and members that dial again, skip the last two checks.
+Services that this launcher has started, and members that dial again, skip the last two checks. So does the first host
+of a job whose launcher has no worker skip the last: its command says what the job trains.
 
 Every member stores the job (`StoredJob`), and once it has saved a copy lies beside the key file. A launcher that finds
 such a job under its key continues it, with a far higher attempt number, so the hosts obey it even if the old launcher
@@ -17,7 +18,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +39,7 @@ from heturun.replan.host.assignment import Assignment, JobShape, name
 from heturun.replan.host.keys import KEY_BYTES, read_key, write_key
 from heturun.replan.host.probe import probe
 from heturun.replan.host.stored_job import StoredJob
+from heturun.replan.invitation import Endpoint, is_private, write_invitation
 from heturun.replan.key_record import KeyRecord
 from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
 from heturun.replan.services import HostedAgent, ServiceStarter, host_config
@@ -62,6 +64,7 @@ class Members:
 
     Args:
         listen, key_file: the port at which hosts may join, and the file of the key, which is created if it is missing.
+        invited_at: the address that is written into that file, which is then an invitation.
         relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
         identity: the private key for ssh.
@@ -89,20 +92,24 @@ class Members:
         note: Callable[[str], object],
         afresh: bool = False,
         relay: bool = False,
+        invited_at: str | None = None,
     ) -> None:
         self._plan = plan
         self._key_file = key_file
+        self._invited_at = invited_at
         self._timeout_s = timeout_s
         self._note = note
         local = [node for node in plan.cluster.nodes if hosts.is_here(node.host, node.address)]
         self._own = local[0] if local else Node(host=hosts.LOCAL)
         self._nodes = {node.host: node for node in (self._own, *plan.cluster.nodes)}
         self._local_only = listen is None and len(local) == len(plan.cluster.nodes)
+        self._key_option = "--key-file" if invited_at is None else "--invite"
         self._had_key = key_file is not None and os.path.lexists(key_file)
         self._key = secrets.token_bytes(KEY_BYTES)
         self._name = secrets.token_hex(8)
         if key_file is not None and self._had_key:
-            self._key = read_key(key_file, remedy="give the name of a new file, and heturun creates a key")
+            remedy = "give the name of a new file, and heturun creates a key"
+            self._key = read_key(key_file, remedy=remedy, option=self._key_option)
         self._digest = stored_job.key_digest(self._key)
         self._record = KeyRecord(key_file, self._digest, note)
         self.network: Network
@@ -151,7 +158,9 @@ class Members:
 
     def __enter__(self) -> Members:
         try:
-            if self._key_file is not None and not self._had_key:
+            if self._key_file is not None and self._invited_at is not None:
+                write_invitation(self._key_file, self._key, Endpoint(self._invited_at, self._port))
+            elif self._key_file is not None and not self._had_key:
                 write_key(self._key_file, self._key)
             threading.Thread(target=self._accept, name="members", daemon=True).start()
             self._open()
@@ -215,7 +224,9 @@ class Members:
         others = {saved.name for saved in state.saved_states() if saved.snapshot is not None} - {job_name}
         if is_new and others:
             self._note(f"this host keeps the snapshots of {len(others)} unfinished job(s); heturun jobs lists them")
-        if self.network.is_relayed:
+        if self._invited_at is not None:
+            self._announce_invitation(self._invited_at)
+        elif self.network.is_relayed:
             self._note(
                 f"hosts can join with: heturun join HOST:PORT --key-file {self._key_file} -- COMMAND; for HOST:PORT, "
                 f"put in this host's public address and the port that is mapped to {self._port}"
@@ -223,6 +234,17 @@ class Members:
         elif self._key_file is not None:
             address = wire.join_address(socket.gethostname(), self._port)
             self._note(f"hosts can join with: heturun join {address} --key-file {self._key_file} -- COMMAND")
+
+    def _announce_invitation(self, address: str) -> None:
+        self._note(
+            f"hosts can join with: heturun join {self._key_file} -- COMMAND; that file is as secret as a password, and "
+            f"leads them to {address}"
+        )
+        if is_private(address):
+            self._note(
+                f"only this network reaches that address; for others, forward a port of your router to {self._port}, "
+                "and give --public-address HOST:PORT"
+            )
 
     def _stored(self) -> list[StoredJob]:
         with self._changed:
@@ -234,13 +256,16 @@ class Members:
         if self._job is not None or job is None:
             return
         job = _for_version(job, self._version["edition"])
-        if job.reference is not None:
+        if job.reference is not None and any(node.workers for node in self._nodes.values()):
             shape = {**job.reference["shape"], "switches": []}  # this launcher's own must be the job's
             config = replace(host_config(self._plan, self._own), workers=0)
+            self._note("comparing this command with that of the unfinished job")
             try:
                 probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
             except UserError as error:
-                other = f"--key-file {self._key_file} is that of an unfinished job, which this host cannot continue"
+                other = (
+                    f"{self._key_option} {self._key_file} is that of an unfinished job, which this host cannot continue"
+                )
                 raise UserError(f"{other}: {error}; for a new job, give a new key file or --start-afresh") from None
         with self._changed:
             self._job = replace(job, attempt=_outranking(job.attempt))
@@ -356,6 +381,8 @@ class Members:
         again = "run the job again"
         if self._afresh:
             again += " without --start-afresh, and"
+        if self._invited_at is not None:
+            return [f"heturun: {kept}; to continue, {again} with --invite {key_file}"]
         listen = f"--listen {self._port}"
         if self.network.is_relayed:
             listen += " --relay"
@@ -380,9 +407,13 @@ class Members:
         return next((member.name for member in self.alive() if not member.leaving), self._own.host)
 
     @property
+    def admits_hosts(self) -> bool:
+        return self._key_file is not None
+
+    @property
     def may_grow(self) -> bool:
         """Whether a host may still join or come back."""
-        return self._key_file is not None or any(self._pauses.get(host, 0) is not None for host in self._missing())
+        return self.admits_hosts or any(self._pauses.get(host, 0) is not None for host in self._missing())
 
     def _missing(self) -> list[str]:
         return [host for host in self._nodes if host not in self._members]
@@ -397,6 +428,8 @@ class Members:
 
         def check(member: Member) -> None:
             try:
+                if member.channel.silent_s >= wire.LOST_S - 1:  # an idle host acknowledges a probe every 2 s
+                    raise TimeoutError("the attempt has waited for it already")
                 self.ask(member.name, {"type": "ping"}, timeout_s=timeout_s)
             except OSError as error:
                 if isinstance(error, requests.Superseded):
@@ -405,6 +438,14 @@ class Members:
                 self._drop(member)
 
         in_parallel(check, self.alive())
+
+    def drop_silent(self, hosts: Collection[str], lost_s: float) -> None:
+        """Drop those of these members whose machine has acknowledged nothing for `lost_s`."""
+        for member in self.alive():
+            if member.name in hosts and member.channel.silent_s >= lost_s:
+                self._note(f"host {member.name} has been silent for {lost_s:g} s")
+                member.channel.close()
+                self._drop(member)
 
     def check_disks(self) -> None:
         """Find out which members have a full disk, and warn of each once. Their workers could not resume a snapshot."""
@@ -478,9 +519,12 @@ class Members:
         self._update(description=description)
 
     @property
-    def has_identity(self) -> bool:
-        """Whether an attempt under this version has published what hosts are compared with."""
-        return self._job is not None and self._job.version == self._version["edition"]
+    def identity(self) -> str | None:
+        """What hosts are compared with; None until an attempt under this version has published it."""
+        job = self._job
+        if job is None or job.reference is None or job.version != self._version["edition"]:
+            return None
+        return str(job.reference["identity"])
 
     @property
     def has_saved(self) -> bool:
@@ -625,8 +669,12 @@ class Members:
             return other_job
         if member.starter:
             return "an earlier launcher has started its service, for another job"
-        self._until(lambda: self._job is not None and self._job.reference is not None, None)
-        assert self._job.reference is not None
+        while self._job.reference is None:
+            self._until(lambda: self._has_reference or self._needs_first_host, None)
+            with self._admitting:
+                if self._needs_first_host:
+                    return self.network.why_unreachable(member) or self._add(member, hostname)
+        self._note(f"{hostname} has dialled; comparing its model, data and options with the job's")
         problem = self.network.why_unreachable(member)
         problem = problem or admission.why_different(member, self._job.reference)
         with self._admitting:  # others may have joined meanwhile
@@ -634,6 +682,16 @@ class Members:
             if problem:
                 return problem
             return self._add(member, hostname)
+
+    @property
+    def _has_reference(self) -> bool:
+        return self._job is not None and self._job.reference is not None
+
+    @property
+    def _needs_first_host(self) -> bool:
+        """Whether nothing is known of the job, and no host is there to run its command."""
+        nodes = [*self._nodes.values(), *(member.node for member in self.alive())]
+        return not self._has_reference and not any(node.workers for node in nodes)
 
     def _add(self, member: Member, hostname: str) -> str | None:
         for stale in [other for other in self.alive() if other.id == member.id]:

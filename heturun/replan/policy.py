@@ -8,6 +8,10 @@ while an attempt runs
 after an attempt
   it was drained, or lost a worker or host     RELAUNCH, but only a few times in a row without a new save
   a new host or a new layout did not start     EXPEL the host, or REVERT to the layout that trained
+  a host no longer has the job's model or data EXPEL it if it has joined by itself, else END
+  a joined host failed alone                   LEAVE_OUT that host for a time that doubles, unless its error has
+                                               occurred elsewhere, or its worker was killed only once
+  memory ran out before any update             SHRINK: plan with less memory, or wait for hosts
   the script failed                            END, unless --max-restarts allows more
 while the hosts cannot run an attempt          `HostWait`
 """
@@ -15,7 +19,7 @@ while the hosts cannot run an attempt          `HostWait`
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from math import inf
 from statistics import median, median_high, median_low
@@ -28,6 +32,8 @@ MIN_GAIN = 1.1
 HORIZON_S = 600.0  # a relaunch that the job does not need must repay its pause within this time
 WORKER_LOSSES = 5  # attempts in a row that may lose a worker without saving; the script may be what kills it
 HOST_LOSSES = 20  # the same for any cause
+LEFT_OUT_S = 60.0  # after a joined host's first failure
+MAX_LEFT_OUT_S = 3600.0
 
 
 class ReplanRules(NamedTuple):
@@ -52,6 +58,8 @@ class Step(Enum):
     STOP = auto()
     RELAUNCH = auto()
     EXPEL = auto()
+    LEAVE_OUT = auto()
+    SHRINK = auto()
     REVERT = auto()
     END = auto()
 
@@ -73,6 +81,7 @@ class Situation(NamedTuple):
         coordinator: the coordinator's host, if one runs.
         lost: the pipelines that an elastic job has lost.
         saves: whether the workers have begun to train, which they say before their first update is seen.
+        left_out: the hosts that get no worker for now, since they have failed.
     """
 
     hosts: frozenset[str]
@@ -81,6 +90,7 @@ class Situation(NamedTuple):
     coordinator: str | None = None
     lost: frozenset[int] = frozenset()
     saves: bool = False
+    left_out: frozenset[str] = frozenset()
 
 
 class Cause(Enum):
@@ -91,6 +101,7 @@ class Cause(Enum):
     WORKER_LOST = auto()  # it was killed, or the others timed out
     SCRIPT_FAILED = auto()
     USAGE_ERROR = auto()
+    HOST_DIFFERS = auto()  # from the job, in its model, data or options
 
 
 class Ending(NamedTuple):
@@ -100,12 +111,32 @@ class Ending(NamedTuple):
         host: that of the process that failed.
         saved: whether the attempt has saved more updates than those before it.
         new_layout: whether its layout differs from the last one that trained.
+        is_borrowed: whether that host has joined by itself.
+        is_alone: whether the other hosts have failed only because that one has.
+        error: the last line of its error, without numbers.
+        out_of_memory: whether that error is a lack of memory.
+        admits_hosts: whether the job has --listen.
+        is_known: whether any worker has said what the job trains.
     """
 
     cause: Cause
     host: str | None = None
     saved: bool = False
     new_layout: bool = False
+    is_borrowed: bool = False
+    is_alone: bool = False
+    error: str = ""
+    out_of_memory: bool = False
+    admits_hosts: bool = False
+    is_known: bool = True
+
+
+class HostFailures(NamedTuple):
+    """How often a joined host has failed alone of late, its last error, and for how long it was then left out."""
+
+    times: int = 0
+    error: str = ""
+    left_out_s: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,6 +154,7 @@ class ReplanState:
         proven: the hosts that have trained.
         fruitless: why the attempts since the last save have ended.
         restarts: how often the script has failed by itself.
+        failures: those of each joined host.
     """
 
     rules: ReplanRules
@@ -136,16 +168,21 @@ class ReplanState:
     proven: frozenset[str] = frozenset()
     fruitless: tuple[Cause, ...] = ()
     restarts: int = 0
+    failures: Mapping[str, HostFailures] = field(default_factory=dict)
 
-    def launched(self, hosts: frozenset[str] | None, *, planned_earlier: bool = False) -> ReplanState:
+    def launched(
+        self, hosts: frozenset[str] | None, *, planned_earlier: bool = False, left_out: frozenset[str] = frozenset()
+    ) -> ReplanState:
         """Return the state of a new attempt that begins with `hosts` present; None if its layout is a guess.
 
         Args:
             planned_earlier: the layout was chosen before the pause, and knows no host that has joined since.
+            left_out: as in a `Situation`.
         """
         if planned_earlier and hosts is not None and self.considered is not None:
             hosts &= self.considered.hosts
-        return replace(self, training_since=inf, considered=None if hosts is None else Situation(hosts), times=())
+        considered = None if hosts is None else Situation(hosts, left_out=left_out)
+        return replace(self, training_since=inf, considered=considered, times=())
 
     def waited(self, now: float) -> ReplanState:
         """Return the state after a wait for hosts, which is no part of a relaunch's cost."""
@@ -202,6 +239,9 @@ class ReplanState:
         joined = situation.hosts - self.considered.hosts
         if joined:
             return f"{_hosts(joined)} joined"
+        recovered = (self.considered.left_out - situation.left_out) & situation.hosts
+        if recovered:
+            return f"{_hosts(recovered)} can be tried again"
         return self._off_speed(now)
 
     def planned(self) -> ReplanState:
@@ -240,10 +280,20 @@ class ReplanState:
             return state, Decision(Step.END, f"{len(fruitless)} attempts in a row have ended without saving progress")
         if ending.cause in (Cause.DRAINED, Cause.HOST_LOST):
             return state, Decision(Step.RELAUNCH)
+        if ending.cause is Cause.HOST_DIFFERS:
+            return state, Decision(Step.EXPEL if ending.is_borrowed else Step.END)
+        if ending.is_borrowed and not ending.is_known and not ending.out_of_memory:
+            return state, Decision(Step.EXPEL)  # the job's first host; the next one may have a command that works
         failed_to_start = self.training_since == inf and bool(self.proven)
         is_repeatable = ending.cause is not Cause.WORKER_LOST or fruitless[-2:] == (Cause.WORKER_LOST,) * 2
-        if failed_to_start and is_repeatable and ending.host not in (None, *self.proven):
+        is_hosts_own = self._is_hosts_own(ending)
+        may_recover = is_hosts_own and ending.out_of_memory
+        if failed_to_start and is_repeatable and ending.host not in (None, *self.proven) and not may_recover:
             return state, Decision(Step.EXPEL)
+        if is_hosts_own:
+            return state._host_failed(ending, now)
+        if ending.out_of_memory and ending.admits_hosts and not self.proven:
+            return state, Decision(Step.SHRINK)
         if ending.cause is Cause.WORKER_LOST:
             return state, Decision(Step.RELAUNCH)
         if failed_to_start and ending.new_layout:
@@ -251,6 +301,34 @@ class ReplanState:
         if ending.cause is Cause.USAGE_ERROR or self.restarts >= self.rules.max_restarts:
             return state, Decision(Step.END)
         return replace(state, restarts=self.restarts + 1), Decision(Step.RELAUNCH)
+
+    def _is_hosts_own(self, ending: Ending) -> bool:
+        """Return whether a failure is that of a joined host, and not the job's."""
+        if not ending.is_borrowed or not ending.is_alone:
+            return False
+        if ending.cause is Cause.WORKER_LOST:
+            return True
+        recurs = any(host != ending.host and other.error == ending.error for host, other in self.failures.items())
+        if ending.out_of_memory:  # two owners may fill their cards at different times
+            return ending.saved or not recurs
+        return bool(self.proven) and not recurs
+
+    def _host_failed(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
+        """Count a failure against its host. It counts towards `WORKER_LOSSES` too, for a job that needs that host."""
+        fruitless = () if ending.saved else (*self.fruitless[:-1], Cause.WORKER_LOST)
+        return replace(self, fruitless=fruitless).counted(ending, now)
+
+    def counted(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
+        """Return the state after a failure of a joined host, and whether to LEAVE_OUT that host or only to RELAUNCH."""
+        host = str(ending.host)
+        before = self.failures.get(host, HostFailures())
+        if now - self.training_since > HORIZON_S:
+            before = HostFailures()
+        left_out_s = min(2 * before.left_out_s, MAX_LEFT_OUT_S) or LEFT_OUT_S
+        if ending.cause is Cause.WORKER_LOST and not before.times:
+            left_out_s = 0.0
+        failures = {**self.failures, host: HostFailures(before.times + 1, ending.error, left_out_s)}
+        return replace(self, failures=failures), Decision(Step.LEAVE_OUT if left_out_s else Step.RELAUNCH)
 
     @property
     def _rest_s(self) -> float:
@@ -278,7 +356,7 @@ class ReplanState:
         return f"{name} is {1 / off[name]:.1f} times faster than predicted"
 
 
-Availability = frozenset[tuple[str, bool]]  # each host's id, and whether its disk is full
+Availability = frozenset[tuple[str, bool]]  # each host's id, and whether it may get workers
 
 
 class WaitStep(Enum):

@@ -5,6 +5,9 @@
      │ └──► the model does not fit, or a snapshot is away: wait for hosts        │
      └───────────────────────────────────────────────────────────────────────────┘
 
+The first attempt has the user's layout. If the launcher's hosts lack the workers or the memory for that, one worker
+only measures the model, and the first layout is planned like any other.
+
 This module acts between two attempts, and `review.py` while one runs.
 """
 
@@ -12,6 +15,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 import time
 from argparse import Namespace
 from collections.abc import Iterator
@@ -30,16 +34,18 @@ from heturun.launch.process_plan import ProcessPlan, plan_job, shown
 from heturun.launch.supervisor.attempts import Signals, handling_signals, private_folder, run_attempts
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from heturun.launch.supervisor.job import CHECKPOINT, End, fault_policy
-from heturun.launch.supervisor.job_view import JobView
+from heturun.launch.supervisor.job_view import HostView, JobView
 from heturun.launch.supervisor.status_server import serve_status
+from heturun.replan.admission import Member
+from heturun.replan.export_delivery import ExportDelivery
 from heturun.replan.findings import Findings
 from heturun.replan.host_pool import HostPool
+from heturun.replan.host_views import describe_share, send_status
 from heturun.replan.member_links import MemberLinks
 from heturun.replan.members import Members
 from heturun.replan.policy import (
     Cause,
     Decision,
-    Ending,
     HostWait,
     ReplanRules,
     ReplanState,
@@ -53,7 +59,7 @@ from heturun.replan.saves import Saves
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 from heturun.replan.waiting import SUPERSEDED, JobEnds, Waiter, in_background
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.launcher_client import HAS_IDENTITY, IDENTITY
+from pipeline.cluster.launcher_client import EARLIER_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.limits import MAX_TIMEOUT_S
@@ -115,14 +121,20 @@ class Relauncher:
         grace_s = float(first.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
         self._waiter = Waiter(members, keeper, self._saves, console.note, grace_s=grace_s)
         self._state = ReplanState(rules=rules, paused_at=time.monotonic())
-        self._replanner = Replanner(Launch(first.placement), MemberLinks(members).slow, relay_host=members.relay_host)
+        self._links = MemberLinks(members)
+        self._delivery = ExportDelivery(members, console.note)
+        self._replanner = Replanner(
+            Launch(first.placement), self._links.slow, relay_host=members.relay_host, min_replicas=self._min_replicas
+        )
         pipelines = first.placement.num_pipelines
         self._attempt = Attempt(number=0, job=secrets.randbits(62), first_pipelines=pipelines, resumes=False)
         self._trained: Launch | None = None  # the last layout that has trained
         self._job: ReplannedJob | None = None  # the running attempt, or the last
         self._review: Review | None = None  # of that attempt
         self._saved_before = (0, 0)  # the progress of the saves when it began
-        self._pause = Pause("", self._replanner.launch)  # before the next one
+        has_workers = all(len(first.on(node.host)) <= node.workers for node in first.cluster.nodes)
+        self._plans_first = not has_workers or pipelines < self._min_replicas  # the user's layout cannot run
+        self._pause = Pause("", None if self._plans_first else self._replanner.launch)  # before the next one
         self._reasons: list[str] = []  # of the relaunches so far
         self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
@@ -133,11 +145,16 @@ class Relauncher:
         self._signals.send_to(self._waiter.events)
         serve_status(self._folder, self._first.command, self._view)
         self._adopt()
+        started_at = time.monotonic()
+        has_ended = threading.Event()
+        in_background(lambda: send_status(self._members, lambda: self._view(time.monotonic() - started_at), has_ended))
         try:
             return run_attempts(self, self._signals)
         except JobEnds as end:
             self._console.finish(*self._summary(), f"heturun: {end}; {self._saves.describe()}")
             return end.status
+        finally:
+            has_ended.set()
 
     def _adopt(self) -> None:
         """Continue the job of a lost launcher, if the hosts have one."""
@@ -183,10 +200,13 @@ class Relauncher:
                 outcome = self._try_hosts(intended)
                 if isinstance(outcome, Launch):
                     return outcome
+                if wait.deadline is not None and outcome != obstacle:
+                    self._console.note(f"still waiting: {outcome}")
+                    self._doing = f"waiting for hosts: {outcome}"
                 obstacle = outcome
                 intended = None  # other hosts get a layout of their own
             elif step is WaitStep.ANNOUNCE:
-                self._doing = "waiting for hosts"
+                self._doing = f"waiting for hosts: {obstacle}"
                 waiting = f"waiting up to {wait_s:g} s for hosts"
                 self._console.note(f"{reason}; {obstacle}; {waiting}; {self._saves.describe()}")
             elif step is WaitStep.GIVE_UP:
@@ -197,11 +217,13 @@ class Relauncher:
     def _try_hosts(self, intended: Launch | None) -> Launch | str:
         """Begin an attempt on the present hosts and return its layout, or return why they do not suffice."""
         names = self._hosts.names()  # before planning, so that a host that joins meanwhile counts as new
+        left_out = self._hosts.left_out()
         launch = self._layout(intended)
         obstacle = self._objection(launch) or self._begin()
         if obstacle or launch is None:
             return obstacle
-        self._state = self._state.launched(None if self._guessed else names, planned_earlier=launch is intended)
+        considered = None if self._guessed else names
+        self._state = self._state.launched(considered, planned_earlier=launch is intended, left_out=left_out)
         return launch
 
     def _layout(self, intended: Launch | None) -> Launch | None:
@@ -209,18 +231,27 @@ class Relauncher:
         hosts = self._hosts.working()
         if intended is not None and {member.name for member in hosts}.issuperset(intended.placement.hosts):
             return intended
-        if not hosts:
+        with_workers = [member.name for member in hosts if member.node.workers]
+        if not with_workers:
             return None
+        if self._plans_first and self._replanner.workload is None:
+            return Launch.measuring(with_workers[0])
         self._guessed = self._replanner.workload is None
-        return self._waiter.wait_for(in_background(self._replanner.proposer(hosts)))
+        return self._waiter.wait_for(in_background(self._replanner.proposer(hosts)), "measuring the links and planning")
 
     def _objection(self, launch: Launch | None) -> str:
         """Return why the job may not run the planner's best layout, or ""."""
         full = [member.name for member in self._hosts.staying() if member.disk_problem]
         if launch is None and full:
             return f"the job needs free disk space on {', '.join(full)}"
+        hosts = self._hosts.working()
+        if launch is None and not any(member.node.workers for member in hosts):
+            return "no host has a worker for it"
         if launch is None:
-            return f"{self._hosts.describe()} cannot hold the model"
+            shortage = self._replanner.memory_shortage(hosts)
+            return f"{self._hosts.describe()} cannot hold the model{': ' if shortage else ''}{shortage}"
+        if launch.only_measures:
+            return ""
         if launch.placement.num_pipelines < self._min_replicas:
             return f"{self._hosts.describe()} cannot hold --min-replicas {self._min_replicas} pipelines"
         try:
@@ -234,8 +265,8 @@ class Relauncher:
         number = self._members.begin_attempt()
         self._attempt = replace(self._attempt, number=number)
         saved = self._saves.last_checkpoint is not None
-        is_ready = self._waiter.wait_for(in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved)))
-        if is_ready:
+        preparing = in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved))
+        if self._waiter.wait_for(preparing, "the hosts are checking their snapshots"):
             return ""
         self._members.awaits_snapshots = self._job is None
         return f"{self._hosts.describe()} have no complete snapshot"
@@ -249,7 +280,7 @@ class Relauncher:
     def _process_plan(self, launch: Launch) -> ProcessPlan:
         """Return the processes of the next attempt. Until anything is saved, the user's own layout starts afresh."""
         first = self._first
-        attempt = self._attempt
+        attempt = replace(self._attempt, only_measures=launch.only_measures)
         layout = launch.layout
         is_users_layout = launch.placement is first.placement and layout is None and self._members.adopted is None
         if is_users_layout and not self._has_begun:
@@ -289,6 +320,10 @@ class Relauncher:
             self._console.note(f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}")
             if self._trained is not None and self._keeper.newest is None and self._saves.last_checkpoint is None:
                 self._console.note("nothing is saved, so training repeats from the job's first step")
+        elif launch.only_measures:
+            self._console.note(f"measuring the model on {launch.placement.hosts[0]}, to plan the first layout")
+        elif self._plans_first:
+            self._console.note(f"starting with {launch.describe()}")
         plan = self._process_plan(launch)
         self._saved_before = self._saves.progress()
         routes = self._members.routes()
@@ -313,14 +348,16 @@ class Relauncher:
             last_save=self._saves.describe,
         )
         self._findings.offer(self._job.control.publish)
-        if self._members.has_identity:
-            self._job.control.publish(HAS_IDENTITY, "yes")
+        self._delivery.begin(self._job)
+        if self._members.identity is not None:
+            self._job.control.publish(EARLIER_IDENTITY, self._members.identity)
             self._uses_heturun = True
         self._doing = ""
         yield self._job
 
     def follow_up(self, job: ReplannedJob, end: End) -> int | None:
-        if end is None:
+        has_measured = self._replanner.launch.only_measures and self._replanner.workload is not None
+        if end is None and not has_measured:
             return self._finish(job)
         self._signals.send_to(self._waiter.events)
         if job.signalled is not None:
@@ -328,6 +365,10 @@ class Relauncher:
             return job.conclude(signalled, summary=self._summary())
         self._saves.record_snapshot()
         self._doing = "planning"
+        if end is None:
+            self._state = self._state.waited(time.monotonic())
+            self._pause = Pause("")
+            return None
         outcome = self._after(job, end)
         if not isinstance(outcome, Pause):
             return outcome
@@ -337,6 +378,9 @@ class Relauncher:
     def _finish(self, job: ReplannedJob) -> int:
         """End a job whose program has succeeded, and return the exit status."""
         self._members.finished = self._keeper.is_finished()
+        self._doing = "finishing"
+        self._signals.send_to(self._waiter.events)
+        self._waiter.wait_for(in_background(self._delivery.deliver), "sending the trained weights to the hosts")
         if self._uses_heturun:
             return job.conclude(None, summary=self._summary())
         self._console.finish(
@@ -362,14 +406,24 @@ class Relauncher:
         self._attempt = replace(self._attempt, trained_s=trained_s)
         self._members.check()
         self._waiter.idle(0.0)
-        host = None if failure is None else job.plan.who(failure[0].rank).host
         cause, reason = job.cause(end, self._hosts.names())
-        new_layout = self._trained not in (None, launch)
-        ending = Ending(cause, host, saved=self._saves.progress() != self._saved_before, new_layout=new_layout)
+        ending = job.ending(end, cause)
+        member = self._hosts.named(ending.host)
+        ending = ending._replace(
+            saved=self._saves.progress() != self._saved_before,
+            new_layout=self._trained not in (None, launch),
+            is_borrowed=member is not None and not member.starter,
+            admits_hosts=self._members.admits_hosts and not launch.only_measures,
+            is_known=self._members.identity is not None,
+        )
         self._state, decision = self._state.ended(ending, now)
-        if decision.step is Step.EXPEL and host not in (None, self._members.here):
-            self._members.release(str(host), reason)
-            return Pause(f"host {host} is sent away: {reason}")
+        if member is not None:
+            pause = self._act_on_host(decision.step, member, cause, reason)
+            if pause is not None:
+                return pause
+        if cause is Cause.HOST_DIFFERS:
+            self._members.paused = True  # the joined hosts wait for the same command with the old script
+            raise JobEnds(USER_STATUS, reason)
         if decision.step is Step.REVERT and self._trained is not None:
             if self._hosts.names().issuperset(self._trained.placement.hosts):
                 return Pause(f"the new layout does not start: {reason}", self._trained)
@@ -384,6 +438,25 @@ class Relauncher:
         if self._has_begun or decision.reason:
             closing.append(f"heturun: {why}; {self._saves.describe()}")
         return job.conclude(failure[0], summary=self._summary(), closing=closing)
+
+    def _act_on_host(self, step: Step, member: Member, cause: Cause, reason: str) -> Pause | None:
+        """Carry out a step that concerns the host which has failed; return None for any other."""
+        if step is Step.EXPEL and member.name != self._members.here:
+            self._hosts.send_away(member, reason, self._waiter)
+            if cause is Cause.HOST_DIFFERS:
+                return Pause(f"{reason}; it is sent away")
+            return Pause(f"host {member.name} is sent away: {reason}")
+        if step is Step.LEAVE_OUT:
+            seconds = self._state.failures[member.name].left_out_s
+            self._hosts.leave_out(member.name, seconds)
+            self._replanner.give_less(member)
+            return Pause(f"host {member.name} is left out for {seconds:g} s: {reason}")
+        if step is Step.SHRINK:
+            self._plans_first = True
+            self._replanner.give_less(member)
+            self._console.note(f"the layout does not fit, so another is planned: {reason}")
+            return Pause("")
+        return None
 
     # --- while an attempt runs
 
@@ -400,6 +473,7 @@ class Relauncher:
             self._attempt = replace(self._attempt, resumes=True)
         elif isinstance(event, Published) and event.key == IDENTITY:
             self._uses_heturun = True
+        self._delivery.observe(event)
         has_new_finding = self._findings.observe(event)
         if has_new_finding or before != (self._replanner.workload, self._attempt):
             self._remember()
@@ -413,6 +487,8 @@ class Relauncher:
             self._warn_at = inf
             self._console.note(f"--replan saves nothing until the program trains through {ENTRY_POINTS}")
         self._saves.record_snapshot()
+        self._delivery.ask_workers()
+        self._members.drop_silent([node.host for node in self._job.plan.nodes], self._job.plan.lost_s)
         return self._review.decide(self._job, now)
 
     # --- reports
@@ -429,20 +505,35 @@ class Relauncher:
         return [f"heturun: the job was relaunched {how_often}: {'; '.join(reasons)}", *kept]
 
     def _view(self, seconds: float) -> JobView:
+        """Return what `heturun top` shows. Thread-safe."""
         job = self._job
         doing = self._doing
         if job is not None and not doing:
-            return replace(job.view(seconds), relaunches=self._attempt.relaunches)
-        notes = tuple((time.monotonic() - when, line) for when, line in list(self._console.notes))
-        return JobView(
-            command=shown(self._first.command),
-            seconds=seconds,
-            pipelines=(),
-            workers=(),
-            progress=doing,
-            notes=notes,
-            relaunches=self._attempt.relaunches,
-        )
+            view = job.view(seconds)
+        else:
+            notes = tuple((time.monotonic() - when, line) for when, line in list(self._console.notes))
+            command = shown(self._first.command)
+            view = JobView(command=command, seconds=seconds, pipelines=(), workers=(), progress=doing, notes=notes)
+        snapshot = self._keeper.newest
+        if snapshot is not None:
+            age_s = time.monotonic() - self._keeper.newest_since
+            view = replace(view, snapshot_step=snapshot.step, snapshot_age_s=age_s)
+        hosts = tuple(self._host_view(member, is_running=bool(view.workers)) for member in self._hosts.alive())
+        return replace(view, relaunches=self._attempt.relaunches, hosts=hosts)
+
+    def _host_view(self, member: Member, *, is_running: bool) -> HostView:
+        work = describe_share(self._replanner.launch, member.name) if is_running else ""
+        if not work:
+            why = self._hosts.why_unable(member)
+            if is_running and self._review is not None:
+                why = why or self._review.why_unchanged or "the present layout does not use it"
+            work = f"no work: {why}" if why else "ready"
+        view = HostView(name=member.name, work=work, is_launcher=member.name == self._members.here)
+        link = self._links.slowest_of(member)
+        if link is None:
+            return view
+        latency_s, bytes_per_s = link
+        return replace(view, latency_s=latency_s, bytes_per_s=bytes_per_s)
 
 
 def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int:
@@ -460,6 +551,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         timeout_s=faults.start_s,
         note=console.note,
         afresh=options.start_afresh,
+        invited_at=options.public_address,
     )
     with (
         handling_signals() as signals,

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from typing_extensions import override
 
-from heturun.launch.events import JobEvent, Lost, Signalled
+from heturun.launch.events import JobEvent, Lost, Published, Signalled
 from heturun.launch.supervisor.elastic_policy import HOST_UNREACHABLE, TooFewPipelines
 from heturun.launch.supervisor.job import EXIT_S, End, Job
 from heturun.launch.supervisor.job_view import SILENT_S, WorkerReport
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS, RootCause
-from heturun.replan.policy import Cause, Decision, Situation, Step
+from heturun.replan.policy import Cause, Decision, Ending, Situation, Step
+from pipeline.cluster.launcher_client import DIFFERS
 
 REVIEW_S = 0.25  # between two looks at the hosts
+LAST_LINES = 6  # of an error, in which its kind is looked for; CUDA adds advice
 KILLED = tuple(128 + number for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1))
+# The errors of torch's allocators, of Python, and of the check at start-up.
+OUT_OF_MEMORY = re.compile(r"out of memory|MemoryError|can't allocate memory|ALLOC_FAILED|needs? about .* of memory")
 
 
 class ReplannedJob(Job):
@@ -46,6 +51,8 @@ class ReplannedJob(Job):
         self._dropped: set[str] = set()
         self._computed: dict[int, tuple[int, float]] = {}  # by rank: updates, and their compute seconds
         self._describe_save = last_save
+        self._counted_losses = 0
+        self._differences: dict[int, str] = {}  # by rank: how its host differs from the job
         self.decision: Decision | None = None
 
     def situation(self, hosts: Collection[str], leaving: Collection[str]) -> Situation:
@@ -95,6 +102,9 @@ class ReplannedJob(Job):
             secondary = self.job_state.whole.primary is None
         else:
             return None
+        difference = self._differences.get(verdict.rank)
+        if difference is not None and not OUT_OF_MEMORY.search(difference):
+            return verdict._replace(message=difference), Cause.HOST_DIFFERS
         if USER_ERROR_STATUS in (verdict.exited, self.fallback_status):
             return verdict, Cause.USAGE_ERROR
         if secondary or verdict.exited in (None, *KILLED):
@@ -115,11 +125,47 @@ class ReplannedJob(Job):
             return Cause.HOST_LOST, f"hosts {', '.join(gone)} are lost"
         if failure is not None:
             verdict, cause = failure
+            if cause is Cause.HOST_DIFFERS:
+                return cause, f"host {self.plan.who(verdict.rank).host} differs from the job: {verdict.message}"
             if cause is Cause.WORKER_LOST and verdict.message is None:  # its last output explains nothing
                 verdict = verdict._replace(message="")
             return cause, self.report.describe(verdict)
         assert isinstance(end, Signalled)
         return Cause.WORKER_LOST, f"a worker has received {signal.Signals(end.number).name}"
+
+    def ending(self, end: End, cause: Cause) -> Ending:
+        """Return what this attempt alone can tell the policy about its end."""
+        failure = self.failure(end)
+        if failure is None:
+            return Ending(cause)
+        verdict, _ = failure
+        return self._ending_of(verdict, cause)
+
+    def _ending_of(self, verdict: RootCause, cause: Cause) -> Ending:
+        host = self.plan.who(verdict.rank).host
+        first_signs = {record.rank: record for record in reversed(self.job_state.whole.failures)}
+        failed_hosts = {self.plan.who(rank).host for rank, record in first_signs.items() if not record.secondary}
+        lines = [line for line in self.report.failure(verdict)[1:] if line.strip()]
+        if cause is Cause.WORKER_LOST:  # its last output explains nothing
+            lines = []
+        return Ending(
+            cause,
+            host,
+            is_alone=failed_hosts == {host},
+            error=re.sub(r"\d+", "", "".join(lines[-1:])),
+            out_of_memory=any(OUT_OF_MEMORY.search(line) for line in lines[-LAST_LINES:]),
+        )
+
+    def new_losses(self) -> list[Ending]:
+        """Return the failures of their own for which an elastic job has lost pipelines since the last call."""
+        losses = self.job_state.losses[self._counted_losses :]
+        self._counted_losses += len(losses)
+        endings = []
+        for loss in losses:
+            if not loss.secondary and loss.verdict.exited is not None:
+                cause = Cause.WORKER_LOST if loss.verdict.exited in KILLED else Cause.SCRIPT_FAILED
+                endings.append(self._ending_of(loss.verdict, cause))
+        return endings
 
     @override
     def _last_save(self) -> str:
@@ -128,6 +174,8 @@ class ReplannedJob(Job):
     @override
     def _handle_event(self, event: JobEvent) -> None:
         super()._handle_event(event)
+        if isinstance(event, Published) and event.key == DIFFERS:
+            self._differences[event.rank] = event.value
         self._observe(event)
 
     @override

@@ -11,18 +11,21 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, islice
+from math import inf
 from typing import Any
 
 from heturun.launch.events import JobEvent, Published
 from heturun.replan.admission import Member
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.sections import format_partitions
 from pipeline.models.profile_file import LinkCost
-from pipeline.placement import Device, Placement, of_depths
+from pipeline.placement import Device, Placement, of_depths, rcpu
 from pipeline.replan import state_transfer
-from pipeline.replan.planner import Forecast, Offer, predict, replan
+from pipeline.replan.planner import Forecast, Offer, least_bytes, needed_bytes, predict, replan
 from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 
 NAME = "replanned"
+LESS_MEMORY = 0.7  # after a failure, a host is planned with this share of what it needed then
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,12 @@ class Launch:
     layout: Layout | None = None
     schedule: str | None = None  # replaces --pipeline
     samples_per_s: float | None = field(default=None, compare=False)
+    only_measures: bool = False  # see `Attempt`
+
+    @staticmethod
+    def measuring(host: str) -> Launch:
+        """Return the attempt in which one worker of a host measures the model."""
+        return Launch(Placement("1x1", ((rcpu(host, 0),),)), only_measures=True)
 
     def describe(self) -> str:
         """Return the layout and its speed, for the user."""
@@ -55,6 +64,7 @@ class Replanner:
     Args:
         slow_links: measures the links between some hosts, which may take seconds.
         relay_host: the host through which all others reach each other, under --relay.
+        min_replicas: the pipelines that the job must have.
 
     Attributes:
         workload: the text that the workers have published.
@@ -67,6 +77,7 @@ class Replanner:
         slow_links: Callable[[Sequence[Member]], Sequence[LinkCost]] = lambda _: (),
         *,
         relay_host: str | None = None,
+        min_replicas: int = 1,
     ) -> None:
         self.workload: str | None = None
         self._slow_links = slow_links
@@ -77,6 +88,8 @@ class Replanner:
         self._host_memory: dict[str, float] = {}  # which CPU workers divide
         self._admitted_memory: dict[str, tuple[float, ...]] = {}  # the latest `Member.memory` of each joined host
         self._free_memory: dict[Device, float] = {}  # of each GPU, when its last worker started
+        self._min_replicas = min_replicas
+        self._memory_limits: dict[str, float] = {}  # for each worker of a host that has failed, by the host's id
         self.begin(launch)
 
     def begin(self, launch: Launch) -> None:
@@ -135,6 +148,31 @@ class Replanner:
             self._offers[device] = self._offers.get(device, Offer(device))._replace(slowdown=slowdown)
         self._forecast = None
 
+    def give_less(self, member: Member) -> None:
+        """Plan a host with less memory than it needed in the last attempt, in which it has failed."""
+        layout = self.launch.layout
+        if self.workload is None or layout is None:
+            return
+        workload = Workload.from_json(self.workload)
+        if member.starter:  # its layout may be the first one, which has then only seemed to fit
+            self.workload = replace(workload, fits=False).to_json()
+        ranks = [rank for rank, device in enumerate(self._running) if device.host == member.name]
+        if ranks:
+            self._memory_limits[member.id] = max(1.0, LESS_MEMORY * needed_bytes(workload, layout, ranks))
+
+    def memory_shortage(self, members: Sequence[Member]) -> str:
+        """Say how much memory these hosts lack, which cannot hold the model; "" if that is unknown."""
+        if self.workload is None:
+            return ""
+        workload = Workload.from_json(self.workload)
+        offers = self._offers_of_all(members, workload, [member for member in members if member.starter])
+        offered = sum(offer.memory_bytes or workload.memory_bytes[0] for offer in offers)
+        needed = least_bytes(workload)
+        sizes = f"it needs about {human_bytes(needed)} of memory, and they offer {human_bytes(offered)}"
+        if needed <= offered:
+            return f"{sizes}, but its blocks cannot be divided to fit"
+        return f"{sizes}, so they lack {human_bytes(needed - offered)}"
+
     def speed_without(self, lost: Collection[int]) -> float:
         """Return the predicted samples per second of the running attempt, less those of its `lost` pipelines."""
         forecast = self.forecast()
@@ -164,22 +202,40 @@ class Replanner:
         Unless it plans `afresh`, it prefers to leave the running workers in their places.
         """
         workload = None if self.workload is None else Workload.from_json(self.workload)
-        ranks = {device: rank for rank, device in enumerate(self._running)}
-        offers = [
-            offer._replace(rank=ranks.get(offer.device))
-            for member in sorted(members, key=lambda member: not member.node.chief)
-            for offer in self._offers_of(member, workload)
-        ]
+        offers = self._offers_of_all(members, workload, members)
         if workload is None:
             return partial(_guess, self.launch, offers)
-        return partial(self._propose, workload, members, offers, None if afresh else self.launch.layout)
+        # A joined host that has failed may have its memory back, so it gets all of it if nothing else fits.
+        generous = self._offers_of_all(members, workload, [member for member in members if member.starter])
+        choices = [offers] if generous == offers else [offers, generous]
+        return partial(self._propose, workload, members, choices, None if afresh else self.launch.layout)
+
+    def _offers_of_all(
+        self, members: Sequence[Member], workload: Workload | None, limited: Collection[Member]
+    ) -> list[Offer]:
+        """Return the hosts' offers, the chief's first; those of the `limited` hosts as `give_less` has left them."""
+        ranks = {device: rank for rank, device in enumerate(self._running)}
+        offers = []
+        for member in sorted(members, key=lambda member: not member.node.chief):
+            limit = self._memory_limits.get(member.id) if member in limited else None
+            for offer in self._offers_of(member, workload):
+                if limit is not None:
+                    offer = offer._replace(memory_bytes=min(limit, offer.memory_bytes or limit))
+                offers.append(offer._replace(rank=ranks.get(offer.device)))
+        return offers
 
     def _propose(
-        self, workload: Workload, members: Sequence[Member], offers: Sequence[Offer], current: Layout | None
+        self, workload: Workload, members: Sequence[Member], choices: Sequence[Sequence[Offer]], current: Layout | None
     ) -> Launch | None:
+        """Return the best layout on the first of the `choices` of offers that holds the model."""
         links = () if workload.bandwidth else self._slow_links(members)
         self._links = links
-        return _best(self._with_links(workload, links), offers, current)
+        workload = replace(workload, min_replicas=max(workload.min_replicas, self._min_replicas))
+        for offers in choices:
+            launch = _best(self._with_links(workload, links), offers, current)
+            if launch is not None:
+                return launch
+        return None
 
     def _with_links(self, workload: Workload, links: Sequence[LinkCost]) -> Workload:
         """Add the links that the user's profile lacks, and the relay that they share."""
@@ -219,8 +275,8 @@ class Replanner:
         offers = [self._offers.get(device) or _unmeasured(device, member, workload) for device in devices]
         if not on_gpus and node.host in self._host_memory:
             offers = [offer._replace(memory_bytes=self._host_memory[node.host] / len(offers)) for offer in offers]
-        if member.memory:
-            offers = self._within_free_memory(offers, node.host, member.memory)
+        if member.memory or not member.starter:  # the host that a job began on has had no probe
+            offers = self._within_free_memory(offers, node.host, member.memory or (inf,))
         return offers
 
     def _within_free_memory(self, offers: Sequence[Offer], host: str, admitted: tuple[float, ...]) -> list[Offer]:
@@ -232,7 +288,9 @@ class Replanner:
         for offer in offers:
             at_admission = admitted[min(offer.device.index, len(admitted) - 1)]
             free_bytes = self._free_memory.get(offer.device, at_admission)
-            limited.append(offer._replace(memory_bytes=min(free_bytes, offer.memory_bytes or free_bytes)))
+            if free_bytes < (offer.memory_bytes or inf):
+                offer = offer._replace(memory_bytes=free_bytes)
+            limited.append(offer)
         return limited
 
 

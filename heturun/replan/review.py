@@ -39,6 +39,7 @@ class Review:
         guessed: whether the layout is still only a guess.
         trained: the layout, once it has made an update.
         proposal: the layout for which the attempt is drained.
+        why_unchanged: why the last planning has kept the layout.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Review:
         self.guessed = guessed
         self.trained: Launch | None = None
         self.proposal: Launch | None = None
+        self.why_unchanged = ""
         self._replanner = replanner
         self._hosts = hosts
         self._keeper = keeper
@@ -67,8 +69,10 @@ class Review:
         """Look at the hosts and the workers, and return whether to drain or to stop the attempt."""
         members = self._hosts.alive()
         job.drop_others([member.name for member in members])
+        self._count_losses(job, now)
         leaving = [member.name for member in members if member.leaving]
         situation = job.situation([member.name for member in members if not member.leaving], leaving)
+        situation = situation._replace(left_out=self._hosts.left_out())
         self._hosts.release([name for name in leaving if name not in (*situation.used, situation.coordinator)])
         if now >= self._measure_at:
             self._measure(job, situation.used, now)
@@ -97,6 +101,19 @@ class Review:
             proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
             self._planning = decision.reason, proposal
         return None
+
+    def _count_losses(self, job: ReplannedJob, now: float) -> None:
+        """Keep a joined host out of the next layouts if an elastic job has lost a pipeline through it."""
+        for ending in job.new_losses():
+            member = self._hosts.named(ending.host)
+            if member is None or member.starter or not ending.is_alone:
+                continue
+            self.state, decision = self.state.counted(ending, now)
+            if decision.step is Step.LEAVE_OUT:
+                seconds = self.state.failures[member.name].left_out_s
+                self._hosts.leave_out(member.name, seconds)
+                self._replanner.give_less(member)
+                job.console.note(f"host {member.name} is left out for {seconds:g} s")
 
     def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
         self._measure_at = now + MEASURE_S
@@ -138,7 +155,8 @@ class Review:
         launch, lacking_frozen = future.result()
         current = self._replanner.speed_without(lost)
         if launch is None or self._objection(launch):
-            job.console.note(f"{reason}; the layout stays: {self._objection(launch)}")
+            self.why_unchanged = self._objection(launch)
+            job.console.note(f"{reason}; the layout stays: {self.why_unchanged}")
             return None
         proposed = launch.samples_per_s or 0.0
         transfer_s = self._replanner.transfer_s(launch, lacking_frozen, lost)
@@ -148,7 +166,8 @@ class Review:
                 why = "none is faster"
             elif transfer_s >= 1:
                 why += f", with {transfer_s:.0f} s to transfer the state"
-            job.console.note(f"{reason}; the layout stays, since {why}")
+            self.why_unchanged = f"the layout stays, since {why}"
+            job.console.note(f"{reason}; {self.why_unchanged}")
             return None
         self.state = self.state.draining(now, optional=True, transfer_s=transfer_s)
         self.proposal = launch

@@ -45,6 +45,7 @@ class SnapshotKeeper:
 
     Attributes:
         newest: the complete snapshot that an attempt would have resumed at the last look.
+        newest_since: when it was first seen.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class SnapshotKeeper:
         self._resumed: SnapshotId | None = None
         self._completed: set[Copy] = set()  # the parts of it whose hosts have been asked to fetch the frozen weights
         self.newest: SnapshotId | None = None
+        self.newest_since = 0.0
         self._last_seen: dict[str, Inventory] = {}  # also of hosts that are gone
         self._was_safe = False
         self._warned: set[str] = set()  # the hosts whose last copy has failed
@@ -200,7 +202,10 @@ class SnapshotKeeper:
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory, so it counts as silent
                 inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
         self._last_seen |= inventories
-        self.newest = self._to_resume(inventories)
+        newest = self._to_resume(inventories)
+        if newest != self.newest:
+            self.newest_since = monotonic()
+        self.newest = newest
         self._was_safe = self._was_safe or bool(plan.safe(inventories))
         return inventories
 

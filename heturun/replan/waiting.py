@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from math import inf
 from queue import Empty
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ from heturun.replan.saves import Saves
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 
 T = TypeVar("T")
+QUIET_S = 5.0  # a longer wait gets a line
 SUPERSEDED = "another launcher has taken over this job's hosts; if that one has ended, run this command again"
 
 
@@ -70,7 +72,11 @@ class Waiter:
             return signalled
         deadline = time.monotonic() + self._grace_s
         copying = in_background(self._keeper.tend)
+        line_at = time.monotonic() + QUIET_S
         while not copying.done():
+            if time.monotonic() >= line_at:
+                line_at = inf
+                self._note("copying the last snapshot to a second host")
             if time.monotonic() >= deadline:
                 self._note(f"the last snapshot was not copied within {self._grace_s:g} s; --grace S gives more time")
                 break
@@ -81,10 +87,15 @@ class Waiter:
         self._members.paused = True
         return signalled
 
-    def wait_for(self, future: Future[T]) -> T:
-        """Return a future's result; raises as `idle`."""
+    def wait_for(self, future: Future[T], what: str) -> T:
+        """Return a future's result, and say `what` it does if that takes long; raises as `idle`."""
+        started_at = time.monotonic()
+        line_after_s = QUIET_S
         while not future.done():
             self.idle(0.02)
+            if time.monotonic() - started_at >= line_after_s:
+                self._note(f"{what} ({line_after_s:g} s so far)")
+                line_after_s *= 3
         return future.result()
 
 

@@ -102,6 +102,6 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
         raise UserError(OTHER_VERSION)
     which = "" if pid is None else f" with process {pid}"
     raise UserError(
-        f"no job of yours{which} runs on this machine; run this on the launching host, as the same user and with "
-        "the same TMPDIR"
+        f"no job of yours{which} runs on this machine; run this where heturun or heturun join runs, as the same "
+        "user and with the same TMPDIR"
     )

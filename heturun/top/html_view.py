@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 
 from heturun.launch.supervisor.job_view import JobView, WorkerView
-from heturun.top.table import COLUMNS, TableRow, head, losses, notes, select_rows
+from heturun.top.table import COLUMNS, TableRow, head, host_lines, losses, notes, select_rows
 
 MAX_ROWS = 200
 BAR = 120  # width of a time bar, in SVG units
@@ -70,6 +70,7 @@ def render_body(view: JobView) -> str:
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )
     below = [*([more] if more else []), *losses(view)]
+    hosts = "\n".join(host_lines(view))
     return "\n".join(
         [
             f"<h1>{escape(view.command)}</h1>",
@@ -79,6 +80,7 @@ def render_body(view: JobView) -> str:
             f'<p class="legend">time split:{_swatch("own")}compute'
             f"{_swatch('waits')}sync wait{_swatch('idle')}other</p>",
             *(f"<p>{escape(line)}</p>" for line in below),
+            *([f"<pre>{escape(hosts)}</pre>"] if hosts else []),
             '<ul class="notes">',
             *(f"<li>{escape(line)}</li>" for line in reversed(notes(view))),
             "</ul>",

@@ -148,6 +148,22 @@ def losses(view: JobView) -> list[str]:
     ]
 
 
+def host_lines(view: JobView) -> list[str]:
+    """Return the age of the last snapshot and a table of the hosts; nothing for a job without --replan."""
+    if not view.hosts:
+        return []
+    snapshot = "no snapshot yet"
+    if view.snapshot_step is not None:
+        snapshot = f"last snapshot: step {view.snapshot_step}, {timedelta(seconds=int(view.snapshot_age_s))} ago"
+    rows = [("host", "link", "work")]
+    for host in view.hosts:
+        link = "launcher" if host.is_launcher else ""
+        if host.bytes_per_s is not None and host.latency_s is not None:
+            link = f"{human_bytes(host.bytes_per_s)}/s, {short_time(host.latency_s)}"
+        rows.append((host.name, link, host.work))
+    return [snapshot, *align_columns(rows)]
+
+
 def _times(count: int) -> str:
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
@@ -167,6 +183,9 @@ def render_lines(view: JobView, *, width: int | None = None, height: int | None 
     below = losses(view)
     if height is not None:
         below = below[: max(1, height // 6)]
+    hosts = host_lines(view)
+    if hosts:
+        below += ["", *hosts[: None if height is None else max(4, height // 3)]]
     max_rows = None if height is None else max(2, height - len(top) - 2 - len(below))
     rows, more = select_rows(view, max_rows)
     lines = [*top, *_table_lines(rows, width), *([more] if more else []), *below]

@@ -40,6 +40,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.replan.attempt_settings import attempt_decisions
+from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
@@ -158,6 +159,8 @@ def _join_and_fit(
         result = _fit(model, task_of, decisions, world, processing_class=files.processing_class)
     if resolved.flags.keys() & {"dry_run", "measure"}:
         raise SystemExit(0)
+    if result._weights is not None and not settings.evaluate:
+        export_for_hosts(wanted_directory(), result.export, is_main=True)
     if settings.export is not None:
         result.export(settings.export)
     return result

@@ -1,7 +1,8 @@
 """Error handling for training scripts: report the error to the launcher, print it and set the exit status.
 
 UserError            one line      status 2
-lost peer            traceback     status 1     secondary: the launcher shows the peer's error instead
+lost peer            traceback     status 1     secondary: the launcher shows the peer's error instead;
+                                                under --replan nothing is printed
 UntrustedMessage     one line      status 1
 anything else        traceback     status 1
 """
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError
 
@@ -80,8 +82,9 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         if isinstance(error, PeerOverdue):
             _notify(control, lambda channel: channel.overdue())
         secondary = is_secondary(error)
-        _notify(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))
-        _exit(text, status=ERROR_STATUS)
+        is_reported = _notify(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))
+        is_routine = secondary and is_reported and HOST_DIRECTORY in os.environ  # under --replan, hosts come and go
+        _exit("" if is_routine else text, status=ERROR_STATUS)
     except SystemExit as error:
         if error.code:
             abort_mpi(error.code if isinstance(error.code, int) else ERROR_STATUS)

@@ -36,10 +36,18 @@ COORDINATOR_SILENT = "coordinator silent"  # key: the number of a coordinator th
 COORDINATOR_ALIVE = "coordinator alive"  # key: the answer to the launcher's probe
 COORDINATOR_SERVING = "coordinator serving"  # key: a replacement has taken over the workers
 IDENTITY = "identity"  # key: the model, data and options that a joining host must have
-HAS_IDENTITY = "has identity"  # key: the launcher knows that from an earlier attempt
+EARLIER_IDENTITY = "earlier identity"  # key: the same, as the launcher knows it from an earlier attempt
+DIFFERS = "differs"  # key: why this worker's host no longer agrees with that
+EXPORT_WANTED = "export wanted"  # key: a host has joined with --export
+EXPORTED = "exported"  # key: this worker has written the final weights into its host's `export_folder`
 FINDING = "finding "  # before a digest: the result of a trial at start-up
 EARLIER_FINDING = "earlier finding "  # the same, from an earlier attempt
 JOURNAL_VARIABLE = "HETURUN_JOURNAL"  # the directory of the coordinator's journal
+
+
+def export_folder(attempt: int) -> str:
+    """Return the folder of a state directory into which an attempt writes the final weights for other hosts."""
+    return f"export-{attempt}"
 
 
 def successor_key(number: int) -> str:

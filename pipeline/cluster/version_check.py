@@ -25,7 +25,7 @@ def version_string(root: Path | None = None) -> str:
     for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
         if path.is_relative_to(root / TEMPLATES):  # only a wheel has these, and it must match its checkout
             continue
-        data = path.read_bytes()
+        data = path.read_bytes().replace(b"\r\n", b"\n")  # as Git on Windows checks it out
         found.update(f"{path.relative_to(root).as_posix()} {len(data)}\n".encode() + data)
     return f"{VERSION} (sources {found.hexdigest()[:DIGITS]})"
 

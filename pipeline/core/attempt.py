@@ -34,6 +34,7 @@ class Attempt:
         resumes: whether an earlier attempt has made the --checkpoint directory this job's own.
         trained_s: the seconds for which earlier attempts have trained.
         relaunches: how many attempts came before this one.
+        only_measures: its one worker reports the model's costs to the planner, and exits without training.
 
     Raises:
         ValueError: a value has the wrong type or is out of range, or the lists describe different pipelines.
@@ -50,6 +51,7 @@ class Attempt:
     resumes: bool = True
     trained_s: float = 0.0
     relaunches: int = 0
+    only_measures: bool = False
 
     def __post_init__(self) -> None:
         for name in ("number", "job", "relaunches"):
@@ -64,7 +66,8 @@ class Attempt:
             _check_counts("partitions", counts, MAX_INTEGER)
         is_name = isinstance(self.schedule, str) and re.fullmatch(r"[a-z0-9_-]{1,40}", self.schedule) is not None
         _expect(self.schedule is None or is_name, "schedule", self.schedule, "the name of a built-in schedule")
-        _expect(isinstance(self.resumes, bool), "resumes", self.resumes, "true or false")
+        for name in ("resumes", "only_measures"):
+            _expect(isinstance(getattr(self, name), bool), name, getattr(self, name), "true or false")
         is_time = type(self.trained_s) in (int, float) and 0 <= self.trained_s <= MAX_TIMEOUT_S
         _expect(is_time, "trained_s", self.trained_s, "seconds")
         lengths = {len(each) for each in (self.depths, self.partitions, self.microbatches) if each}

@@ -77,6 +77,10 @@ class BatchSource:
         return len(self._data)
 
     @property
+    def data(self) -> Any:
+        return self._data
+
+    @property
     def text_columns(self) -> Sequence[str]:
         """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
         return self._collator.text_columns
@@ -449,3 +453,7 @@ class _Half:
 
     def compared(self, index: int) -> Batch:
         return self.reader.compared(index)
+
+    @property
+    def source_data(self) -> Any:
+        return self.reader.source.data

@@ -212,6 +212,10 @@ class PairReader:
     def __len__(self) -> int:
         return len(self._pairs)
 
+    @property
+    def source_data(self) -> Any:
+        return self._pairs
+
     def read(self, key: Key) -> tuple[Batch, Batch]:
         """Return the inputs and the labels of one call of the data set's `__getitem__`."""
         with seeded_for_sample(self._seed, self._split, key):
@@ -273,6 +277,10 @@ class PairComponent:
 
     def __getitem__(self, key: Key) -> Batch:
         return self.pairs.half(key, self.which)
+
+    @property
+    def source_data(self) -> Any:
+        return self.pairs.source_data
 
 
 def _several(part: Any) -> tuple[Any, ...]:

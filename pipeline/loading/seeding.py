@@ -70,5 +70,9 @@ class SeededSamples:
         with seeded_for_sample(self.seed, self.split, key):
             return self.samples[key]
 
+    @property
+    def source_data(self) -> Samples:
+        return self.samples
+
     def place(self, index: int) -> str:
         return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"

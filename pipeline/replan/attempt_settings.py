@@ -55,6 +55,8 @@ def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...])
     decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
         decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
+    if attempt.only_measures:  # its layout never trains, so it need not fit, and is not described
+        decided |= Decided(no_memory_check=True, log_level="error")
     return decided | Decided(
         attempt=attempt.number,
         placement=None,

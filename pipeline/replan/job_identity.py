@@ -1,8 +1,11 @@
-"""What a host must share with a job to join it: the version, the model and what it computes, the data and the options.
+"""What a host must share with its job: the version, the model and what it computes, the data and the options.
 
-Under --replan, rank 0 publishes the job's identity. A newcomer's command first runs alone, with `PROBE` set: where it
-would begin to train, it compares its own identity with that one, measures its devices, and exits. No path is
-compared, and no weight that a snapshot restores. Stopped jobs store their identity; that of 0.2.0 has no computation.
+    the first attempt    rank 0 publishes the job's identity
+    every attempt        one worker of each other host, and later of every host, compares its own with it
+    a newcomer           its command first runs alone, with `PROBE` set: it compares, measures its devices, and exits
+
+No path is compared, no weight that a snapshot restores, and nothing that depends on the layout. Stopped jobs store
+their identity. That of 0.3.0 has no "format", and lists the model by its blocks; that of 0.2.0 also has no computation.
 """
 
 from __future__ import annotations
@@ -11,12 +14,12 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cache, partial
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -25,7 +28,7 @@ from torch import Tensor, nn
 from pipeline.checkpointing.frozen_weights import note_built_weights
 from pipeline.checkpointing.resume import resume_invariants
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
-from pipeline.cluster.launcher_client import HAS_IDENTITY, IDENTITY
+from pipeline.cluster.launcher_client import DIFFERS, EARLIER_IDENTITY, IDENTITY
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.relay.gloo import check_translation
 from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
@@ -37,7 +40,7 @@ from pipeline.core.extra_arguments import HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
-from pipeline.errors import UserError
+from pipeline.errors import PeerLost, UserError
 from pipeline.loading.loader import Batch, BatchReadable, Samples
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.origins import checksum
@@ -52,6 +55,8 @@ from pipeline.replan.computation import (
     computation_difference,
     describe_computation,
 )
+from pipeline.replan.last_comparison import Program, read_program, write_program
+from pipeline.replan.whole_data import same_values, whole_fingerprints
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.train.checks.data import fingerprint, same_samples, stored_fingerprint, summarise_samples
@@ -61,11 +66,12 @@ from pipeline.train.profiling.benchmark import measure_newcomer
 
 logger = get_logger(__name__)
 
-Identity = dict[str, Any]  # JSON values: "version", "model", "computation", "data", "options", a built-in "schedule"
+Identity = dict[str, Any]  # JSON values; see `_identity`
 Measure = Callable[..., list[list[float]]]  # (workers=, gpus=) -> the speed and the memory of each worker
 
+FORMAT = 2
 COMPARED_SAMPLES = 2  # in the batch on which hosts compare what their models compute
-_OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume"
+_OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume emulate_blocks"
 _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroniser
 _OF_HOST = (
     "data vocab bert_config device workers profile no_memory_check no_shared_memory timeout tf32 cudnn_benchmark "
@@ -82,6 +88,7 @@ _TRAINING_ARGUMENTS = (
 )
 _TRL_IGNORED = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
 _KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
+_identified: list[Identity] = []  # that of this worker's first run; a later one, such as an evaluation, may differ
 
 
 def identify_task(settings: Settings, task_of: Callable[[], Task], world: World) -> None:
@@ -96,25 +103,43 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     if not _identifies(world):
         return
 
-    columns = stored_fingerprint(task.training_data) or []
     job = _job_identity() if PROBE in os.environ else None
-    if job and "computation" not in job and isinstance(task.model, CutModel):
-        # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
-        columns = columns[:-1]
-    training = [list(fingerprint(task.training_data)), *columns]
-    data = {"training": [task.training_data.size, training]}
-    for name, split in {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}.items():
-        labels = fingerprint(split)
-        data[name] = [labels.size, [list(labels)]]
-    blocks = zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True)
+    held_out = {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}
+    splits = {"training": task.training_data, **held_out}
+    parts = {name: (split.inputs, split.targets) for name, split in splits.items() if split is not None}
+    with whole_fingerprints(parts) as values:
+        columns = stored_fingerprint(task.training_data) or []
+        if job and "computation" not in job and isinstance(task.model, CutModel):
+            # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
+            columns = columns[:-1]
+        training = [list(fingerprint(task.training_data)), *columns]
+        data = {"training": [task.training_data.size, training]}
+        for name, split in held_out.items():
+            labels = fingerprint(split)
+            data[name] = [labels.size, [list(labels)]]
+
+    modules = list(zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True))
+    code: list[Any] = [task.model.skeletons, task.criterion]
+    if isinstance(task.model, CutModel):
+        code = [task.model.recipe.template, task.model.recipe.loss]
+        if not job or "format" in job:
+            modules = [("", task.model.recipe.template)]
     options = {}
     if task.optimizer is not None:
         options = _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
-    identity = _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=options)
-    is_users_model = isinstance(task.model, CutModel) or settings.task == FIT or is_plugin(settings.model)
-    if is_users_model:  # a built-in one follows from the options
-        _add_computation(identity, partial(describe_computation, partial(_forward_of, task)), settings, world)
-    _identify(identity, world, partial(measure_newcomer, settings, task.model.skeletons))
+    model = _model(modules) + _init(settings, task)
+    identity = _identity(settings, world, model=model, data=data, values=values, options=options)
+
+    def add_computation(job: Identity) -> None:
+        # Whether the task needs single samples depends on the size of its micro-batches, and so on the layout.
+        count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.training_data.size)
+        identity["compared_samples"] = job.get("compared_samples", count)
+        is_users_model = isinstance(task.model, CutModel) or settings.task == FIT or is_plugin(settings.model)
+        if is_users_model:  # a built-in one follows from the options
+            forward_of = partial(_forward_of, task, identity["compared_samples"])
+            _add_computation(identity, partial(describe_computation, forward_of), settings, world)
+
+    _identify(identity, world, code, add_computation, partial(measure_newcomer, settings, task.model.skeletons))
 
 
 def identify_trainer(
@@ -133,29 +158,32 @@ def identify_trainer(
     if _identifies(world):
         options = _training_arguments(trainer.args) | _optimizer_options(trainer.optimizer, trainer.lr_scheduler)
         named = trainer.eval_dataset if type(trainer.eval_dataset) is dict else {"validation": trainer.eval_dataset}
-        data = {name: _data_set(data_set) for name, data_set in {"training": trainer.train_dataset, **named}.items()}
-        identity = _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=options)
+        data_sets = {"training": trainer.train_dataset, **named}
+        parts = {name: (data_set,) for name, data_set in data_sets.items() if data_set is not None}
+        with whole_fingerprints(parts) as values:
+            data = {name: _data_set(data_set) for name, data_set in data_sets.items()}
+        model = _model([("", trainer.model)])
+        identity = _identity(settings_of(), world, model=model, data=data, values=values, options=options)
         if PROBE in os.environ and "computation" not in _job_identity():
-            _identify(identity, world, measure)
+            _answer_probe(identity, None, measure)
 
     @cache
     def finish() -> None:
         _note_frozen_weights(trainer.model)
-        if identity is not None:
-            _add_computation(identity, describe, settings_of(), world)
-            _identify(identity, world, measure)
+        if identity is not None and _identifies(world):
+            code = [trainer.model, type(trainer), trainer.compute_loss_func, trainer.data_collator]
+            _identify(
+                identity, world, code, lambda _: _add_computation(identity, describe, settings_of(), world), measure
+            )
 
     return finish
 
 
 def _identifies(world: World) -> bool:
-    """Return whether this process is a newcomer's probe, or rank 0 of a job whose launcher lacks its identity."""
+    """Return whether this process is a newcomer's probe, or its host's first worker and has yet to be compared."""
     if PROBE in os.environ:
         return True
-    if HOST_DIRECTORY not in os.environ or world.rank != 0 or world.control is None:
-        return False
-    (has_identity,) = world.control.peek([HAS_IDENTITY])
-    return not has_identity
+    return HOST_DIRECTORY in os.environ and world.local_rank == 0 and world.control is not None and not _identified
 
 
 def _probe_request() -> Any:
@@ -177,9 +205,8 @@ def _note_frozen_weights(model: nn.Module) -> None:
         note_built_weights(store, model)
 
 
-def _forward_of(task: Task) -> Forward:
-    """Return the task's model and loss on its first training samples."""
-    count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.training_data.size)
+def _forward_of(task: Task, count: int) -> Forward:
+    """Return the task's model and loss on its first `count` training samples."""
     keys = [(0, index) for index in range(count)]
 
     def read(samples: Samples) -> Batch:
@@ -199,36 +226,99 @@ def _add_computation(
     """Add what the model computes to an identity, and warn if newcomers cannot be compared by that."""
     computation = describe(Conditions(world.device, AMP[settings.amp]))
     identity["computation"] = computation
+    _, samples = identity["data"]["training"]
+    if not samples or None in samples:  # a stream, or samples that are drawn without a seed
+        computation["is_repeatable"] = False
+
+
+def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], **model_and_data: Any) -> Identity:
+    """Return an identity without its "computation". "data" has sizes and some samples, and "values" all the rest."""
+    schedule = None if is_plugin(settings.pipeline) else settings.pipeline
+    shared = {**_options(settings, world.num_pipelines), **options}
+    return {"format": FORMAT, "version": version_string(), "schedule": schedule, "options": shared, **model_and_data}
+
+
+def _identify(
+    identity: Identity, world: World, code: Any, add_computation: Callable[[Identity], None], measure: Measure
+) -> None:
+    """Publish the identity of a job, or compare it with the job's. A newcomer's probe then answers, and exits.
+
+    Args:
+        code: the objects on which the computation depends. While they are unchanged, it is not run again.
+        add_computation: completes `identity`, given the job's as far as that is known.
+
+    Raises:
+        UserError: this worker's host no longer agrees with the job.
+    """
+    program = Program.of(code)
+    if PROBE in os.environ:
+        add_computation(_job_identity())
+        _answer_probe(identity, program, measure)
+    assert world.control is not None
+    _identified.append(identity)
+    directory = Path(os.environ[HOST_DIRECTORY])
+    (job_text,) = world.control.peek([EARLIER_IDENTITY])
+    if not job_text and world.rank == 0:
+        add_computation({})
+        job_text = json.dumps(identity)
+        if is_relayed():
+            check_translation()  # now, and not when the first host joins
+        world.control.publish(IDENTITY, job_text)
+        _log_limits(identity)
+    else:
+        earlier = read_program(directory, job_text)
+        if not program.computes_as(earlier):
+            add_computation(json.loads(job_text or "{}"))
+        job_text = job_text or _first_identity(world)
+        _check_agreement(json.loads(job_text), identity, program.edited_since(earlier), world)
+    write_program(directory, job_text, program)
+
+
+def _first_identity(world: World) -> str:
+    """Wait for the identity that rank 0 of this attempt publishes."""
+    assert world.control is not None
+    try:
+        return world.control.lookup(IDENTITY, timeout_s=world.timeout_s)
+    except TimeoutError:
+        raise PeerLost(f"rank 0 has not begun to train within {world.timeout_s:g} s; give a longer --timeout") from None
+
+
+def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], world: World) -> None:
+    """Raise `UserError` if a worker differs from its job, and warn if it agrees although these files were edited."""
+    assert world.control is not None
+    identity["options"][TUNNEL_VARIABLE] = job["options"][TUNNEL_VARIABLE]  # a cluster file gives it for each host
+    problem = difference(job, json.loads(json.dumps(identity)))
+    changed = f"{', '.join(edited)} changed since the last attempt"
+    if problem is not None:
+        if edited:
+            problem = f"{changed}, and {problem}"
+        world.control.publish(DIFFERS, problem)
+        raise UserError(problem)
+    if edited:
+        logger.warning(
+            f"warning: {changed}; the model, data and options still agree, so the job goes on with the new code"
+        )
+
+
+def _log_limits(identity: Identity) -> None:
+    """Say by what the hosts of this job cannot be compared."""
+    computation = identity.get("computation", {})
     if "failure" in computation:
         logger.warning(
             f"warning: {computation['failure']}, so a host that joins is not compared by what its model computes; "
             "give all hosts the same script and arguments"
         )
-        return
-    _, samples = identity["data"]["training"]
-    if not samples or None in samples:  # a stream, or samples that are drawn without a seed
-        computation["is_repeatable"] = False
-    if not computation["is_repeatable"]:
+    elif computation and not computation["is_repeatable"]:
         logger.info("a host that joins is compared by what its model computes only if it reads the same first samples")
+    sampled = [name for name, values in identity["values"].items() if not values["is_whole"]]
+    if sampled:
+        logger.info(f"hosts and relaunches compare only a sample of the {' and '.join(sampled)} data")
 
 
-def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], **model_and_data: Any) -> Identity:
-    schedule = None if is_plugin(settings.pipeline) else settings.pipeline
-    shared = {**_options(settings, world.num_pipelines), **options}
-    return {"version": version_string(), "schedule": schedule, "options": shared, **model_and_data}
-
-
-def _identify(identity: Identity, world: World, measure: Measure) -> None:
-    """Publish the identity of a job. In a newcomer's probe, compare it with the job's, answer and exit."""
-    text = json.dumps(identity)
-    if PROBE not in os.environ:
-        assert world.control is not None
-        if is_relayed():
-            check_translation()  # now, and not when the first host joins
-        world.control.publish(IDENTITY, text)
-        return
+def _answer_probe(identity: Identity, program: Program | None, measure: Measure) -> NoReturn:
+    """Compare a newcomer with the job, and measure its devices."""
     request = _probe_request()
-    problem = difference(_job_identity(), json.loads(text))
+    problem = difference(_job_identity(), json.loads(json.dumps(identity)))
     if request["workers"] and not problem:  # without workers, this host is a member already
         if request.get("relay"):
             problem = _why_not_relayed()
@@ -237,6 +327,8 @@ def _identify(identity: Identity, world: World, measure: Measure) -> None:
     devices: list[list[float]] = []
     if not problem:
         devices = measure(workers=request["workers"], gpus=request["gpus"])
+    if not problem and program is not None and request.get("directory"):
+        write_program(Path(request["directory"]), request["identity"], program)
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)
 
@@ -261,7 +353,7 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
 
 
 def difference(job: Identity, own: Identity) -> str | None:
-    """Return the first difference between a newcomer and the job, with its remedy; None if there is none."""
+    """Return the first difference between a host and the job, with its remedy; None if there is none."""
     if own["version"] != job["version"]:
         return f"its command has heturun {own['version']}, the job has {job['version']}; install the same"
     for theirs, ours in zip_longest(job["model"], own["model"], fillvalue="nothing"):
@@ -272,9 +364,13 @@ def difference(job: Identity, own: Identity) -> str | None:
         own_size, ours = own["data"].get(name, (0, []))
         if own_size != size:
             return f"the data differ: it has {own_size} {name} samples, the job has {size}; give the same data"
-        if not same_samples(theirs, ours):
+        has_same_values = same_values(job.get("values", {}).get(name), own["values"].get(name))
+        if not same_samples(theirs, ours) or not has_same_values:
             return f"the data differ: its {name} samples are not the job's; give the same data, in the same order"
     for name in {**job["options"], **own["options"]}:
+        is_known_to_both = name in job["options"] and name in own["options"]
+        if name.startswith("--") and not is_known_to_both:  # another release has stopped the job
+            continue
         ours = own["options"].get(name)
         theirs = job["options"].get(name)
         if ours != theirs:

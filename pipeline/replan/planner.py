@@ -6,7 +6,7 @@ devices or they do not fit.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import inf
@@ -24,6 +24,7 @@ from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 
 SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal
+SAME_CPU = 2.0  # the same for the benchmarks of CPUs, which a neighbour on the core can nearly halve
 CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
 IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's efficiency without slowdowns
 LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed
@@ -97,7 +98,9 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     ordered = [offers[each] for each in order]
     first = workload.layout
     ranks = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(workload.memory_bytes)]
-    known_load = _Model(workload, ranks, first).load(_running(ranks, first) or ())  # the bound is not tight
+    known_load = 0.0
+    if workload.fits:  # the bound is not tight
+        known_load = _Model(workload, ranks, first).load(_running(ranks, first) or ())
     rooms = dict.fromkeys([MAX_LOAD, max(1.0, known_load * 1.001)])
     for pipelines in range(min(workload.min_replicas, len(offers)), 0, -1):
         for room in rooms:
@@ -105,6 +108,21 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
                 best = best if current is None else _in_place(workload, ordered, current, best, room=max(rooms))
                 return replace(best, offers=tuple(order[each] for each in best.offers))
     return None
+
+
+def needed_bytes(workload: Workload, layout: Layout, ranks: Collection[int]) -> float:
+    """Return the memory that the fullest of these ranks needs in a layout."""
+    offers = [Offer(cpu(rank), 1.0 if rank in ranks else inf, rank=rank) for rank in range(sum(layout.depths))]
+    return _Model(workload, offers, layout).load(_running(offers, layout) or ())
+
+
+def least_bytes(workload: Workload) -> float:
+    """Return the memory that the devices of one pipeline need together, with the smallest micro-batches."""
+    *_, finest = _finer(workload, _schedules(workload)[-1])
+    whole = finest._replace(partitions=((len(workload.profile.costs),),))
+    if whole.stages_per_worker > 1:
+        whole = whole._replace(schedule="1f1b", stages_per_worker=1)
+    return needed_bytes(workload, whole, [0])
 
 
 def _best(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
@@ -226,13 +244,14 @@ class _Model:
         """Return the kinds of device, and each device with the index of its kind."""
         workload = self._workload
         profile = self._workload.profile
+        same_benchmark = SAME_CPU if profile.conditions.device == CPU else SAME_BENCHMARK
         benchmarks = [1.0]
         speeds = [1.0]
         keys = list[tuple[float, float]]()
         devices = []
         for offer, slowdown in zip(offers, self._slowdowns, strict=True):
             relative = offer.speed / workload.speed if offer.speed and workload.speed else 1.0
-            speed = _rounded(_rounded(relative, benchmarks, SAME_BENCHMARK) / slowdown, speeds, SAME_SPEED)
+            speed = _rounded(_rounded(relative, benchmarks, same_benchmark) / slowdown, speeds, SAME_SPEED)
             key = speed, room * (offer.memory_bytes or workload.memory_bytes[0])
             keys += [] if key in keys else [key]
             devices.append((offer.device, keys.index(key)))

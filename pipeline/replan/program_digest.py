@@ -66,8 +66,13 @@ def program_digest(objects: Any) -> str:
 
 
 def users_sources() -> list[str]:
-    """Return a hash of each imported module that is neither installed nor ours; raises `NoDigest`."""
-    hashes = set()
+    """Return a hash of each of `users_files`; raises `NoDigest`."""
+    return sorted({_file_hash(file) for file in users_files()})
+
+
+def users_files() -> list[str]:
+    """Return the file of each imported module that is neither installed nor ours."""
+    files = set()
     for module in list(sys.modules.values()):
         if not issubclass(type(module), ModuleType):
             continue
@@ -76,8 +81,8 @@ def users_sources() -> list[str]:
         file = namespace.get("__file__")
         is_generated = name.startswith("_remote_module")  # by torch, in every process
         if isinstance(file, str) and is_users_file(file) and not is_ours(name) and not is_generated:
-            hashes.add(_file_hash(file))
-    return sorted(hashes)
+            files.add(file)
+    return sorted(files)
 
 
 @cache

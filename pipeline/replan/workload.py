@@ -75,7 +75,8 @@ class Workload:
     Attributes:
         profile: the costs of a micro-batch on the leader's device, the tied parameters, and any measured links.
         speed: that device's benchmark; 0 for an emulated model, which is equally fast everywhere.
-        layout, memory_bytes: those of the first attempt, which is known to fit; the memory is by rank.
+        layout, memory_bytes: those of the first attempt; the memory is by rank.
+        fits: whether that layout is known to fit that memory.
         strategy: the synchroniser's properties; `layout` replaces its schedule.
         other_schedule: a flushed schedule that the planner may change to, or "" if the user has chosen one.
         samples: the global batch; if pipelines run at their own speeds, the batch of one.
@@ -94,6 +95,7 @@ class Workload:
     strategy: Strategy
     samples: int
     first_pipelines: int
+    fits: bool = True
     other_schedule: str = ""
     least_samples: int = 1
     overhead: float = 0.0
@@ -126,6 +128,7 @@ class Workload:
                 speed=given.number("speed", most=LARGEST_COUNT),
                 layout=_read_layout(given["layout"], blocks=len(profile.costs)),
                 memory_bytes=given.numbers("memory_bytes", most=LARGEST_COUNT),
+                fits="fits" not in given or given["fits"] is True,
                 strategy=_read_strategy(given["strategy"]),
                 other_schedule=given["other_schedule"] and _schedule(given, "other_schedule"),
                 overhead=given.number("overhead", most=1),

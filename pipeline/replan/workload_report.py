@@ -52,7 +52,11 @@ def device_report(
 
 
 def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives, *, profile: ProfileCache) -> None:
-    """Publish this rank's device, and the workload unless the launcher has it already. All ranks call it."""
+    """Publish this rank's device, and the workload unless the launcher has it already. All ranks call it.
+
+    Raises:
+        SystemExit: with status 0, if the attempt is only for this.
+    """
     world = memory.world
     current = current_attempt(os.environ)
     if current is None or world.control is None:
@@ -64,6 +68,13 @@ def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives
     if not current.partitions:
         describe = partial(workload_of, plan, memory, profile=profile, speed=report.speed)
         memory.ask_leader(collectives, lambda: control.publish(WORKLOAD, describe().to_json()))
+    if current.only_measures:
+        raise SystemExit(0)
+
+
+def _only_measures() -> bool:
+    current = current_attempt(os.environ)
+    return current is not None and current.only_measures
 
 
 def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, speed: float) -> Workload:
@@ -88,6 +99,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         speed=0.0 if task.emulated_timing else speed,
         layout=layout,
         memory_bytes=tuple(device.nbytes / workers_per_device[device.name] for device in memory.devices),
+        fits=not _only_measures(),
         strategy=replace(strategy, schedule=layout.schedule, footprint=footprint),
         samples=plan.batch.global_size if strategy.shared else settings.nominal_batch_size,
         first_pipelines=len(settings.nominal_batch_sizes or layout.partitions),

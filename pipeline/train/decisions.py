@@ -39,6 +39,8 @@ class Decided(TypedDict, total=False):
     profile: None
     emulate_blocks: int
     min_replicas: int
+    no_memory_check: bool
+    log_level: str
 
     # What the worker loads and saves.
     resume: str | None

@@ -65,6 +65,11 @@ class Command:
         assert match is not None, f"no {pattern!r} in:\n{self.text()}"
         return match
 
+    def shows(self, pattern: str, *, within_s: float) -> bool:
+        with suppress(AssertionError):
+            wait_until(lambda: re.search(pattern, self.text()), within_s)
+        return re.search(pattern, self.text()) is not None
+
     def ends_with(self, status: int, text: str = "") -> None:
         assert self.process.wait(LIMIT_S) == status, self.text()
         assert text in self.text().splitlines()[-1], self.text()

@@ -1,4 +1,4 @@
-"""A --replan job on three hosts without a shared disk. It has --relay if they are behind NAT."""
+"""A --replan job on three hosts without a shared disk. It has --invite, and so --relay, if they are behind NAT."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from pathlib import Path
 from safetensors.torch import load_file
 from torch import Tensor
 
+from pipeline.cluster.snapshots.plan import safe
+from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.helpers import fixed_layout, relay_script
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
-from tests.helpers.local_hosts import LIMIT_S, Command
+from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.nat_network import HOSTS, INNER_PORT, OUTER_PORT, NatHosts, nat_hosts
 from tests.helpers.netns import TwoHosts, two_hosts
 
@@ -42,11 +44,11 @@ class Job:
         self._logs = logs
         self.allow(2)
 
-    def launch(self, *options: str, starter: Sequence[str] = HETURUN) -> Command:
+    def launch(self, *options: str, starter: Sequence[str] = HETURUN, workers: int = 1) -> Command:
         listen = ["--replan", "--listen", str(INNER_PORT), "--key-file", "job.key"]
         if self.is_relayed:
-            listen.append("--relay")
-        self.launcher = self._start("w0", [*starter, "-w", "1", *listen, *options, *self.script])
+            listen = ["--invite", "job.key", "--public-address", f"{self.net.addresses['w0']}:{OUTER_PORT}"]
+        self.launcher = self._start("w0", [*starter, "-w", str(workers), *listen, *options, *self.script])
         self.launcher.wait_for("hosts can join")
         return self.launcher
 
@@ -56,16 +58,17 @@ class Job:
         key.write_bytes(original.read_bytes())
         key.chmod(0o600)
         os.chown(key, original.stat().st_uid, -1)
-        port = OUTER_PORT if self.is_relayed else INNER_PORT
-        join = ["join", f"{self.net.addresses['w0']}:{port}", "--key-file", "job.key", *options]
+        join = ["join", f"{self.net.addresses['w0']}:{INNER_PORT}", "--key-file", "job.key", *options]
+        if self.is_relayed:
+            join = ["join", "job.key", *options]
         self.guests[host] = self._start(host, [*HETURUN, *join, "--", *self.script])
         return self.guests[host]
 
-    def spread(self, shape: str, *options: str, hosts: int = len(HOSTS)) -> None:
+    def spread(self, shape: str, *options: str, hosts: int = len(HOSTS), joins_with: Sequence[str] = ()) -> None:
         """Start relay_script.py on w0, and return once it has made a step as "stages" or "replicas" on all hosts."""
         self.launch(*options, starter=[sys.executable, "-m", fixed_layout.__name__, shape, str(hosts)])
         trainer = [option for option in options if option == "--trainer"]
-        for guest in [self.join(host, *trainer) for host in HOSTS[1:hosts]]:
+        for guest in [self.join(host, *trainer, *joins_with) for host in HOSTS[1:hosts]]:
             guest.wait_for("joined the job")
         self.launcher.wait_for(fixed_layout.PLANNED)
         self.step_until("relaunch 1: ")
@@ -80,6 +83,16 @@ class Job:
     def allow(self, last_step: int) -> None:
         """Let relay_script.py train up to this step."""
         Path(self.variables["LAST_STEP"]).write_text(str(last_step))
+
+    def wait_for_copies(self, step: int) -> None:
+        """Wait until each part of a snapshot of this step is on two hosts."""
+
+        def is_safe() -> bool:
+            states = [path for host in HOSTS for path in self.net.private(host).glob("heturun.*/snapshots")]
+            inventories = {str(path): SnapshotStore(path).inventory() for path in states}
+            return any(snapshot.step == step for snapshot in safe(inventories))
+
+        wait_until(is_safe)
 
     def step_until(self, pattern: str) -> None:
         """Train slowly until the launcher's output matches."""

@@ -49,8 +49,25 @@ class PipelineView:
 
 
 @dataclass(frozen=True, kw_only=True)
+class HostView:
+    """Status of one host under --replan: its share of the layout or why it has none, and its measured link."""
+
+    name: str
+    work: str
+    is_launcher: bool = False
+    bytes_per_s: float | None = None
+    latency_s: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobView:
-    """Status of a job that has run for `seconds`. `notes` holds the latest launcher messages as (age in s, line)."""
+    """Status of a job that has run for `seconds`.
+
+    Attributes:
+        notes: the latest launcher messages, as (age in s, line).
+        step: the updates so far, once the workers train.
+        snapshot_step, snapshot_age_s: of the newest complete snapshot, if there is one.
+    """
 
     command: str
     seconds: float
@@ -59,6 +76,10 @@ class JobView:
     progress: str = ""
     notes: tuple[tuple[float, str], ...] = ()
     relaunches: int = 0
+    step: int | None = None
+    hosts: tuple[HostView, ...] = ()
+    snapshot_step: int | None = None
+    snapshot_age_s: float = 0.0
 
     @property
     def samples_per_s(self) -> float:
@@ -81,6 +102,7 @@ class JobView:
                 **values,
                 "pipelines": tuple(PipelineView(**each) for each in values["pipelines"]),
                 "workers": tuple(workers),
+                "hosts": tuple(HostView(**host) for host in values["hosts"]),
                 "notes": tuple((float(age_s), str(line)) for age_s, line in values["notes"]),
             }
         )
@@ -111,6 +133,7 @@ def build_view(
         pipelines=tuple(_pipeline(*item, all_rows, silent) for item in sorted({**several, **states}.items())),
         workers=tuple(sorted(workers, key=lambda worker: (worker.pipeline, worker.stage))),
         progress=progress,
+        step=max((row["step"] for row in all_rows if row["updates"] and "step" in row), default=None),
         notes=tuple((now - time, line) for time, line in notes),
     )
 

@@ -1,4 +1,4 @@
-"""The key file that admits hosts to a job: 32 random bytes in hexadecimal."""
+"""The key file that admits hosts to a job: 32 random bytes in hexadecimal, alone or in an invitation."""
 
 from __future__ import annotations
 
@@ -13,22 +13,27 @@ from pipeline.core.io.text_files import encoding_of
 from pipeline.errors import UserError
 
 KEY_BYTES = 32
-MAX_FILE_BYTES = 4096
+MAX_FILE_BYTES = 1 << 16
+INVITATION = re.compile(r"heturun-invite/(?P<address>[^/]{3,300})/(?P<key>[0-9a-fA-F]{64})")  # in `squeezed` text
 
 
 def write_key(path: Path, key: bytes) -> None:
-    """Write a key file with mode 0600. It appears whole, so that a host may poll for it."""
+    write_secret(path, key.hex(), option="--key-file")
+
+
+def write_secret(path: Path, text: str, *, option: str) -> None:
+    """Write a file with mode 0600. It appears whole, so that a host may poll for it."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(f"{key.hex()}\n")
+            file.write(f"{text}\n")
             file.flush()
             os.fsync(file.fileno())
         os.replace(temporary, path)
     except OSError as error:
         with suppress(OSError):  # it was never created
             temporary.unlink()
-        raise UserError(f"--key-file {path}: cannot be written ({error.strerror}); give another path") from None
+        raise UserError(f"{option} {path}: cannot be written ({error.strerror}); give another path") from None
 
 
 def read_key(path: Path, *, remedy: str, option: str = "--key-file") -> bytes:
@@ -37,15 +42,28 @@ def read_key(path: Path, *, remedy: str, option: str = "--key-file") -> bytes:
     Raises:
         UserError: the file cannot be read, or holds something else.
     """
+    text = read_secret(path, option=option, remedy=remedy).strip()
+    invitation = INVITATION.search(squeezed(text))
+    if invitation is not None:
+        text = invitation["key"]
+    if len(text) != 2 * KEY_BYTES or re.fullmatch("[0-9a-fA-F]+", text) is None:
+        expected = f"a key of {2 * KEY_BYTES} hexadecimal digits, or an invitation"
+        raise UserError(f"{option} {path}: expected {expected}; {remedy}")
+    if path.stat().st_mode & 0o077:
+        print(f"heturun: warning: other users can read the key in {path}; chmod 600 it", file=sys.stderr)
+    return bytes.fromhex(text)
+
+
+def read_secret(path: Path, *, option: str, remedy: str) -> str:
+    """Return the text of a key file or an invitation; raises `UserError` if it cannot be read."""
     try:
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES)
-            mode = os.fstat(file.fileno()).st_mode
     except OSError as error:
         raise UserError(f"{option} {path}: cannot be read ({error.strerror}); {remedy}") from None
-    text = content.decode(encoding_of(content), errors="replace").strip()
-    if len(text) != 2 * KEY_BYTES or re.fullmatch("[0-9a-fA-F]+", text) is None:
-        raise UserError(f"{option} {path}: expected a key of {2 * KEY_BYTES} hexadecimal digits; {remedy}")
-    if mode & 0o077:
-        print(f"heturun: warning: other users can read the key in {path}; chmod 600 it", file=sys.stderr)
-    return bytes.fromhex(text)
+    return content.decode(encoding_of(content), errors="replace")
+
+
+def squeezed(text: str) -> str:
+    """Return text without what pasting may add: white space, invisible characters and the marks of a quotation."""
+    return "".join(character for character in text if character.isprintable() and character not in " >")

@@ -5,6 +5,7 @@
             ◄─ probe, if it is new; refused ───
             ◄─ roster; the relay's token ──────                see `network.py`
             ◄─ job: attempt and member list ───                stored on the host's disk
+            ◄─ status, if it has joined ───────                see `status.py`
             ── leaving, after SIGTERM ────────►
             ── warning, about its disk ───────►
             ◄─ end ────────────────────────────
@@ -36,13 +37,15 @@ from typing import NamedTuple
 
 from heturun.agent.main import CONNECT_S, advertised_address
 from heturun.launch.event_queue import EventQueue
-from heturun.replan.host import requests
+from heturun.launch.supervisor.job_view import JobView
+from heturun.replan.host import exports, requests
 from heturun.replan.host.agents import EXIT_S, Agents
 from heturun.replan.host.assignment import Assignment, HostConfig, number
 from heturun.replan.host.link_speed import FILLER, measure_link, send_filler
 from heturun.replan.host.network import NETWORK_MESSAGES, HostNetwork, machine_id
 from heturun.replan.host.probe import probe
 from heturun.replan.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
+from heturun.replan.host.status import JobStatus
 from heturun.replan.host.stored_job import StoredJob, job_to_continue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
@@ -55,6 +58,7 @@ WAIT_S = 600.0  # for a launcher
 LEAVE_S = 300.0  # from SIGTERM to the launcher's word that this host's snapshots are safe
 DIAL_S = 2.0
 REDIAL_S = 0.5
+REMIND_S = 60.0  # between two lines about a launcher that does not answer
 RETRY_WRITE_S = 5.0  # for the job's record, while the disk is full
 
 
@@ -68,6 +72,7 @@ class ServiceOptions:
         starter: the name of the launcher that has started the service; "" for `heturun join`.
         local_only: listen on the loopback interface only.
         root, run: as for `StateDirectory`.
+        export: the directory that receives the job's final weights.
     """
 
     launcher: str
@@ -77,6 +82,7 @@ class ServiceOptions:
     local_only: bool = False
     root: str | None = None
     run: str | None = None
+    export: str | None = None
 
 
 class Exit(NamedTuple):
@@ -92,6 +98,8 @@ class HostService:
 
     Attributes:
         handlers: by the type of request. Each connection has a thread of its own.
+        status: what the launcher has last said of the job.
+        export_problem: why `ServiceOptions.export` has not received the weights; None once it has.
     """
 
     def __init__(self, config: HostConfig, options: ServiceOptions, key: bytes, note: Callable[[str], None]) -> None:
@@ -113,6 +121,9 @@ class HostService:
         self._called: str | None = None  # the address of a new launcher
         self._devices: list[list[float]] = []
         self._admitted = self._obeying = self._leaving = self._closed = False
+        self._name = config.name  # as the launcher calls this host
+        self.status = JobStatus(note)
+        self.export_problem: str | None = "the job has offered none; only heturun.fit and Trainer do"
         self.handlers: dict[str, requests.Handler] = {
             "ping": lambda message, channel: {"id": self._id},
             "disk": lambda message, channel: {"problem": self._state.disk_problem()},
@@ -121,6 +132,8 @@ class HostService:
             FILLER: send_filler,
             "run": self._run_agent,
             "redial": self._redial,
+            exports.RECEIVE: self._receive_export,
+            **exports.export_handlers(self.directory),
             **snapshot_handlers(self.directory / SNAPSHOTS, self._network.peers),
         }
 
@@ -183,11 +196,17 @@ class HostService:
 
     def _dial(self) -> None:
         try:
-            end = self._obey(self._first_connection())
+            first = self._first_connection()
+            self._note(f"the launcher at {self._options.launcher} answers; waiting to be admitted")
+            end = self._obey(first)
+            remind_at = 0.0
             while end is None:
                 if self._leaving or not self._options.wait_s or (self._options.starter and not self._admitted):
                     end = Exit(1, "lost the launcher")
                 elif not self._admitted:
+                    if time.monotonic() >= remind_at:
+                        remind_at = time.monotonic() + REMIND_S
+                        self._note("the connection broke before this host was admitted; dialling again")
                     time.sleep(REDIAL_S)
                     end = self._obey(self._first_connection())
                 elif (channel := self._next_connection()) is None:
@@ -207,23 +226,25 @@ class HostService:
         if self._options.starter or not wait_s:  # the launcher is expected to be there
             wait_s = CONNECT_S
         deadline = time.monotonic() + wait_s
-        is_first_try = True
+        remind_at = 0.0
         while True:
             try:
                 return wire.connect(address, self._key, timeout_s=requests.CONNECT_S, lost_s=requests.SILENT_S)
             except wire.OtherProtocol as error:
                 raise UserError(str(error)) from None
             except PermissionError as error:
-                raise UserError(f"{error}; copy the launcher's --key-file to this host") from None
+                raise UserError(f"{error}; copy the launcher's --key-file or --invite file to this host") from None
             except OSError as error:
-                problem = f"{socket.gethostname()} cannot reach a launcher at {address}: {error.strerror or error}"
+                reason = error.strerror or error
+                problem = f"{socket.gethostname()} cannot reach a launcher at {address}: {reason}"
                 if isinstance(error, socket.gaierror) and not self._options.waits_for_name:
                     raise UserError(f"{problem}; correct the name, or wait for it with --wait-for-launcher S") from None
             if time.monotonic() >= deadline:
                 raise UserError(f"{problem}; check that it runs with --listen, and that no firewall blocks the port")
-            if is_first_try:
-                self._note(f"no launcher answers at {address} yet; waiting {wait_s:g} s for one")
-            is_first_try = False
+            if time.monotonic() >= remind_at:
+                left_s = wait_s if not remind_at else round(deadline - time.monotonic())
+                self._note(f"no launcher answers at {address} yet ({reason}); waiting {left_s:g} s for one")
+                remind_at = time.monotonic() + REMIND_S
             time.sleep(REDIAL_S)
 
     def _next_connection(self) -> wire.Channel | None:
@@ -263,6 +284,8 @@ class HostService:
                     self._network.obey(message, channel)
                 elif message["type"] == "probe":
                     channel.send(self._probe(message))
+                elif message["type"] == "status":
+                    self.status.update(JobView.from_values(message["view"]), self._name, time.monotonic())
                 elif message["type"] == "end" and (not self._admitted or message["attempt"] >= self.attempt):
                     return Exit(number(message["status"], 255), str(message["text"]), message["finished"] is True)
                 elif message["type"] != "job" or not self._store(StoredJob.from_values(message["job"])):
@@ -273,6 +296,7 @@ class HostService:
                     self._admitted = True
                     self._obeying = True
                     self._called = None
+                    self._name = str(message["name"])
                     joined = f"joined the job of {channel.peer_address} as {message['name']}"
                     if self._network.is_relayed:
                         joined += ", through its relay"
@@ -281,6 +305,7 @@ class HostService:
                     channel.send({"type": "warning", "text": self._warnings.get()})
         self._channel = None
         self._obeying = False
+        self.status.set_state("waiting for the launcher")
         self._network.forget_launcher()
         channel.close()
         return None
@@ -319,12 +344,14 @@ class HostService:
             "devices": self._devices,
             "directory": str(self.directory),
             "admitted": self._admitted,
+            "wants_export": self._options.export is not None,
             "job": None if job is None else job.to_values(),
             "saved_step": None if snapshot is None else snapshot.step,
         }
 
     def _probe(self, message: wire.ControlMessage) -> wire.ControlMessage:
         self._note("comparing this host's model, data and options with the job's")
+        self.status.set_state("comparing this host with the job")
         try:
             self._devices = probe(self._config, message["reference"], self.directory, relay=self._network.is_relayed)
         except UserError as error:
@@ -379,6 +406,25 @@ class HostService:
         if job is None or not self._store(replace(job, attempt=assignment.attempt)):
             raise OSError(f"{assignment.host} is not a member of attempt {assignment.attempt}")
         self._agents.run(assignment, channel)
+        return {}
+
+    def _receive_export(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
+        """Fetch the final weights from the member that has them."""
+        if self._options.export is None:
+            raise ValueError("this host has not asked for the weights")
+        target = Path(self._options.export)
+        attempt = number(message["attempt"])
+        try:
+            if message["peer"] == self._id:
+                exports.receive_export(target, attempt, self.directory)
+            else:
+                with closing(self._network.connect(message)) as channel:
+                    channel.set_timeout(wire.OUTAGE_S)
+                    exports.receive_export(target, attempt, channel)
+        except (OSError, KeyError, TypeError, ValueError) as error:
+            self.export_problem = str(error)
+            raise
+        self.export_problem = None
         return {}
 
     def _redial(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:

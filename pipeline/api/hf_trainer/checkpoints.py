@@ -26,6 +26,7 @@ from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import trains_once
+from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 
 logger = get_logger(__name__)
 
@@ -238,4 +239,8 @@ class CheckpointMixin(TrainerBase):
         if self._snapshots is not None:
             if self.args.save_strategy == "no":
                 self._save_checkpoint(self.model, None)
+            job = self._running
+            with job.call():
+                directory = job.peers.of_main(wanted_directory())
+            export_for_hosts(directory, partial(CheckpointMixin._save, self), is_main=job.is_main)
             self._snapshots.snapshots.finish()

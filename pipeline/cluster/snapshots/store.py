@@ -32,8 +32,10 @@ from pipeline.cluster.snapshots.records import (
     record_name,
     record_text,
 )
+from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, first_line, fsync_directory
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import report_progress
 
@@ -41,11 +43,12 @@ FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file
 READ_FROZEN = "frozen read"  # the same for a frozen weight
 FINISHED, WAS_SAFE = "finished", "was-safe"  # marks: the final weights are written; a snapshot has been safe
-CHUNK_BYTES = 1 << 22
+CHUNK_BYTES = 1 << 18  # a second of a slow uplink
 MAX_RECORD_BYTES = 1 << 20
 CONNECT_S = 5.0
 SILENT_S = 30.0
 _ATTEMPT = "attempt.json"
+_meter = TransferMeter("a snapshot")  # of all files that this process fetches
 
 
 class NotHeld(ConnectionError):
@@ -360,11 +363,13 @@ def _download(
             if (reply := peer.receive()) is None:
                 raise ConnectionError("the connection broke")
             size = reply.get("size")
+            _meter.begin_file()
             while isinstance(size, int) and received < size <= max_bytes:
                 if not (chunk := peer.receive_bytes()):
                     raise ConnectionError("the connection broke")
                 received += len(chunk)
                 crc = zlib.crc32(chunk, crc)
+                _meter.add(len(chunk), f"; {human_bytes(size - received)} of this file are left")
                 report_progress()
                 yield chunk
     except OSError as error:

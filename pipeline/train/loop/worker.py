@@ -230,6 +230,7 @@ class Worker(ABC):
             "device": str(self.world.device),
             "trains": self.live_stats.trains,
             "updates": self.live_stats.updates,
+            "step": self.stage.updates + self.stage.skipped_updates,
             "computed": self.live_stats.computed(),
             "batches_left": self.batches_left,
             "pace": None if throughput is None else throughput._asdict(),

@@ -4,6 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from tests.conftest import ROOT, thorough
@@ -17,11 +18,11 @@ pytestmark = pytest.mark.timeout(900)
 shares_the_pipeline = pytest.mark.xdist_group("relayed_pipeline")
 
 
-def captured(job, shape, *options, meanwhile=lambda: None):
+def captured(job, shape, *options, meanwhile=lambda: None, joins_with=()):
     """Run a job to its end; return its weights, and all packets on the launcher's link."""
     capture = PacketCapture(job.net)
     try:
-        job.spread(shape, *options)
+        job.spread(shape, *options, joins_with=joins_with)
         meanwhile()
         weights = job.finish()
     finally:
@@ -43,13 +44,17 @@ def pipeline(tmp_path_factory):
         seen.copied_snapshots = b"".join(path.read_bytes() for path in files if path.is_file())
 
     with three_hosts(tmp_path_factory.mktemp("relay"), script_of("marked")) as job:
-        seen.weights, seen.packets = captured(job, "stages", "--require-encryption", meanwhile=look)
+        seen.weights, seen.packets = captured(
+            job, "stages", "--require-encryption", meanwhile=look, joins_with=["--export", "received"]
+        )
+        seen.received = [load_file(job.net.private(host) / "received/model.safetensors") for host in job.guests]
     return seen
 
 
 @shares_the_pipeline
 def test_a_relayed_pipeline_across_three_hosts_equals_a_plain_loop(pipeline):
     assert_close(pipeline.weights, plain_training("marked").state_dict(), rtol=0, atol=1e-6)
+    assert_close(pipeline.received, [pipeline.weights] * 2, rtol=0, atol=0)
 
 
 @shares_the_pipeline

@@ -60,7 +60,14 @@ class Hosts:
         self.asked = 0
         self.all = [
             SimpleNamespace(
-                id=name, name=name, ip=ip, launcher_ip=ip, node=Node(host=name, workers=1), speeds=None, memory=None
+                id=name,
+                name=name,
+                ip=ip,
+                launcher_ip=ip,
+                node=Node(host=name, workers=1),
+                speeds=None,
+                memory=None,
+                starter="launcher",
             )
             for name, ip in (("w0", "192.0.2.1"), ("w1", "192.0.2.2"))
         ]
@@ -111,7 +118,9 @@ class RelayedHosts(Hosts):
         super().__init__(uplink)
         fields = {"ip": "192.168.1.2", "speeds": None, "memory": None}
         self.all = [
-            SimpleNamespace(id=name, name=name, machine=name, node=Node(host=name, workers=1), **fields)
+            SimpleNamespace(
+                id=name, name=name, machine=name, node=Node(host=name, workers=1), starter="launcher", **fields
+            )
             for name in ("w0", "w1", "w2")
         ]
 

@@ -65,7 +65,7 @@ class Site:
 
     def add(self, host):
         node = Node(host=host, workers=1, chief=host == "a")
-        fields = {"speeds": None, "memory": None, "leaving": False, "disk_problem": None}
+        fields = {"speeds": None, "memory": None, "leaving": False, "disk_problem": None, "starter": "launcher"}
         self.members[host] = SimpleNamespace(id=host, name=host, node=node, **fields)
 
     def alive(self):

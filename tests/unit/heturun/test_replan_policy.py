@@ -153,6 +153,60 @@ def test_a_new_host_or_layout_that_does_not_start_does_not_end_the_job() -> None
     assert state.launched(AB).ended(Ending(Cause.USAGE_ERROR, "a"), 12.0)[1].step is Step.END
 
 
+FULL = Ending(Cause.SCRIPT_FAILED, "b", is_borrowed=True, is_alone=True, error="full", out_of_memory=True)
+BUG = FULL._replace(error="KeyError", out_of_memory=False)
+KILLED = BUG._replace(cause=Cause.WORKER_LOST, error="")
+
+
+def steps_after_training(state: ReplanState, *endings: Ending) -> list[str]:
+    steps = []
+    for ending in endings:
+        state, decision = state.launched(AB).training(frozenset("abc"), 0.0).ended(ending, 1.0)
+        steps.append(decision.step.name)
+    return steps
+
+
+@pytest.mark.parametrize(
+    ("endings", "steps"),
+    [
+        ([FULL, FULL._replace(host="a", is_borrowed=False)], "LEAVE_OUT END"),
+        ([FULL, FULL._replace(host="c")], "LEAVE_OUT END"),
+        ([FULL, FULL._replace(host="c", saved=True)], "LEAVE_OUT LEAVE_OUT"),
+        ([BUG, BUG._replace(host="c", saved=True)], "LEAVE_OUT END"),
+        ([BUG, BUG._replace(host="c", error="OSError")], "LEAVE_OUT LEAVE_OUT"),
+        ([BUG._replace(is_alone=False)], "END"),
+        ([KILLED, KILLED], "RELAUNCH LEAVE_OUT"),
+        ([BUG] * WORKER_LOSSES + [BUG], "LEAVE_OUT " * WORKER_LOSSES + "END"),
+        ([BUG._replace(cause=Cause.HOST_DIFFERS)], "EXPEL"),
+        ([BUG._replace(cause=Cause.HOST_DIFFERS, is_borrowed=False)], "END"),
+    ],
+)
+def test_a_joined_host_that_fails_alone_is_left_out_unless_the_failure_recurs(endings, steps) -> None:
+    assert steps_after_training(training(), *endings) == steps.split()
+
+
+def test_a_host_is_left_out_twice_as_long_each_time_and_is_then_planned_for() -> None:
+    state = training()
+    seconds = []
+    for _ in range(3):
+        state, _ = state.ended(FULL._replace(saved=True), 1.0)
+        seconds.append(state.failures["b"].left_out_s)
+    assert seconds == [60, 120, 240]
+    state = state.launched(AB, left_out=frozenset("b")).training(frozenset("a"), 2.0)
+    state, decision = state.decide(Situation(AB, left_out=frozenset("b")), 3.0)
+    assert decision is None
+    assert state.decide(Situation(AB), 4.0)[1] == Decision(Step.PLAN, "host b can be tried again")
+
+
+def test_a_first_layout_that_lacks_memory_is_planned_anew_if_hosts_may_join() -> None:
+    starting = ReplanState(rules=ReplanRules(), paused_at=0.0).launched(AB)
+    short = Ending(Cause.USAGE_ERROR, "a", out_of_memory=True, admits_hosts=True)
+    assert starting.ended(short, 1.0)[1].step is Step.SHRINK
+    assert starting.ended(short._replace(admits_hosts=False), 1.0)[1].step is Step.END
+    assert starting.ended(short._replace(out_of_memory=False), 1.0)[1].step is Step.END
+    assert starting.ended(BUG._replace(is_known=False), 1.0)[1].step is Step.EXPEL
+
+
 class Simulation:
     """A job on a virtual clock that makes one update per tick, and hosts with snapshots on their disks.
 

@@ -10,7 +10,7 @@ import pytest
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, TiedSize
 from pipeline.placement import rgpu
 from pipeline.planning.problem import Strategy
-from pipeline.replan.planner import Offer, predict, replan
+from pipeline.replan.planner import Offer, least_bytes, needed_bytes, predict, replan
 from pipeline.replan.workload import DeviceReport, Layout, Workload
 
 ALLREDUCE = Strategy("1f1b", 1, "allreduce", True, allows_shares=True, allows_unequal=True)
@@ -158,3 +158,21 @@ def test_a_device_needs_memory_and_speed():
     assert DeviceReport.from_json(DeviceReport(8e9, 1e12, True).to_json()) == (8e9, 1e12, True, None)
     with pytest.raises(ValueError, match="speed"):
         DeviceReport.from_json(DeviceReport(8e9, 0.0, True).to_json())
+
+
+def test_a_first_layout_that_has_not_run_does_not_show_that_the_model_fits():
+    whole = Layout(((24,),), (24,), "1f1b")
+    job = workload(whole, weights=MB, memory=50 * MB, fits=False)
+    assert least_bytes(job) == pytest.approx(72 * MB, rel=0.01)
+    assert replan(Workload.from_json(job.to_json()), offers(1)) is None
+    layout = replan(job, offers(2)).layout
+    assert layout.partitions == ((12, 12),)
+    assert needed_bytes(job, layout, [1]) == pytest.approx(36 * MB, rel=0.01)
+
+
+@pytest.mark.parametrize(("ratio", "shares"), [(0.55, (4, 4)), (1.8, (4, 4)), (3.0, (2, 6))])
+def test_the_benchmarks_of_cpus_move_work_only_if_they_clearly_differ(ratio, shares):
+    job = workload(Layout(((24,),), (8,), "1f1b"))
+    job = replace(job, profile=replace(job.profile, conditions=Conditions("m", 2, "4", "cpu", "float32")))
+    best = replan(job, offers(2, speed=[1e12, ratio * 1e12]))
+    assert tuple(sorted(best.layout.microbatches)) == shares

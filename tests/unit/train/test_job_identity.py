@@ -19,6 +19,7 @@ from pipeline.core.extra_arguments import PROBE
 from pipeline.replan import job_identity
 from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
+from tests.helpers.trainer_scripts import tokenizer
 
 Compare = Callable[[Callable[[], object], Callable[[], object]], Any]
 
@@ -81,6 +82,32 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
 )
 def test_another_model_data_set_or_option_is_named(compare: Compare, newcomer: Any, expected: str) -> None:
     assert expected in compare(fit(), newcomer)["problem"]
+
+
+def test_one_other_label_among_thousands_is_refused(compare: Compare) -> None:
+    inputs = torch.randn(5000, 2)
+    labels = torch.arange(5000) % 2
+    corrected = labels.clone()
+    corrected[1234] = 1
+
+    def training_on(labels: torch.Tensor) -> Callable[[], object]:
+        return lambda: heturun.fit(nn.Linear(2, 2), (inputs, labels))
+
+    assert "its training samples are not the job's" in compare(training_on(labels), training_on(corrected))["problem"]
+
+
+@thorough
+def test_the_size_of_the_micro_batches_does_not_change_what_is_compared(compare: Compare) -> None:
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    texts = [{"input_ids": list(range(3, 6 + row % 3)), "labels": list(range(3, 6 + row % 3))} for row in range(8)]
+
+    def training_in(microbatches: int) -> Callable[[], object]:
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=64, **sizes))
+        return lambda: heturun.fit(model, texts, processing_class=tokenizer(), batch_size=4, microbatches=microbatches)
+
+    assert compare(training_in(1), training_in(4))["problem"] is None
+    assert compare(training_in(4), training_in(1))["problem"] is None
 
 
 def with_own_objects(kind: Any = torch.optim.AdamW, *, warmup: int = 4, gamma: float = 0.5, **options: Any) -> Any:

@@ -92,7 +92,7 @@ def test_a_model_that_trains_as_one_block_is_described_with_its_cuts_and_ties_an
 
 def test_cpu_workers_that_a_host_may_add_share_its_memory():
     replanner = Replanner(Launch(grid(1, 1)))
-    member = SimpleNamespace(node=Node(host=LOCAL, workers=4), speeds=None, memory=None)
+    member = SimpleNamespace(node=Node(host=LOCAL, workers=4), speeds=None, memory=None, starter="launcher")
     replanner.observe(Published(0, DEVICE, DeviceReport(8e9, 1e9, False).to_json()))
     assert [each.memory_bytes for each in replanner._offers_of(member, None)] == [2e9] * 4
 
@@ -102,6 +102,7 @@ def test_a_joined_hosts_gpu_is_planned_by_the_latest_measurement_of_its_free_mem
 
     def planned_bytes(at_admission):
         member = SimpleNamespace(node=Node(host=LOCAL, workers=1), speeds=(1e9,), memory=at_admission)
+        member.starter = "" if at_admission else "launcher"
         (offer,) = replanner._offers_of(member, None)
         return offer.memory_bytes
 

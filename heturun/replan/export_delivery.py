@@ -1,0 +1,59 @@
+"""The launcher's part in `heturun join --export`: it has the final weights written, and tells the hosts where."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from heturun.launch.events import JobEvent, Published
+from heturun.replan.admission import Member, in_parallel
+from heturun.replan.host.exports import RECEIVE
+from heturun.replan.members import Members
+from heturun.replan.replanned_job import ReplannedJob
+from pipeline.cluster.launcher_client import EXPORT_WANTED, EXPORTED
+
+TRANSFER_S = 24 * 3600.0  # the receiver gives up by itself when no byte arrives
+
+
+class ExportDelivery:
+    """Follows one attempt after the other. `note` prints a line."""
+
+    def __init__(self, members: Members, note: Callable[[str], None]) -> None:
+        self._members = members
+        self._note = note
+        self._job: ReplannedJob | None = None
+        self._has_asked = False
+        self._source: str | None = None  # the host whose worker has written them
+
+    def begin(self, job: ReplannedJob) -> None:
+        self._job = job
+        self._has_asked = False
+        self._source = None
+
+    def ask_workers(self) -> None:
+        """Tell the running attempt to write its final weights, as soon as a host wants them."""
+        if self._job is not None and not self._has_asked and self._receivers():
+            self._has_asked = True
+            self._job.control.publish(EXPORT_WANTED, "yes")
+
+    def observe(self, event: JobEvent) -> None:
+        if self._job is not None and isinstance(event, Published) and event.key == EXPORTED:
+            self._source = self._job.plan.who(event.rank).host
+
+    def deliver(self) -> None:
+        """Have the hosts fetch the weights of the attempt that has finished; a failure gets a warning."""
+        source = next((member for member in self._members.alive() if member.name == self._source), None)
+        if source is None:
+            return
+
+        def deliver_to(member: Member) -> None:
+            try:
+                self._members.ask(member.name, {"type": RECEIVE, "peer": source.id}, timeout_s=TRANSFER_S)
+            except OSError as error:
+                self._note(f"warning: host {member.name} has not received the trained weights: {error}")
+            else:
+                self._note(f"host {member.name} has received the trained weights")
+
+        in_parallel(deliver_to, self._receivers())
+
+    def _receivers(self) -> list[Member]:
+        return [member for member in self._members.alive() if member.wants_export]

@@ -1,0 +1,46 @@
+"""A worker's part in `heturun join --export`: the main rank writes the final weights into its host's state directory.
+
+The hosts that want them fetch them from there; see `heturun/replan/host/exports.py`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from pipeline.cluster.exit_handler import control_channel
+from pipeline.cluster.launcher_client import EXPORT_WANTED, EXPORTED, export_folder
+from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+
+logger = get_logger(__name__)
+
+
+def wanted_directory() -> str | None:
+    """Return where this rank would write the weights; None unless a host of a job under --replan wants them."""
+    if HOST_DIRECTORY not in os.environ:
+        return None
+    control = control_channel()
+    if control is None or control.peek([EXPORT_WANTED]) == [""]:
+        return None
+    return os.path.join(os.environ[HOST_DIRECTORY], export_folder(int(os.environ[ATTEMPT])))
+
+
+def export_for_hosts(directory: str | None, export: Callable[[str], object], *, is_main: bool) -> None:
+    """Call `export` with the main rank's `wanted_directory`, if it has one. A failure does not end the script."""
+    if directory is None:
+        return
+    if is_main:
+        with suppress(OSError):  # `export` reports it
+            Path(directory).mkdir(exist_ok=True)
+    try:
+        export(directory)
+    except UserError as error:
+        logger.warning(f"warning: the hosts with heturun join --export get no weights: {error}")
+        return
+    control = control_channel()
+    if is_main and control is not None:
+        control.publish(EXPORTED, "yes")

@@ -1,0 +1,66 @@
+"""What a host's program was when it last agreed with its job. It lies in the host's state directory."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pipeline.replan.program_digest import NoDigest, program_digest, users_files
+
+FILE = "compared.json"
+
+
+class Program(NamedTuple):
+    """A process's code.
+
+    Attributes:
+        digest: of all that decides what its model and loss compute; None if that cannot be told.
+        sources: the hash of each of the user's modules, by its path.
+    """
+
+    digest: str | None
+    sources: dict[str, str]
+
+    @staticmethod
+    def of(objects: Any) -> Program:
+        """Describe this process, whose computation depends on these objects."""
+        sources = {}
+        for file in users_files():
+            with suppress(OSError):  # such as "<string>"
+                sources[os.path.abspath(file)] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
+        try:
+            return Program(program_digest(objects), sources)
+        except NoDigest:
+            return Program(None, sources)
+
+    def computes_as(self, earlier: Program) -> bool:
+        """Return whether it is certain to compute the same."""
+        return self.digest is not None and self.digest == earlier.digest
+
+    def edited_since(self, earlier: Program) -> list[str]:
+        """Return the names of the files that have changed."""
+        paths = [path for path, content in self.sources.items() if earlier.sources.get(path, content) != content]
+        return [os.path.basename(path) for path in paths]
+
+
+def read_program(directory: Path, job_identity: str) -> Program:
+    """Return the program that last agreed with this identity; one that equals no other if there is none."""
+    with suppress(OSError, KeyError, TypeError, ValueError):
+        values = json.loads((directory / FILE).read_text())
+        if values["job"] == _hash(job_identity):
+            return Program(values["digest"], dict(values["sources"]))
+    return Program(None, {})
+
+
+def write_program(directory: Path, job_identity: str, program: Program) -> None:
+    """Record that a program agrees with this identity."""
+    with suppress(OSError):  # on a full disk, the next attempt compares everything
+        (directory / FILE).write_text(json.dumps({"job": _hash(job_identity), **program._asdict()}))
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
