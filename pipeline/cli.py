@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import os
 import sys
-from argparse import SUPPRESS, ArgumentTypeError, Namespace
+from argparse import SUPPRESS, Action, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 from types import MappingProxyType
@@ -37,12 +38,25 @@ from pipeline.sync.registry import ALLREDUCE, chosen
 GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
     {title: tuple(flags) for title, flags in groupby(FLAGS, lambda flag: flag.group)}
 )
-COMMON_OPTIONS = (  # fields of the options that --help shows first
-    *("model", "dataset", "data", "init"),
-    *("epochs", "max_steps", "batch_size", "optimizer", "learning_rate", "lr_schedule", "amp"),
-    *("placement", "device", "pipeline", "microbatches", "sync", "dry_run"),
-    *("checkpoint", "resume", "export"),
+COMMON_OPTIONS = (  # fields of the options that a script's --help shows; --help-all shows them first
+    *("model", "dataset", "data", "vocab", "sequence_length", "image_size", "init"),
+    *("epochs", "max_steps", "batch_size", "optimizer", "learning_rate", "weight_decay", "lr_schedule", "amp"),
+    *("placement", "device", "pipeline", "microbatches", "preduce", "adpsgd", "hetero", "dry_run"),
+    *("checkpoint", "resume", "export", "evaluate"),
 )
+_EXAMPLES = {
+    "resnet": """\
+  heturun -w 4 python3 train_resnet.py --dataset digits --placement 2x2 --epochs 3
+  heturun -c config/w0_w1.yml python3 train_resnet.py --model resnet50 \\
+      --dataset imagenet --data DIR --batch-size 64 --pipeline pipedream --preduce \\
+      --checkpoint checkpoints --resume""",
+    "bert": """\
+  heturun -w 2 python3 train_bert.py --dataset synthetic --placement 2x1 \\
+      --batch-size 4 --max-steps 5
+  heturun -c config/w0_w1.yml python3 train_bert.py --data DIR --max-steps 500000 \\
+      --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
+}
+_COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
     *("gossip", "compression", "parameter servers"),
@@ -67,16 +81,41 @@ def parse_bert(argv: Sequence[str], *, data_sets: Collection[str] = ()) -> Setti
 
 
 def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
-    """Return the parser of a task ("resnet" or "bert"); its help lists `COMMON_OPTIONS`, then the rest by group."""
+    """Return the parser of a task ("resnet" or "bert"). Its `format_help` is what --help-all prints."""
     model = "a language model (BERT or LSTM)" if task == "bert" else "an image classifier"
-    parser = OneLineParser(
-        prog=f"train_{task}.py",
-        usage="%(prog)s [options]",
-        description=f"Train {model} with pipeline and data parallelism. Most runs need only the common options.",
-        allow_abbrev=False,
-    )
+    frame: dict[str, Any] = {
+        "prog": f"train_{task}.py",
+        "usage": "%(prog)s [options]",
+        "description": f"Train {model} with pipeline and data parallelism.\n\nexamples:\n{_EXAMPLES[task]}",
+        "formatter_class": RawDescriptionHelpFormatter,
+        "add_help": False,
+    }
+
+    class ShortHelp(Action):
+        @override
+        def __call__(self, *_: Any, **__: Any) -> None:
+            short = Parser(epilog="--help-all lists all options.", **frame)
+            _add_common_options(short, task, data_sets)
+            short.print_help()
+            short.exit()
+
+    parser = OneLineParser(allow_abbrev=False, **frame)
+    parser.add_argument("-h", "--help", action=ShortHelp, nargs=0, default=SUPPRESS, help="show the common options")
+    parser.add_argument("--help-all", action="help", help="show all options")
     _add_options(parser, task, data_sets)
     return parser
+
+
+def _add_common_options(parser: Parser, task: str, data_sets: Collection[str]) -> None:
+    """Add the options of the short help, which names only the commonest models."""
+    by_field = {flag.field: flag for flag in FLAGS if flag.applies_to(task)}
+    by_field["model"] = replace(by_field["model"], help=f"model, such as {_COMMON_MODELS[task]}")
+    defaults = default_settings(task)
+    group = parser.add_argument_group("common options")
+    for field in COMMON_OPTIONS:
+        if field in by_field:
+            names = _names(by_field[field], task, data_sets)
+            group.add_argument(option(field), **_argument(by_field[field], names, getattr(defaults, field)))
 
 
 def _add_options(parser: Parser, task: str, data_sets: Collection[str] = ()) -> None:

@@ -259,11 +259,19 @@ def test_help_shows_every_option_and_default() -> None:
 
 
 @pytest.mark.parametrize("task", ["resnet", "bert"])
-def test_help_shows_twenty_common_options_first_and_every_option_once(task: str) -> None:
-    text = make_parser(task).format_help()
-    shown = re.findall(r"(?m)^  (--[\w-]+)", text)
-    assert shown[:20] == list(map(option, COMMON_OPTIONS)) and text.index("common options:") < text.index("--model")
-    assert sorted(shown) == sorted(option(flag.field) for flag in FLAGS if flag.applies_to(task))
+def test_help_shows_an_example_and_the_common_options_and_help_all_the_rest(task: str, capsys) -> None:
+    def options_in_help(flag: str) -> list[str]:
+        with pytest.raises(SystemExit, match="0"):
+            make_parser(task).parse_args([flag])
+        text = capsys.readouterr().out
+        assert f"python3 train_{task}.py --" in text and "--help-all" in text
+        return re.findall(r"(?m)^  (--(?!help)[\w-]+)", text)
+
+    every_option = [option(flag.field) for flag in FLAGS if flag.applies_to(task)]
+    common = [name for name in map(option, COMMON_OPTIONS) if name in every_option]
+    assert options_in_help("--help") == common and 20 <= len(common) <= 28
+    shown = options_in_help("--help-all")
+    assert shown[: len(common)] == common and sorted(shown) == sorted(every_option)
 
 
 @pytest.mark.parametrize(("rank", "text", "warnings"), [("0", "104mb/s", 1), ("1", "105mb/s", 0)])
