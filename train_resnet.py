@@ -23,6 +23,7 @@ from pipeline import datasets
 from pipeline.api.recipe import Load
 from pipeline.cli import parse_resnet
 from pipeline.core.plugins import is_plugin
+from pipeline.loading.damaged import readable_samples
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.settings import Settings
@@ -37,12 +38,15 @@ def images(settings: Settings, load: Load) -> datasets.Splits:
 
 def classification(settings: Settings, splits: datasets.Splits) -> Task:
     """Build the task: --model with the cross-entropy, or with --loss."""
-    side = splits.train.inputs[0][0].shape[-1]
+    (example,) = readable_samples(splits.train.inputs, 1)
+    side = example[0].shape[-1]
     ignore_index = IGNORE_INDEX if is_plugin(settings.dataset) else None  # built-in data sets label every sample
     task = recipe_task(
         settings,
         splits,
-        Classification(top_k=(settings.top_k or 1,), ignore_index=ignore_index),
+        Classification(
+            label_smoothing=settings.label_smoothing, top_k=(settings.top_k or 1,), ignore_index=ignore_index
+        ),
         num_classes=splits.train.num_classes,
         stem=stem_for(settings.dataset, side),
         image_size=side,

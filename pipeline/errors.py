@@ -40,6 +40,19 @@ class UserError(ValueError):
         return shorten_message(super().__str__())
 
 
+class DamagedSample(UserError):
+    """A sample's bytes were read, but cannot be decoded. `problem` is the message without the remedy."""
+
+    def __init__(self, place: str, reason: str, remedy: str) -> None:
+        super().__init__(place, reason, remedy)
+        self.place = place
+        self.problem = f"{place}: {reason}"
+
+    @override
+    def __str__(self) -> str:
+        return shorten_message(f"{self.problem}; {self.args[2]} or delete it")
+
+
 def attempt(act: Callable[[], T]) -> T | UserError:
     """Return the result of `act`, or the `UserError` that it raises.
 

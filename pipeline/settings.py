@@ -24,6 +24,7 @@ from typing_extensions import override
 from pipeline.core.config.base import FIT
 from pipeline.core.config.base import TASKS as TASKS
 from pipeline.core.config.evaluation import EvaluationConfig
+from pipeline.core.config.images import ImageConfig, WeightAverageConfig
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.config.output import CheckpointConfig, LoggingConfig
 from pipeline.core.config.training import ComputeConfig, DataConfig, PlacementConfig, TrainingConfig
@@ -45,12 +46,14 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
     EvaluationConfig,
     HeteroConfig,
     SyncConfig,
+    WeightAverageConfig,
     LearningRateConfig,
     OptimizerConfig,
     ComputeConfig,
     ScheduleConfig,
     PlacementConfig,
     TrainingConfig,
+    ImageConfig,
     DataConfig,
     ModelConfig,
 ):
@@ -72,6 +75,8 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
             raise UserError(
                 f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
             )
+        if self.label_smoothing and self.loss is not None:
+            raise UserError("--label-smoothing with --loss: smooth the labels in the loss function instead")
         if self.compile and self.emulate is not None:
             raise UserError("--compile with --emulate: emulated stages cannot be compiled; give one")
         if self.compile and self.pipeline in ZERO_BUBBLE:
@@ -89,6 +94,7 @@ FLAGS = flags_of(Settings)
 _BUILT_IN_ONLY = (  # options that describe the scripts' models and data sets
     *("model", "bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "untied", "vocab"),
     *("dataset", "data", "image_size", "test_io", "top_k", "loss", "emulate", "emulate_blocks"),
+    *(flag.field for config in (ImageConfig, WeightAverageConfig) for flag in flags_of(config)),
 )
 FIT_FLAGS = tuple(flag for flag in FLAGS if flag.field not in _BUILT_IN_ONLY)
 FIT_DEFAULTS: Mapping[str, Any] = {

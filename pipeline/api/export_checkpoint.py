@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -27,6 +28,7 @@ from pipeline.checkpointing.weight_files import Source
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.quantised import entry_name, scale_names
+from pipeline.stage.weight_average import AVERAGE
 
 
 def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -> str:
@@ -46,12 +48,14 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
     _check_target(target)
     values = dcp.read_values(folder)
     files = {name: data for name, data in stored_files(folder).items() if not name.startswith(f"{MERGE_FOLDER}/")}
-    source = dcp.weight_reader(folder, init=init)
+    averages = dcp.read_weights(folder, prefix=AVERAGE)
+    source = _with_averages(dcp.weight_reader(folder, init=init), averages)
     ties = _ties(values, source)
     all_names = {name: name for name in (*source.shapes, *ties)}
     read = partial(_read, source, ties)
     metadata = export_metadata(values.get("settings", {}))
-    message = f"exported step {values['step']} to {target}"
+    what = "the moving average of the weights at step" if averages else "step"
+    message = f"exported {what} {values['step']} to {target}"
     if target.suffix == ".safetensors":
         write_file(read(all_names), target, metadata)
         if values.get("config"):  # BERT's
@@ -119,6 +123,16 @@ def _find_checkpoint(path: Path) -> Path | None:
 def _check_target(target: Path) -> None:
     if (target / VALUES_FILE).exists() or checkpoints(target / TRAINER_STATE_DIRECTORY):
         raise UserError(f"{target} is a checkpoint itself; give another directory to write to")
+
+
+def _with_averages(source: Source, averages: Mapping[str, Tensor]) -> Source:
+    """Return the weights of `source` with those of --model-ema in their place, in the weights' dtypes."""
+
+    def read(name: str) -> Tensor:
+        weight = source.read(name)
+        return averages[name].to(weight.dtype) if name in averages else weight
+
+    return replace(source, read=read) if averages else source
 
 
 def _ties(values: Mapping[str, Any], source: Source) -> dict[str, str]:

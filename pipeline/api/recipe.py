@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,9 @@ from typing import Any
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import join_world, report_failures
+from pipeline.core.log import logging_rank
+from pipeline.errors import UserError
+from pipeline.loading.damaged import readable_samples
 from pipeline.models.criterion import Criterion
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.settings import Settings
@@ -60,10 +64,17 @@ def run_recipe(
             data_dir=settings.data,
             seed=settings.seed,
             validation=settings.validate_every > 0 or settings.evaluate,
+            training=not settings.evaluate,
+            val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
             **stream_options,
         )
-        splits = load_data(settings, load)
+        with logging_rank(world.rank):
+            splits = load_data(settings, load)
+        if settings.task == "resnet":
+            from pipeline.datasets.image_options import with_image_options  # BERT needs no torchvision
+
+            splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
             train(decisions, make_task(settings, splits), world)
         elif world.rank == 0:
@@ -86,13 +97,30 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
     Raises:
         UserError: the model or the loss cannot be loaded, or do not fit the data.
     """
+    if settings.label_smoothing and getattr(criterion, "label_smoothing", None) != settings.label_smoothing:
+        raise UserError("--label-smoothing: this script's criterion ignores it; pass it as train_resnet.py does")
+    (example,) = readable_samples(splits.train.inputs, 1)
     try:
-        model = make_model(settings.model, example=splits.train.inputs[0], init_seed=settings.seed, **model_options)
+        model = make_model(settings.model, example=example, init_seed=settings.seed, **model_options)
     except UncutModel as uncut:
+        model = None
         module = uncut.module
+    if model is None:
+        task = task_with_module(module, splits, criterion, settings.loss)
     else:
         task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val)
-        if settings.loss is None:
-            return task
-        return task_with_loss(task, settings.loss)
-    return task_with_module(module, splits, criterion, settings.loss)
+        if settings.loss is not None:
+            task = task_with_loss(task, settings.loss)
+    if settings.task != "resnet":
+        return task
+    from pipeline.datasets.batch_augmentation import BatchAugmentation
+
+    augmentation = BatchAugmentation.of(settings, splits.train, seed=settings.seed)
+    if augmentation is not None:
+        augmentation = replace(
+            augmentation,
+            labels_travel=model is None,
+            targets_have_images=settings.loss is not None,
+            checks_labels=criterion.uneven,
+        )
+    return replace(task, augmentation=augmentation)

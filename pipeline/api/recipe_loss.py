@@ -19,6 +19,7 @@ from pipeline.api.cut import cut
 from pipeline.core.plugins import load_object
 from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
+from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.criterion import BertPretraining, Criterion, TensorSums
@@ -40,8 +41,8 @@ def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, gi
         loss = partial(_criterion_loss, criterion)
     else:
         loss = _load_loss(given_loss)
-    example_inputs = _stacked(splits.train.inputs, splits.train.size)
-    example_targets = _stacked(splits.train.targets, splits.train.size)
+    example_inputs = _stacked(splits.train.inputs)
+    example_targets = _stacked(splits.train.targets)
     model = cut(module, _batch(example_inputs, example_targets), loss=loss)
     counts_labels = given_loss is None and criterion.uneven
 
@@ -63,8 +64,8 @@ def task_with_loss(task: Task, given: str) -> Task:
     """Replace the criterion of a model of blocks by --loss, a mean over samples, which is given the inputs too."""
     loss = _load_loss(given)
     train = task.training_data
-    inputs = _stacked(train.inputs, train.size)
-    targets = _stacked(train.targets, train.size)
+    inputs = _stacked(train.inputs)
+    targets = _stacked(train.targets)
     # A trial run gives the names of the metrics that the loss returns.
     with torch.no_grad(), torch.random.fork_rng(devices=()), task.model.scratch(torch.device("cpu")) as blocks:
         value = from_inputs(inputs)
@@ -118,9 +119,9 @@ def _criterion_loss(criterion: Criterion, model: Callable[..., Any], batch: Any)
     return loss, accuracies
 
 
-def _stacked(samples: Samples, size: int) -> Tensors:
+def _stacked(samples: Samples) -> Tensors:
     """Return the first two samples as a batch. A data set of one sample gives it twice."""
-    return tuple(torch.stack(column) for column in zip(samples[0], samples[1 % size], strict=True))
+    return tuple(torch.stack(column) for column in zip(*readable_samples(samples, 2), strict=True))
 
 
 def _batch(inputs: Tensors, targets: Tensors) -> tuple[Tensor | Tensors, Tensor | Tensors]:

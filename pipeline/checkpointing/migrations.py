@@ -117,6 +117,21 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "shuffle": "rows",
         "extra_in_flight": 0,
         "dynamic_masking": False,
+        "val_labels": None,
+        "skip_damaged": 0,
+        "fast_decode": False,
+        "train_crop_size": None,
+        "val_crop_size": None,
+        "val_resize_size": None,
+        "auto_augment": None,
+        "ra_magnitude": 9,
+        "random_erase": 0.0,
+        "mixup_alpha": 0.0,
+        "cutmix_alpha": 0.0,
+        "label_smoothing": 0.0,
+        "model_ema": False,
+        "model_ema_steps": 32,
+        "model_ema_decay": 0.99998,
     }
 )
 

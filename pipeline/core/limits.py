@@ -26,7 +26,7 @@ OPTION_LIMITS = {  # of the training scripts, by the field of `Settings`
     "stages_per_worker": 1024,
     "emulate_blocks": 1024,
     "workers": 1024,
-    "image_size": 16_384,
+    **dict.fromkeys(("image_size", "train_crop_size", "val_crop_size", "val_resize_size"), 16_384),
     "sequence_length": 10**7,
     "timeout": MAX_TIMEOUT_S,
     "grace": MAX_TIMEOUT_S,

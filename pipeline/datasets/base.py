@@ -75,6 +75,8 @@ class Options:
         samples, num_classes: the size of synthetic data.
         vocab_size, sequence_length: the model's, which the data are checked against.
         rotation_degrees: the largest random rotation of CIFAR images.
+        training: whether the training samples are needed. If not, validation samples may stand in for them.
+        val_labels: the label file of validation images that are in no class folders.
         batch_size, pipelines: language modelling divides its text into `batch_size` streams per pipeline.
     """
 
@@ -89,6 +91,8 @@ class Options:
     batch_size: int = 1
     pipelines: int = 1
     validation: bool = True
+    training: bool = True
+    val_labels: str | Path | None = None
     warn: Callable[[str], None] = to_stderr
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
 

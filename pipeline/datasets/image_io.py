@@ -11,6 +11,7 @@ their range:
 from __future__ import annotations
 
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO
@@ -18,14 +19,38 @@ from typing import IO
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image as Pillow
-from PIL import ImageCms
+from PIL import ImageCms, UnidentifiedImageError
 
-from pipeline.errors import UserError
+from pipeline.errors import DamagedSample, UserError
 
+SUFFIXES = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
 _PREMULTIPLIED = {"La": "LA", "RGBa": "RGBA"}  # Pillow converts these to nothing else
 _RANGES = {"I": (255, 65535, 2**31 - 1), "F": (1, 255, 65535)}
 _NETPBM = ("PNG", "PPM")  # formats whose mode I means 16 bits
 MEGAPIXEL = 1e6
+
+
+class EncodedImages(ABC):
+    """Image files by index, wherever they are stored; calling it with an index decodes one."""
+
+    @abstractmethod
+    def encoded(self, index: int) -> Path | IO[bytes]:
+        """Return the image's file, or its bytes as a file object."""
+
+    @abstractmethod
+    def place(self, index: int) -> str:
+        """Return where the image is, for messages."""
+
+    def size(self, index: int) -> tuple[int, int] | None:
+        """Return (width, height) from the image's header, or None."""
+        return size_of(self.encoded(index))
+
+    def __call__(self, index: int) -> Pillow.Image:
+        return decode(self.encoded(index), place=self.place(index), convert=to_rgb)
+
+
+def is_image_name(file_name: str) -> bool:
+    return file_name.lower().endswith(SUFFIXES) and not file_name.startswith(".")
 
 
 def read_rgb(path: Path) -> Pillow.Image:
@@ -39,16 +64,25 @@ def decode(
     """Open an image and return `convert(image)`; `place` names it in error messages.
 
     Raises:
-        UserError: the file is unreadable, damaged, not an image, or above Pillow's size limit.
+        DamagedSample: the file is damaged, not an image, or above Pillow's size limit.
+        UserError: the file system cannot read it.
     """
     try:
         with Pillow.open(source) as image:
             return convert(image)
     except Pillow.DecompressionBombError as error:
         most = 2 * (Pillow.MAX_IMAGE_PIXELS or 0) / MEGAPIXEL
-        raise UserError(f"{place}: has more than {most:.0f} million pixels; make it smaller, or delete it") from error
+        raise DamagedSample(str(place), f"has more than {most:.0f} million pixels", "make it smaller") from error
     except (OSError, SyntaxError, ValueError) as error:  # UnidentifiedImageError is an OSError
-        raise UserError(f"{place}: {_reason(error)}") from error
+        if isinstance(error, OSError) and error.errno is not None:  # the file system's, not Pillow's
+            raise unreadable(place, error) from error
+        reason = "unknown format" if isinstance(error, UnidentifiedImageError) else str(error).split("\n")[0]
+        raise DamagedSample(str(place), f"not a readable image ({reason})", "replace it") from error
+
+
+def unreadable(place: Path | str, error: OSError) -> UserError:
+    """Return the error for a file that the file system does not deliver."""
+    return UserError(f"{place}: cannot be read ({os.strerror(error.errno or 0)})")
 
 
 def size_of(source: Path | IO[bytes]) -> tuple[int, int] | None:
@@ -58,13 +92,6 @@ def size_of(source: Path | IO[bytes]) -> tuple[int, int] | None:
             return image.size
     except (OSError, SyntaxError, ValueError, Pillow.DecompressionBombError):
         return None
-
-
-def _reason(error: Exception) -> str:
-    if isinstance(error, OSError) and error.errno is not None:  # the file system's, not Pillow's
-        return f"cannot be read ({os.strerror(error.errno)})"
-    reason = str(error).split("\n")[0]
-    return f"not a readable image ({reason}); replace it or delete it"
 
 
 def to_rgb(image: Pillow.Image) -> Pillow.Image:

@@ -11,6 +11,7 @@ from torch import Tensor
 from pipeline.datasets.base import epoch_and_index, generator_for
 from pipeline.datasets.transforms import BatchNormaliser, Chain, Image, Step, to_tensor
 from pipeline.errors import UserError
+from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Key, Locatable
 
 
@@ -44,7 +45,7 @@ class Images:
             return None
         raw = replace(self, transform=Chain((*steps, to_tensor)))
         try:
-            is_uint8 = raw[0][0].dtype == torch.uint8
+            is_uint8 = readable_samples(raw, 1)[0][0].dtype == torch.uint8
         except UserError:  # the loader reports a damaged file when training reaches it
             return None
         return (raw, last.for_batches(device)) if is_uint8 else None

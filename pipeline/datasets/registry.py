@@ -26,8 +26,8 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by kind of sample
         "cifar100": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
         "imagenet": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagenet:load",
-            help="`--data DIR` with `train/` and `val/`, a folder per class; or `IMAGENET_TRAIN_ROOT` and "
-            "`IMAGENET_VAL_ROOT`",
+            help="`--data DIR` with class folders, the official tars, Kaggle's download, the Hub's Parquet files or "
+            "WebDataset's tars",
             imagenet_style=True,
         ),
         "imagenet-lmdb": DatasetEntry(
@@ -37,7 +37,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by kind of sample
         ),
         "imagefolder": DatasetEntry(
             entry_point="pipeline.datasets.vision.imagefolder:load",
-            help="`--data DIR` with `train/` and `val/` (or `test/`), any classes, any size",
+            help="`--data DIR` with `train/` and `val/` (or `test/`), or shards; any classes, any size",
             imagenet_style=True,
         ),
         "recordio": DatasetEntry(

@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader, default_collate, get_worker_info
 from torch.utils.data._utils import signal_handling
 
 from pipeline.core import patches
-from pipeline.errors import SampleReadError, UserError
+from pipeline.errors import DamagedSample, SampleReadError, UserError
 from pipeline.loading.read_retry import read_sample
 from pipeline.loading.sampler import EMPTY_KEY
 from pipeline.models.criterion import Criterion
@@ -141,7 +141,9 @@ class MicrobatchFeed:
             if isinstance(loaded, _ReadError):
                 self.close()  # the traceback keeps this feed alive, and with it the workers
                 raise loaded.kind(loaded.message)
-            yield microbatch, loaded if self._normalise is None or not loaded else (self._normalise(loaded[0]),)
+            if self._normalise is not None and loaded:
+                loaded = (self._normalise(loaded[0]), *loaded[1:])
+            yield microbatch, loaded
 
     def _fetch(self) -> Iterator[Batch | _ReadError]:
         if self._workers == 0:  # a DataLoader would do the same ten times more slowly
@@ -264,6 +266,8 @@ class _BatchReader:
     def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         try:
             return () if keys == [EMPTY_KEY] else self._read(keys)
+        except DamagedSample as error:
+            return _ReadError(UserError, f"{error}; train_resnet.py can also skip it, with --skip-damaged N")
         except (UserError, SampleReadError) as error:
             return _ReadError(UserError if isinstance(error, UserError) else SampleReadError, str(error))
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from time import perf_counter
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from pipeline.core.log import get_logger
 
@@ -12,37 +12,42 @@ logger = get_logger(__name__)
 T = TypeVar("T")
 
 MIN_DECODING_WORKERS = 2
-MAX_DECODING_WORKERS = 16  # each holds two micro-batches in shared memory
+DECODING_WORKERS_PER_STAGE = 16  # the most; a GPU trains about as many images as 7 to 17 cores decode
+MAX_DECODING_WORKERS = 64  # each holds two micro-batches in shared memory
 MAX_AUGMENTING_WORKERS = 4  # small images that are in memory already
-MAX_ELASTIC_WORKERS = 8
-ELASTIC_MICROBATCHES_PER_WORKER = 40  # a worker prefetches two, so at most 5 % of an epoch is taken in advance
-WINDOW_S, WINDOW_MICROBATCHES = 10.0, 20  # the shortest stretch of training that is judged
+MICROBATCHES_PER_WORKER = 10  # of an epoch, at least
+WINDOW_S = 10.0  # the shortest stretch of training that is judged
+WINDOW_MICROBATCHES = 20
+SLOW_SHARE = 0.1  # of the time, lost to waiting for data
 
 
 def default_loader_workers(
-    *, on_gpu: bool, decodes: bool, augments: bool, spare_cores: int, elastic_microbatches: int | None = None
+    *, on_gpu: bool, decodes: bool, augments: bool, spare_cores: int, stages: int, microbatches: int
 ) -> int:
     """Return the number of loader processes of a rank that reads inputs, where `--workers` is not given.
+
+    It is the same under every synchroniser, so that their speeds can be compared.
 
     Args:
         on_gpu: on CPUs the cores are needed for computing, and the number does not grow with them.
         decodes: samples are image files.
         augments: samples are built-in images. Other data sets may not survive a fork, and get no process unasked.
         spare_cores: this rank's share of the host's cores that no worker occupies.
-        elastic_microbatches: a pipeline's micro-batches per epoch if batches are dispatched on demand. Prefetching
-            claims them early, and the other pipelines cannot take over what a straggler has claimed.
+        stages: the devices of its pipeline, which train that many times as fast as one.
+        microbatches: its pipeline's in an epoch. Each process claims two in advance, and the other pipelines cannot
+            take over what a straggler has claimed.
     """
     fewest = MIN_DECODING_WORKERS if decodes else 0
     if not on_gpu or not (decodes or augments):
         return fewest
-    most = MAX_DECODING_WORKERS if decodes else MAX_AUGMENTING_WORKERS
-    if elastic_microbatches is not None:
-        most = min(most, MAX_ELASTIC_WORKERS, elastic_microbatches // ELASTIC_MICROBATCHES_PER_WORKER)
-    return max(fewest, min(most, spare_cores))
+    most = MAX_AUGMENTING_WORKERS
+    if decodes:
+        most = min(MAX_DECODING_WORKERS, DECODING_WORKERS_PER_STAGE * stages)
+    return max(fewest, min(most, spare_cores, microbatches // MICROBATCHES_PER_WORKER))
 
 
 class LoadingMonitor:
-    """Warns once if a rank waits for its inputs for more than half of the time, and longer than it computes.
+    """Warns once if a rank is idle for more than a tenth of the time because it waits for inputs or labels.
 
     Args:
         busy_s: returns the seconds computed so far. A GPU may be busy while its host loads the next micro-batch.
@@ -53,37 +58,49 @@ class LoadingMonitor:
         self._busy_s = busy_s
         self._now = now
         self._warned = False
-        self._start_s = self._start_busy_s = self._waited_s = 0.0
+        self._start_s = 0.0
+        self._start_busy_s = 0.0
+        self._waited_s = {"inputs": 0.0, "labels": 0.0}
         self._count = 0
 
-    def watch(self, feed: Iterator[T]) -> Iterator[T]:
+    def watch(self, feed: Iterator[T], what: Literal["inputs", "labels"] = "inputs") -> Iterator[T]:
         """Yield the items of `feed`, timing the wait for each but the first, which includes starting the processes."""
         asked_s = None
         for item in feed:
             if asked_s is None:
                 self._start_window()
             elif not self._warned:
-                self._add_wait(self._now() - asked_s)
+                self._waited_s[what] += self._now() - asked_s
+                self._judge()
             yield item
             asked_s = self._now()
 
     def _start_window(self) -> None:
-        self._start_s, self._start_busy_s = self._now(), self._busy_s()
-        self._waited_s = 0.0
+        self._start_s = self._now()
+        self._start_busy_s = self._busy_s()
+        self._waited_s = dict.fromkeys(self._waited_s, 0.0)
         self._count = 0
 
-    def _add_wait(self, seconds: float) -> None:
-        self._waited_s += seconds
+    def _judge(self) -> None:
         self._count += 1
         elapsed_s = self._now() - self._start_s
         if elapsed_s < WINDOW_S or self._count < WINDOW_MICROBATCHES:
             return
-        if self._waited_s > max(elapsed_s / 2, self._busy_s() - self._start_busy_s):
+        idle_s = elapsed_s - (self._busy_s() - self._start_busy_s)
+        lost_share = min(sum(self._waited_s.values()), idle_s) / elapsed_s
+        if lost_share > SLOW_SHARE:
             self._warned = True
-            logger.warning(
-                "warning: data loading dominates: the first stage waits for its inputs %.0f %% of the time, with %d "
-                "loader process(es); raise --workers if cores are free, or use faster storage or smaller image files",
-                100 * self._waited_s / elapsed_s,
-                self._workers,
-            )
+            logger.warning(f"warning: data loading slows the training: {self._describe(lost_share)}")
         self._start_window()
+
+    def _describe(self, lost_share: float) -> str:
+        percent = f"{100 * lost_share:.0f} % of the time"
+        if self._waited_s["labels"] > self._waited_s["inputs"]:
+            return (
+                f"the last stage waits for its labels {percent}; it reads them without loader processes, so use "
+                "faster storage, or labels that can be read without their inputs"
+            )
+        return (
+            f"the first stage waits for its inputs {percent}, with {self._workers} loader process(es); raise "
+            "--workers if cores are free, or use faster storage or smaller files"
+        )

@@ -28,6 +28,7 @@ from pipeline.stage.executor import NoMixer, NoReducer, Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import floating_buffers
+from pipeline.stage.weight_average import WeightAverage
 
 
 class StaticReplicas:
@@ -42,6 +43,7 @@ class StaticReplicas:
 
     Attributes:
         gate: gives the batches of the current segment, which may end early.
+        weight_average: of the stage, if it has one. Its buffers differ between replicas, and are averaged too.
         unaveraged: at a sync point that was not scheduled, the running statistics of all replicas by name, each
             (pipelines, ...). Training continues from them, so that its result does not depend on such an interruption.
     """
@@ -70,6 +72,7 @@ class StaticReplicas:
         self._segments = segments
         self._sampler = plan
         self.gate = BatchGate()
+        self.weight_average: WeightAverage | None = None
         world = collectives.world
         self._all_sections = sections if self._pipelines > 1 else Sections()
         for section in self._all_sections:
@@ -157,6 +160,10 @@ class StaticReplicas:
                 self._average_statistics(buffers, self._group(section), keeps_own=early)
                 if self._has_shares and not early:
                     self._copy_counters(section)
+            if self.weight_average is not None:
+                averaged_buffers = self.weight_average.of_section(section, only_buffers=True)
+                if averaged_buffers:
+                    self._average_statistics(averaged_buffers, self._group(section), keeps_own=False)
 
     def _copy_counters(self, section: StageSection) -> None:
         """Take the first pipeline's `num_batches_tracked`, as a resumed run does."""

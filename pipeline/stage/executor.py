@@ -475,7 +475,10 @@ class Executor:
         _, microbatch, stage = action
         buffers = self._buffers[stage]
         targets, _ = buffers.targets.pop(microbatch, ((), None))
-        outputs = self.stage.evaluate(buffers.inputs.pop(microbatch), targets, chunk=buffers.chunk)
+        inputs = buffers.inputs.pop(microbatch)
+        outputs: Tensors = ()
+        if inputs:  # else all its samples are damaged
+            outputs = self.stage.evaluate(inputs, targets, chunk=buffers.chunk)
         if not buffers.last:
             buffers.outputs[microbatch] = outputs
 

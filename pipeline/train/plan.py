@@ -25,6 +25,8 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.legacy.renamed import renamed_fields, renamed_keywords, wrapped_field
+from pipeline.loading.augmented import MicrobatchAugmentation
+from pipeline.loading.damaged import readable_samples
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.loading.loader import Samples
 from pipeline.loading.non_iid import InterleavedOrder, shares, whole_batches
@@ -134,6 +136,7 @@ class Task:
         imagenet_style: whether the data are ImageNet-style images that must be decoded. Selects the default number of
             loader workers and the decay of `--lr-schedule reference`.
         order: the order of the samples in each epoch, if it is not random.
+        augmentation: changes whole training micro-batches, as Mixup does.
         emulated_timing: the duration of the computation, if it is emulated.
         make_writer: pipeline number -> an additional writer for the events of that pipeline's last stage.
         on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
@@ -153,6 +156,7 @@ class Task:
     val: Split | None
     imagenet_style: bool = False
     order: EpochOrder | None = None
+    augmentation: MicrobatchAugmentation | None = None
     emulated_timing: EmulatedTiming | None = None
     make_writer: Callable[[int], ScalarWriter] | None = None
     on_epoch_end: Callable[[int, Mapping[str, Tensor]], None] | None = None
@@ -190,7 +194,7 @@ class Task:
         if self.train is None:  # the model is cut, so its targets are the samples' weights
             targets: Tensors = (torch.ones(samples, device=device),)
         else:
-            rows = [self.train.targets[number % self.train.size] for number in range(samples)]
+            rows = readable_samples(self.train.targets, samples)
             targets = tuple(torch.stack(column).to(device) for column in zip(*rows, strict=True))
         count = self.criterion.count(targets)
         return lambda outputs: self.criterion(outputs, targets, count)[0]

@@ -23,9 +23,10 @@ CHANNELS: Mapping[str, str] = {
     "W": "tied weight",
     "N": "norm",
     "C": "batch index",
+    "D": "report of damaged samples",
 }
 NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has its own: A, G, A1, G1 ...
-HOST_CHANNELS = frozenset("NC")  # values for control flow: in host memory at both ends, whatever the device
+HOST_CHANNELS = frozenset("NCD")  # values for control flow: in host memory at both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.uint8, torch.bool, torch.uint64,
@@ -36,7 +37,7 @@ def channels_of(stages_per_worker: int) -> list[str]:
     """Return the channels of a pipeline with `stages_per_worker` stages per worker.
 
     >>> channels_of(2)
-    ['A', 'G', 'T', 'W', 'N', 'C', 'A1', 'G1']
+    ['A', 'G', 'T', 'W', 'N', 'C', 'D', 'A1', 'G1']
     """
     return [
         *CHANNELS,

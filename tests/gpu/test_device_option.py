@@ -12,7 +12,7 @@ from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.recordio.augment import Augmentation
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 from pipeline.loading.loader import MicrobatchFeed
-from pipeline.loading.loader_tuning import MAX_ELASTIC_WORKERS
+from pipeline.loading.loader_tuning import DECODING_WORKERS_PER_STAGE
 from pipeline.loading.sampler import TrainSampler
 from pipeline.stage.run_ahead import MAX_QUEUED_FORWARDS
 from tests import simulated_gpu
@@ -78,8 +78,17 @@ def test_a_gpu_without_kernels_ends_the_script_with_one_line(tmp_path):
 
 
 @thorough
-def test_an_elastic_job_reads_every_sample_once_with_the_most_loader_processes(tmp_path):
-    flags = (*PARTITION, "--device", "cuda", "--preduce", "--workers", str(MAX_ELASTIC_WORKERS), "--batch-size", "2")
+def test_an_elastic_job_reads_every_sample_once_with_many_loader_processes(tmp_path):
+    flags = (
+        *PARTITION,
+        "--device",
+        "cuda",
+        "--preduce",
+        "--workers",
+        str(DECODING_WORKERS_PER_STAGE),
+        "--batch-size",
+        "2",
+    )
     job = simulated_gpu.train(tmp_path, "2x2", *flags, "--validate-every", "0", devices=None)
     assert problem_of([job]) is None, job.output
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from PIL import Image as Pillow
+from typing_extensions import override
 
 from pipeline.datasets.base import Labels, Options, Split, Splits
-from pipeline.datasets.image_io import decode, size_of, to_rgb
+from pipeline.datasets.image_io import EncodedImages
 from pipeline.datasets.images import Images
 from pipeline.datasets.recordio.files import Records, find_files, open_records
 from pipeline.datasets.transforms import Step
@@ -26,26 +26,26 @@ HELD_OUT = ("val", "test")
 
 
 @dataclass(frozen=True, eq=False)
-class RecordImages:
-    """The images in `records`; calling it with an index decodes one."""
+class RecordImages(EncodedImages):
+    """The images in `records`."""
 
     records: Records
 
-    def __call__(self, index: int) -> Pillow.Image:
-        return decode(BytesIO(self.records.image_record(index).image), place=self.place(index), convert=to_rgb)
+    @override
+    def encoded(self, index: int) -> BytesIO:
+        return BytesIO(self.records.image_record(index).image)
 
+    @override
     def place(self, index: int) -> str:
         return self.records.place(index)
-
-    def size(self, index: int) -> tuple[int, int] | None:
-        """Return (width, height) from the image's header, or None."""
-        return size_of(BytesIO(self.records.image_record(index).image))
 
 
 def load(options: Options) -> Splits:
     """Load the training records, and the validation records if present."""
     train_files = _training_files(options.data_dir)
     val_files = [held_out for path in train_files if (held_out := _held_out(path)) is not None]
+    if not options.training and all("train" not in path.stem for path in train_files):
+        val_files = list(train_files)  # only the validation records are there
     if not val_files and options.validation:
         options.warn(f"recordio: no *val*.rec beside {train_files[0]}; training goes on without validation")
     train = open_records(train_files)

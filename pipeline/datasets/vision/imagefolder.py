@@ -1,24 +1,22 @@
-"""A directory of images: DIR/train/<class>/*.jpg, and the same classes in DIR/val or DIR/test.
+"""A directory of images: DIR/train/<class>/*.jpg and the same classes in DIR/val, or another form of `sources.py`.
 
 Images of up to 64 pixels get CIFAR's augmentation (padded crop, flip), larger ones ImageNet's (random resized crop,
-flip). Classes are the sorted subdirectories of train/; names that begin with a dot are ignored.
+flip).
 """
 
 from __future__ import annotations
 
-import os
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL import Image as Pillow
 
-from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
-from pipeline.datasets.image_io import read_rgb, size_of
+from pipeline.core.log import get_logger
+from pipeline.datasets.base import Labels, Options, Split, Splits, required_data_dir
+from pipeline.datasets.image_io import SUFFIXES as SUFFIXES
 from pipeline.datasets.images import Images
 from pipeline.datasets.transforms import (
     Chain,
@@ -29,61 +27,88 @@ from pipeline.datasets.transforms import (
     imagenet_eval_transforms,
     imagenet_train_transforms,
 )
+from pipeline.datasets.vision.image_files import ImageFiles as ImageFiles  # released programs import these from here
+from pipeline.datasets.vision.image_files import class_names as class_names
+from pipeline.datasets.vision.image_files import scan as scan
+from pipeline.datasets.vision.label_files import KAGGLE_CLASSES
+from pipeline.datasets.vision.listing import Listing, count_classes, in_training_numbers
+from pipeline.datasets.vision.sources import (
+    TRAIN,
+    VALIDATION,
+    Source,
+    find_source,
+    list_images,
+    source_in,
+    with_all_classes,
+)
 from pipeline.errors import UserError
 
-SUFFIXES = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
+logger = get_logger(__name__, rank_zero_only=True)
+
 NORMALISE = Normalise((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))  # of ImageNet
 SIZES_LOOKED_AT = 200  # image headers that are sampled to choose the default size
 THUMBNAIL = 64  # the largest side, in pixels, that gets CIFAR's transforms
 
 
-@dataclass(frozen=True, eq=False)
-class ImageFiles:
-    """The image files under a root, sorted by class; calling it with an index decodes one.
-
-    Paths are held as one array of bytes: a million Python strings would be copied into every loader worker.
-    """
-
-    root: Path
-    paths: NDArray[np.bytes_]  # (size,), relative to root
-    labels: torch.Tensor  # (size,) int64
-
-    def path(self, index: int) -> Path:
-        return self.root / os.fsdecode(self.paths[index])
-
-    def place(self, index: int) -> str:
-        return str(self.path(index))
-
-    def size(self, index: int) -> tuple[int, int] | None:
-        """Return (width, height) from the file's header, or None."""
-        return size_of(self.path(index))
-
-    def __call__(self, index: int) -> Pillow.Image:
-        return read_rgb(self.path(index))
-
-
 def load(options: Options) -> Splits:
     """Load DIR/train, and DIR/val or DIR/test if present."""
-    remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it"
-    directory = required_data_dir(options.data_dir, what="imagefolder", remedy=remedy)
-    train = existing_directory(directory / "train", what="imagefolder", remedy=remedy)
-    held_out = [directory / name for name in ("val", "test") if (directory / name).is_dir()]
-    if not held_out and options.validation:
-        options.warn(f"imagefolder: neither val/ nor test/ in {directory}; training goes on without validation")
-    return from_folders(train, held_out[0] if held_out else None, options)
+    remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it, or with tars or Parquet files"
+    train, val = sources_below(options, (VALIDATION, ("test",)), what="imagefolder", remedy=remedy)
+    if val is None and options.validation:
+        options.warn(f"imagefolder: neither val/ nor test/ in {options.data_dir}; training goes on without validation")
+    return from_sources(train, val, options)
+
+
+def sources_below(
+    options: Options, held_out: Sequence[Sequence[str]], *, what: str, remedy: str
+) -> tuple[Source | None, Source | None]:
+    """Return the training images below --data, and the first of the splits `held_out` that is there.
+
+    Raises:
+        UserError: there are no training images, and they are needed or there are no others.
+    """
+    directory = required_data_dir(options.data_dir, what=what, remedy=remedy)
+    train = find_source(directory, TRAIN)
+    val = None
+    if options.validation:
+        val = next(filter(None, (find_source(directory, words) for words in held_out)), None)
+    if train is None and (options.training or val is None):
+        missing = directory / ("train" if options.training else "val")
+        raise UserError(f"{what}: no folder {missing}; {remedy}")
+    return train, val
 
 
 def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
     """Load the training split, and the validation split unless `val` is None; `train` defines the classes."""
-    classes = class_names(train)
-    train_files = scan(train, classes)
-    size = options.image_size or default_size(train_files.size, len(train_files.labels), place=train, warn=options.warn)
+    return from_sources(source_in(train), None if val is None else source_in(val), options)
+
+
+def from_sources(train: Source | None, val: Source | None, options: Options) -> Splits:
+    """Load the splits. Without `train`, the validation images stand in for it, and define the classes."""
+    train_images = None if train is None else list_images(train, options, is_training=True)
+    val_images = None
+    if val is not None and options.validation:
+        val_images = list_images(val, options, is_training=False)
+    if train_images is None:
+        assert val_images is not None
+        val_images = with_all_classes(val_images, options)
+        train_images = val_images
+    num_classes = count_classes(train_images, val_images)
+    if train is None:
+        logger.info(
+            f"there are no training images, so the model gets the {num_classes} classes of {train_images.path}; if it "
+            f"was trained on more, list them all in {KAGGLE_CLASSES} in --data DIR"
+        )
+    labels = train_images.labels.numbers
+    size = options.image_size or default_size(
+        train_images.images.size, len(labels), place=train_images.path, warn=options.warn
+    )
     training, validation = treatments(size)
-    splits = Splits(_split(train_files, training, len(classes), options.seed), None)
-    if val is None or not options.validation:
-        return splits
-    val_files = scan(val, _known(class_names(val), classes, val, train), classes)
-    return Splits(splits.train, _split(val_files, validation, len(classes), options.seed))
+    train_split = _split(train_images, labels, training, num_classes, options.seed)
+    if val_images is None:
+        return Splits(train_split, None)
+    val_labels = in_training_numbers(val_images, train_images, num_classes)
+    return Splits(train_split, _split(val_images, val_labels, validation, num_classes, options.seed))
 
 
 def treatments(size: int) -> tuple[Step, Step]:
@@ -97,10 +122,14 @@ def treatments(size: int) -> tuple[Step, Step]:
     return Chain((*training, NORMALISE)), Chain((*validation, NORMALISE))
 
 
-def _split(files: ImageFiles, transform: Step, num_classes: int, seed: int) -> Split:
-    size = len(files.labels)
-    images = Images(files, size, transform, seed)
-    return Split(inputs=images, targets=Labels(files.labels), size=size, num_classes=num_classes)
+def _split(listing: Listing, labels: NDArray[np.int64], transform: Step, num_classes: int, seed: int) -> Split:
+    return Split(
+        inputs=Images(listing.images, len(labels), transform, seed),
+        targets=Labels(torch.from_numpy(labels)),
+        size=len(labels),
+        num_classes=num_classes,
+        shard_shuffle=listing.shard_shuffle,
+    )
 
 
 def default_size(
@@ -122,40 +151,3 @@ def default_size(
             f"all are resized to {side}, or give --image-size"
         )
     return side
-
-
-def class_names(root: Path) -> list[str]:
-    """Return the sorted names of the subdirectories of `root`."""
-    names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not entry.name.startswith("."))
-    if not names:
-        raise UserError(f"{root}: no class folders in it; expected {root}/<class>/*.jpg")
-    return names
-
-
-def scan(root: Path, present: list[str], classes: list[str] | None = None) -> ImageFiles:
-    """List the images of the classes `present`, labelled by position in `classes` (default: in `present`)."""
-    numbers = {name: number for number, name in enumerate(classes or present)}
-    paths: list[bytes] = []
-    labels: list[int] = []
-    for name in present:
-        found = sorted(_images_below(root, name))
-        if not found:
-            raise UserError(f"{root / name}: no images in this class folder; add some or remove the folder")
-        paths += found
-        labels += [numbers[name]] * len(found)
-    return ImageFiles(root, np.array(paths), torch.tensor(labels))
-
-
-def _images_below(root: Path, name: str) -> Iterator[bytes]:
-    for directory, _, files in os.walk(root / name, followlinks=True):
-        inside = os.path.relpath(directory, root)
-        for file in files:
-            if file.lower().endswith(SUFFIXES) and not file.startswith("."):
-                yield os.fsencode(os.path.join(inside, file))
-
-
-def _known(present: list[str], classes: list[str], val: Path, train: Path) -> list[str]:
-    unknown = sorted(set(present) - set(classes))
-    if unknown:
-        raise UserError(f"{val / unknown[0]}: no class {unknown[0]!r} in {train}; remove it, or add it there")
-    return present

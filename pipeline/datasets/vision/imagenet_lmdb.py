@@ -24,10 +24,10 @@ import msgpack
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL import Image as Pillow
+from typing_extensions import override
 
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
-from pipeline.datasets.image_io import decode, to_rgb
+from pipeline.datasets.image_io import EncodedImages
 from pipeline.datasets.images import Images
 from pipeline.datasets.transforms import Step
 from pipeline.datasets.vision.imagefolder import treatments
@@ -45,15 +45,17 @@ _OPENING = threading.Lock()
 
 
 @dataclass(frozen=True, eq=False)
-class LmdbImages:
+class LmdbImages(EncodedImages):
     """The images in an LMDB; calling it with an index decodes one."""
 
     path: Path
     keys: NDArray[np.bytes_]  # (size,)
 
-    def __call__(self, index: int) -> Pillow.Image:
-        return decode(BytesIO(self.entry(index)[0]), place=self.place(index), convert=to_rgb)
+    @override
+    def encoded(self, index: int) -> BytesIO:
+        return BytesIO(self.entry(index)[0])
 
+    @override
     def place(self, index: int) -> str:
         return f"{self.path}, key {self.keys[index].decode(errors='replace')}"
 
@@ -98,12 +100,15 @@ def load(options: Options) -> Splits:
     Raises:
         UserError: train.lmdb is missing, or a database is empty, truncated or of another format.
     """
-    given = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
-    directory = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
-    if directory is None:
-        raise UserError(f"imagenet-lmdb: no train.lmdb in {given} or {given / 'lmdb'}; {_REMEDY}")
+    data_dir = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
+    names = ("train.lmdb",) if options.training else ("train.lmdb", "val.lmdb")  # the last stands in for the first
+    candidates = [directory / name for name in names for directory in (data_dir, data_dir / "lmdb")]
+    train_path = next((path for path in candidates if path.exists()), None)
+    if train_path is None:
+        raise UserError(f"imagenet-lmdb: no {names[-1]} in {data_dir} or {data_dir / 'lmdb'}; {_REMEDY}")
+    directory = train_path.parent
     training, validation = treatments(options.image_size or 224)
-    train = _split(directory / "train.lmdb", training, options.seed)
+    train = _split(train_path, training, options.seed)
     val = directory / "val.lmdb"
     if options.validation and not val.exists():
         options.warn(f"imagenet-lmdb: no {val}; training goes on without validation")

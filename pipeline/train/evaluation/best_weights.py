@@ -12,8 +12,9 @@ from torch import Tensor
 from pipeline.checkpointing.base_weights import by_reference
 from pipeline.checkpointing.frozen_weights import BEST
 from pipeline.stage.stage import Stage
+from pipeline.stage.weight_average import WeightAverage
 from pipeline.stage.weights import parameter_refs
-from pipeline.train.saving.stateful import Shapes, States, WeightsState
+from pipeline.train.saving.stateful import Shapes, weights_with_average
 
 
 class BestWeights:
@@ -21,6 +22,7 @@ class BestWeights:
 
     Args:
         guard: held while the weights change, or another thread reads the state.
+        average: the moving average of the weights, which is kept with them.
 
     Attributes:
         step: at which the copy was made; None if there is none.
@@ -30,10 +32,11 @@ class BestWeights:
     shared = True
     kinds = frozenset[str]()
 
-    def __init__(self, stage: Stage, guard: AbstractContextManager[Any]) -> None:
+    def __init__(self, stage: Stage, guard: AbstractContextManager[Any], average: WeightAverage | None = None) -> None:
         self._stage = stage
         self._guard = guard
-        self._weights = States([WeightsState(stage)])
+        self._weights = weights_with_average(stage, average)
+        self._values: dict[str, dict[str, Any]] = {}  # of those states
         self._copies: dict[str, Tensor] = {}
         self.step: int | None = None
 
@@ -44,18 +47,19 @@ class BestWeights:
             borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
             live = self._weights.tensors() | by_reference(self._stage, borrowed)
             self._copies = self._stage.copy_state(live)
+            self._values = self._weights.values()
             self.step = step
 
     def restore(self) -> None:
         """Give the stage the weights of the copy."""
         with self._guard:
-            self._weights.copy_from(self._copies, {})
+            self._weights.copy_from(self._copies, self._values)
 
     def tensors(self) -> dict[str, Tensor]:
         return {BEST + name: tensor for name, tensor in self._copies.items()}
 
     def values(self) -> dict[str, Any]:
-        return {} if self.step is None else {"step": self.step}
+        return {} if self.step is None else {"step": self.step, "states": self._values}
 
     def accepts(self, kind: str) -> bool:
         return kind.startswith(BEST)
@@ -80,3 +84,4 @@ class BestWeights:
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         self._copies = {name.removeprefix(BEST): tensor for name, tensor in tensors.items()}
         self.step = values.get("step")
+        self._values = values.get("states", {})

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -24,10 +25,12 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, attempt
+from pipeline.loading.augmented import attach_augmentation
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, MicrobatchSampler, TargetSupply
 from pipeline.loading.sampler import TrainSampler
+from pipeline.replicas.static import StaticReplicas
 from pipeline.report.duration import DurationForecast, steps_line
 from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
@@ -37,12 +40,14 @@ from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
 from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed
 from pipeline.train.evaluation.monitor import Monitor
+from pipeline.train.loop.averaged_weights import ForAverage, describe_average, make_weight_average
 from pipeline.train.loop.build_replicas import plan_segments
 from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.loop.session import Session, Vote
-from pipeline.train.loop.worker import Worker, input_ranks
+from pipeline.train.loop.worker import Worker, host_ranks, input_ranks
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
+from pipeline.train.plan import Split
 from pipeline.train.saving.stateful import Stateful
 
 logger = get_logger(__name__)
@@ -123,10 +128,16 @@ class FitLoop(Worker):
         may_move = self.settings.snapshot_every is not None  # to hosts that cannot read the best checkpoint
         in_memory = self.settings.load_best_model_at_end and (self.settings.checkpoint is None or may_move)
         self._best_weights: BestWeights | None = None
-        if not in_memory or self.settings.evaluate:
-            return [self.monitor]
-        self._best_weights = BestWeights(self.stage, self.guard)
-        return [self.monitor, self._best_weights]
+        self._average = make_weight_average(self.plan, self.stage, self.guard)
+        if isinstance(self.replicas, StaticReplicas):
+            self.replicas.weight_average = self._average
+        states: list[Stateful] = [self.monitor]
+        if self._average is not None:
+            states.append(self._average)
+        if in_memory and not self.settings.evaluate:
+            self._best_weights = BestWeights(self.stage, self.guard, self._average)
+            states.append(self._best_weights)
+        return states
 
     def run(self) -> None:
         """Train from the current position to the end of the step schedule.
@@ -142,6 +153,7 @@ class FitLoop(Worker):
         self.log.begin(self.batches, first_batch_index)
         if self.settings.task != FIT and first_batch_index is not None:
             self.log.info(steps_line(self.step_schedule))
+        describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self._begin()
         try:
             with replicas.rejoin_if_fenced():
@@ -161,6 +173,7 @@ class FitLoop(Worker):
         finally:
             # Dropping the supply ends the loader processes, which would otherwise last as long as the script.
             self.hooks.inputs = None
+            self.hooks.targets = None
             self._supplied = None
         replicas.close()
 
@@ -176,6 +189,8 @@ class FitLoop(Worker):
             self._supply_data(assignment)
         self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment))
         self._stop_clocks(started)
+        if self._average is not None:
+            self._average.before_mean()
 
     @override
     def after_update(self, microbatch: int) -> None:
@@ -186,6 +201,8 @@ class FitLoop(Worker):
         self.samples += sum(assignment.length(uncounted) for uncounted in range(self._counted, batch + 1))
         self._counted = batch + 1
         self.live_stats.updated(self.samples)
+        if self._average is not None:
+            self._average.after_update(assignment.update(microbatch))
         self.replicas.after_update(assignment, microbatch)
         self.checkpoints.poll()
         if self.world.is_last_stage:  # only it has a loss
@@ -218,6 +235,8 @@ class FitLoop(Worker):
         batches = self.segments.sync_points[segment]
         self.batches = batches
         self.lr_scheduler.advance(self.step_schedule.updates_after(batches))
+        if self._average is not None:
+            self._average.after_mean(self.step_schedule.updates_after(batches) - 1)
         end = self.segments.batch_indices(segment)[1]
         stats = self.replicas.sync_stats()
         self.log.stopped(batches, end, stats, pipeline=self.world.pipeline, samples=float(self.samples))
@@ -225,6 +244,7 @@ class FitLoop(Worker):
         if self.step_schedule.ends_epoch(batches):
             self.checkpoints.call_epoch_hook(batches)
         self._validate_and_save(segment)
+        self._count_damaged_samples()
         self.log.paused(perf_counter() - started)
 
     def _validate_and_save(self, segment: int) -> None:
@@ -261,6 +281,11 @@ class FitLoop(Worker):
         if asked.should_training_stop:
             self._end_after(segment + 1)
 
+    def _count_damaged_samples(self) -> None:
+        """Hold the samples that all pipelines have skipped against the limit."""
+        if self.damage is not None:
+            self.damage.add(self.collectives.agree(self.damage.skipped, if_cut_off=self.damage.skipped))
+
     def _end_after(self, segments: int) -> None:
         """End the run after this many segments."""
         if segments < len(self.segments.sync_points):
@@ -284,13 +309,29 @@ class FitLoop(Worker):
 
     def _run_validation(self, pipelines: int, index: int, interruptible: bool = False) -> dict[str, Shard] | None:
         """Run this pipeline's shard of each validation set; None if a signal has ended that."""
+        sets = dict(self.task.validation_sets)
+        if self._average is not None and self.task.val is not None:
+            sets["ema"] = ForAverage(self.task.val.inputs, self.task.val.targets, self.task.val.size)
         shards = {}
-        for name, data in self.task.validation_sets.items():
+        for name, data in sets.items():
             shard = self.evaluator.run(data, pipelines, index, interruptible=interruptible)
             if shard is None:
                 return None
             shards[name] = shard
         return shards
+
+    @override
+    def _validate(
+        self, *, data: Split, pipelines: int, pipeline: int, interruptible: bool = False
+    ) -> dict[str, float] | None:
+        validate = partial(super()._validate, data=data, pipelines=pipelines, pipeline=pipeline)
+        if self._average is None or not isinstance(data, ForAverage):
+            return validate(interruptible=interruptible)
+        with self._average.swapped_in():
+            self.replica_state.weights_replaced(0)
+            sums = validate(interruptible=interruptible)
+        self.replica_state.weights_replaced(0)
+        return sums
 
     def _after_validation(self, shards: Mapping[str, Shard]) -> None:
         """Compute and log the metrics, and pass them on. If that fails, the training so far is saved."""
@@ -311,7 +352,9 @@ class FitLoop(Worker):
         if isinstance(problem, UserError):
             self._save_unvalidated()
             raise problem
-        is_plain = "" in shards and self.task.evaluation.compute_metrics is None and not self.settings.eval_steps
+        is_plain = (
+            list(shards) == [""] and self.task.evaluation.compute_metrics is None and not self.settings.eval_steps
+        )
         self.log.validated(self.batches, results[0].sums, {} if is_plain else metrics)
         if not self.settings.evaluate:
             rate_message = self.lr_scheduler.after_validation(self.batches, results[0].sums)
@@ -384,6 +427,7 @@ class FitLoop(Worker):
             shards = self._run_validation(*self.replicas.size_and_index())
             if shards:
                 self._after_validation(shards)
+            self._count_damaged_samples()
             self._predict()
         self.log.close()
 
@@ -404,17 +448,21 @@ class FitLoop(Worker):
         train = self.task.training_data
         span = (assignment.samples, assignment.begin, assignment.end)
         self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
+        self.hooks.inputs = None
+        self.hooks.targets = None
         if self.world.stage == 0:
-            feed = self._feed(train.inputs, *span, self._workers())
-            warns = self.world.rank in input_ranks(self.world)[:1]  # one rank per host
-            if warns:
-                self.hooks.inputs = InputSupply(self._loading.watch(iter(feed)))
-            else:
-                self.hooks.inputs = InputSupply(iter(feed))
+            inputs = iter(self._feed(train.inputs, *span, self._workers()))
+            if self.world.rank in input_ranks(self.world)[:1]:  # one rank per host warns
+                inputs = self._loading.watch(inputs)
+            self.hooks.inputs = InputSupply(inputs)
         if self.world.is_last_stage:
+            targets = iter(self._feed(train.targets, *span, 0))
+            last_ranks = map(self.world.last_rank_of, range(self.world.num_pipelines))
+            if self.world.rank in sorted(set(last_ranks).intersection(host_ranks(self.world)))[:1]:
+                targets = self._loading.watch(targets, "labels")
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.plan.batch.is_unequal
             self.hooks.targets = TargetSupply(
-                iter(self._feed(train.targets, *span, 0)),
+                targets,
                 self.task.criterion,
                 ends_update=lambda microbatch: self._spec.ends_update(microbatch),
                 device=self.world.device,
@@ -424,6 +472,10 @@ class FitLoop(Worker):
                 ),
                 copies=lambda microbatch: self.assignment.copies(microbatch),
             )
+        if self.damage is not None:
+            self.damage.attach(self.hooks, train.inputs, train.targets, assignment.samples, leaves_out=False)
+        if self.task.augmentation is not None:
+            attach_augmentation(self.hooks, self.task.augmentation, assignment.samples)
 
     @override
     def rate_at(self, microbatch: int) -> float:

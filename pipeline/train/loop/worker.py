@@ -24,6 +24,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.loading.damaged import DamageReports, WithStandIns
 from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
     DeviceNormalisable,
@@ -102,6 +103,9 @@ class Worker(ABC):
         )
         self.slowdowns = slowdowns
         self.batches_left: int | None = None  # of the whole run, on a last stage whose loop knows its end
+        self.damage: DamageReports | None = None
+        if self.settings.skip_damaged:
+            self.damage = DamageReports(self.settings.skip_damaged, transport, last_worker=plan.spec.last_worker)
         self.evaluator = Evaluator(lambda: self.task, collectives, self._validate)
         self.build()
         if self.world.control is not None:
@@ -183,6 +187,8 @@ class Worker(ABC):
         if world.is_last_stage:
             targets = self._feed(data.targets, sampler, 0, None, 0)
         hooks = validation_hooks(inputs, targets, device=world.device)
+        if self.damage is not None:
+            self.damage.attach(hooks, data.inputs, data.targets, sampler, leaves_out=True)
         if interruptible:
             give_up = self.gives_up_validation
             return run_interruptible_validation(
@@ -193,13 +199,13 @@ class Worker(ABC):
 
     def _workers(self) -> int:
         """Return the number of processes that read inputs."""
-        return loader_workers(
-            self.settings.workers, self.plan, self.task, self.world, elastic=self.collectives.is_elastic
-        )
+        return loader_workers(self.settings.workers, self.plan, self.task, self.world)
 
     def _feed(
         self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
     ) -> MicrobatchFeed:
+        if self.damage is not None:
+            samples = WithStandIns(samples, self.damage.limit)
         return MicrobatchFeed(
             samples,
             sampler,
@@ -436,18 +442,28 @@ def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler
     return handlers
 
 
-def input_ranks(world: World) -> list[int]:
-    """Return the ranks on this host that read inputs: its first stages."""
+def host_ranks(world: World) -> list[int]:
+    """Return the ranks on this host."""
     places = world.places
     if world.launcher == "heturun":
-        host_ranks = [rank for rank, place in enumerate(places) if place.host == places[world.rank].host]
-    else:  # other launchers give a host consecutive ranks, whatever hosts the layout names
-        first = world.rank - world.local_rank
-        host_ranks = list(range(first, first + world.local_size))
-    return [rank for rank in host_ranks if places[rank % len(places)].stage == 0]
+        return [rank for rank, place in enumerate(places) if place.host == places[world.rank].host]
+    first = world.rank - world.local_rank  # other launchers give a host consecutive ranks, whatever the layout names
+    return list(range(first, first + world.local_size))
 
 
-def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *, elastic: bool) -> int:
+def input_ranks(world: World) -> list[int]:
+    """Return the ranks on this host that read inputs: its first stages."""
+    return [rank for rank in host_ranks(world) if world.places[rank % len(world.places)].stage == 0]
+
+
+def share_of_cores(plan: RunPlan, world: World) -> float:
+    """Return this pipeline's share of the samples that its host reads: by unequal batch sizes, else by devices."""
+    speeds = plan.batch.sizes if plan.batch.is_unequal else world.placement.depths
+    readers = [world.places[rank % len(world.places)].pipeline for rank in input_ranks(world)]
+    return speeds[world.pipeline] / sum(speeds[pipeline] for pipeline in readers or [world.pipeline])
+
+
+def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -> int:
     """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
     if task.train is None:
         return given or 0
@@ -459,6 +475,7 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *
         on_gpu=world.device.type == "cuda",
         decodes=task.imagenet_style,
         augments=isinstance(task.train.inputs, DeviceNormalisable),
-        spare_cores=(threads_per_worker(1) - world.local_size) // max(1, len(input_ranks(world))),
-        elastic_microbatches=plan.steps.batches_per_epoch * plan.microbatches if elastic else None,
+        spare_cores=int((threads_per_worker(1) - world.local_size) * share_of_cores(plan, world)),
+        stages=world.num_stages,
+        microbatches=plan.steps.batches_per_epoch * plan.microbatches,
     )

@@ -57,7 +57,7 @@ from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, no
 from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
-from pipeline.train.saving.stateful import States, WeightsState, kind_of
+from pipeline.train.saving.stateful import States, kind_of, weights_with_average
 from pipeline.train.saving.stream_state import stream_bookmark
 from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
 
@@ -291,12 +291,12 @@ class CheckpointManager:
         """Replace the stage's weights by those of a checkpoint of this run; needs no other rank."""
         from pipeline.checkpointing import dcp
 
-        weights = States([WeightsState(self._stage)])
+        weights = weights_with_average(self._stage, self._states.weight_average)
         shapes = dcp.read_shapes(folder)
         with self._guard:
             targets = weights.load_targets(shapes, dcp.read_dtypes(folder))
             dcp.load(folder, targets)
-            weights.load(targets, {})
+            weights.load(targets, dcp.read_values(folder).get("states", {}))
 
     def _load_unaveraged(self, directory: Path, shapes: Mapping[str, torch.Size]) -> None:
         """Give this replica of a static job the running statistics that it had when the run was interrupted."""
@@ -522,7 +522,18 @@ class CheckpointManager:
             self._run_on_writer(batches, lambda: self._export(0))
 
     def _export(self, receiver: int) -> None:
-        """Gather the weights on the stage `receiver`, which writes them; called by the stages of one pipeline."""
+        """Export the moving average of the weights if there is one; called by the stages of one pipeline."""
+        average = self._states.weight_average
+        if average is None or not average.has_begun:
+            self._export_stage(receiver)
+            return
+        if self._world.stage == receiver:
+            logger.info("exporting the moving average of the weights")
+        with average.swapped_in():
+            self._export_stage(receiver)
+
+    def _export_stage(self, receiver: int) -> None:
+        """Gather the weights on the stage `receiver`, which writes them."""
         from pipeline.checkpointing import dcp
 
         world = self._world

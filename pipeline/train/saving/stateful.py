@@ -10,6 +10,7 @@
     gradient norms                                 squares         per replica; lagged clipping only
     plateau                                        best loss ...   shared; --lr-schedule plateau only
     scheduler                                      its state_dict  shared; a user's torch scheduler only
+    weight average ema.<parameter or buffer>       update          shared; --model-ema only
     synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
 
 Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
@@ -42,6 +43,7 @@ from pipeline.stage.optim.state import allocate_state, built_in_state, state_key
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home
+from pipeline.stage.weight_average import AVERAGE, WeightAverage
 from pipeline.stage.weights import parameter_refs
 from pipeline.sync.protocol import BaseSynchroniser, declares
 from pipeline.train.lr.plateau import Plateau
@@ -50,7 +52,7 @@ logger = get_logger(__name__)
 
 Shapes = Mapping[str, torch.Size]
 UNSET = "unset."  # in place of "model.", for a buffer that is None
-FAMILIES = {"model": "weights", "optim": "the optimizer's", "sync": "the synchroniser's"}
+FAMILIES = {"model": "weights", "ema": "their moving average", "optim": "the optimizer's", "sync": "the synchroniser's"}
 
 
 class Stateful(Protocol):
@@ -114,6 +116,7 @@ class States:
 
     def __init__(self, members: Sequence[Stateful]) -> None:
         self.members = tuple(members)
+        self.weight_average = next((member for member in members if isinstance(member, WeightAverage)), None)
 
     def tensors(self) -> dict[str, Tensor]:
         return {name: tensor for member in self.members for name, tensor in member.tensors().items()}
@@ -185,13 +188,15 @@ def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
 
 
 def kind_of(name: str) -> str:
-    """Return a tensor's kind: "model", or "optim" or "sync" with the state's key, without any "-N" suffix.
+    """Return a tensor's kind: "model", "ema", or "optim" or "sync" with the state's key, without any "-N" suffix.
 
     >>> kind_of("model.conv1.weight"), kind_of("optim.conv1.weight.exp_avg"), kind_of("sync.conv1.weight.sums-2")
     ('model', 'optim.exp_avg', 'sync.sums')
     """
     if name.startswith(("model.", UNSET, BASE)):
         return "model"
+    if name.startswith(AVERAGE):
+        return "ema"
     family = name.partition(".")[0]
     numbered_key = name.rpartition(".")[2]
     key = numbered_key.partition("-")[0]
@@ -281,6 +286,11 @@ class WeightsState:
             put_scales(module, tensors, f"model.{prefix}")
         names = [name for name in self._changeable() if name in tensors or _unset(name) in tensors]
         self._stage.restore({name: tensors.get(name) for name in names})
+
+
+def weights_with_average(stage: Stage, average: WeightAverage | None) -> States:
+    """Return the state that makes up a trained model."""
+    return States([WeightsState(stage)] if average is None else [WeightsState(stage), average])
 
 
 def _unset(name: str) -> str:
@@ -537,18 +547,41 @@ class StageReplicaState:
     def _vector(self) -> StageVector:
         return StageVector(self._stage, self._section, buffers=True)
 
+    def _averages(self) -> list[Tensor]:
+        """Return the tensors of the moving average, which follow the stage's vector, so that replicas combine them."""
+        average = self._states.weight_average
+        return [] if average is None else average.of_section(self._section)
+
+    def _divided(self, x: Tensor) -> tuple[Tensor, list[tuple[Tensor, Tensor]]]:
+        """Return the stage's vector in `x`, and each tensor of the moving average with its part of `x`."""
+        averages = self._averages()
+        if not averages:
+            return x, []
+        sizes = [average.numel() for average in averages]
+        vector, *parts = torch.split(x, [len(x) - sum(sizes), *sizes])
+        return vector, list(zip(averages, parts, strict=True))
+
     def read(self) -> Tensor:
-        return self._vector().read()
+        vector = self._vector().read()
+        averages = [average.flatten().to(vector) for average in self._averages()]
+        return torch.cat([vector, *averages]) if averages else vector
 
     def read_into(self, x: Tensor) -> None:
-        self._vector().read_into(x)
+        vector, pairs = self._divided(x)
+        self._vector().read_into(vector)
+        for average, part in pairs:
+            part.copy_(average.flatten())
 
     def distance(self, x: Tensor) -> float:
-        return self._vector().distance(x)
+        vector, _ = self._divided(x)
+        return self._vector().distance(vector)
 
     def write(self, x: Tensor) -> None:
+        vector, pairs = self._divided(x)
         with self._guard:
-            self._vector().write(x, alike=True)
+            self._vector().write(vector, alike=True)
+            for average, part in pairs:
+                average.copy_(part.view_as(average))
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:

@@ -429,7 +429,8 @@ def test_corrupt_jpeg_gives_a_one_line_error_with_its_path(content: str, workers
     with pytest.raises(UserError) as caught:
         list(feed)
     assert str(caught.value).startswith(f"{bad}: not a readable image (")
-    assert str(caught.value).endswith("; replace it or delete it") and "\n" not in str(caught.value)
+    assert str(caught.value).endswith("--skip-damaged N") and "; replace it or delete it; " in str(caught.value)
+    assert "\n" not in str(caught.value)
 
 
 def test_deleted_image_is_reported_with_its_path(tmp_path: Path) -> None:

@@ -1,12 +1,14 @@
-"""The default number of loader processes, and the warning that loading dominates."""
+"""The default number of loader processes, and the warning about slow data."""
+
+from types import SimpleNamespace
 
 import pytest
 
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
-from pipeline.placement import Placement, grid, rcpu
-from pipeline.train.loop.worker import input_ranks
+from pipeline.placement import Placement, grid, of_depths, rcpu
+from pipeline.train.loop.worker import input_ranks, share_of_cores
 
 
 @pytest.mark.parametrize(
@@ -20,13 +22,14 @@ from pipeline.train.loop.worker import input_ranks
         ({"decodes": False}, 4),
         ({"decodes": False, "spare_cores": -1}, 0),
         ({"decodes": False, "augments": False}, 0),
-        ({"elastic_microbatches": 2500}, 8),
-        ({"elastic_microbatches": 120}, 3),
-        ({"elastic_microbatches": 10}, 2),
+        ({"spare_cores": 44, "stages": 4}, 44),
+        ({"spare_cores": 200, "stages": 8}, 64),
+        ({"microbatches": 30}, 3),
+        ({"microbatches": 10}, 2),
     ],
 )
 def test_loader_processes_grow_with_the_spare_cores_of_a_gpu_host(changes, expected):
-    usual = {"on_gpu": True, "decodes": True, "augments": True, "spare_cores": 12}
+    usual = {"on_gpu": True, "decodes": True, "augments": True, "spare_cores": 12, "stages": 1, "microbatches": 5000}
     assert default_loader_workers(**usual | changes) == expected
 
 
@@ -38,19 +41,29 @@ def test_the_cores_are_shared_by_the_first_stages_of_the_host():
     assert input_ranks(World(me, across, timeout_s=1)) == [0, 2]
 
 
+@pytest.mark.parametrize("sizes, share", [((64, 64), 1 / 4), ((64, 96), 2 / 5)])
+def test_a_faster_pipeline_gets_more_of_the_cores(sizes, share):
+    me = RankInfo(launcher="torchrun", rank=0, size=4, local_rank=0, local_size=4, host="w0")
+    plan = SimpleNamespace(batch=SimpleNamespace(sizes=sizes, is_unequal=len(set(sizes)) > 1))
+    assert share_of_cores(plan, World(me, of_depths((1, 3)), timeout_s=1)) == share
+
+
+@pytest.mark.parametrize("what", ["inputs", "labels"])
 @pytest.mark.parametrize(
-    "first_s, load_s, host_s, busy_s, warnings",
+    "first_s, load_s, host_s, busy_s, percent",
     [
-        pytest.param(0.3, 0.3, 0.1, 0.1, 1, id="slow loading"),
-        pytest.param(0.1, 0.1, 0.3, 0.05, 0, id="waiting for other stages"),
-        pytest.param(500.0, 0.0, 0.4, 0.1, 0, id="slow start"),
-        pytest.param(0.3, 0.3, 0.1, 0.4, 0, id="the GPU computes meanwhile"),
+        pytest.param(0.3, 0.3, 0.1, 0.1, 75, id="slow loading"),
+        pytest.param(0.06, 0.06, 0.44, 0.44, 12, id="just too slow"),
+        pytest.param(0.04, 0.04, 0.46, 0.05, None, id="waiting for other stages"),
+        pytest.param(500.0, 0.0, 0.4, 0.1, None, id="slow start"),
+        pytest.param(0.3, 0.3, 0.1, 0.4, None, id="the GPU computes meanwhile"),
     ],
 )
-def test_the_warning_comes_once_and_only_when_loading_limits_training(
-    capsys, first_s, load_s, host_s, busy_s, warnings
+def test_the_warning_comes_once_and_only_when_loading_costs_a_tenth(
+    capsys, what, first_s, load_s, host_s, busy_s, percent
 ):
-    now = busy = 0.0
+    now = 0.0
+    busy = 0.0
 
     def feed():
         nonlocal now
@@ -60,9 +73,10 @@ def test_the_warning_comes_once_and_only_when_loading_limits_training(
 
     monitor = LoadingMonitor(workers=2, busy_s=lambda: busy, now=lambda: now)
     for _ in range(2):  # two epochs
-        for expected, number in zip(range(100), monitor.watch(feed()), strict=True):
+        for expected, number in zip(range(100), monitor.watch(feed(), what), strict=True):
             assert number == expected
-            now = now + host_s
-            busy = busy + busy_s
+            now += host_s
+            busy += busy_s
     lines = capsys.readouterr().err.splitlines()
-    assert len(lines) == warnings and all("loading dominates" in line and " 75 % " in line for line in lines)
+    assert len(lines) == (percent is not None)
+    assert all(f"waits for its {what} {percent} % of the time" in line for line in lines)

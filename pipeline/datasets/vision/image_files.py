@@ -1,0 +1,71 @@
+"""Images as files of their own, in a folder per class. Names that begin with a dot are ignored."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from typing_extensions import override
+
+from pipeline.core.startup import report_progress
+from pipeline.datasets.image_io import EncodedImages, is_image_name
+from pipeline.errors import UserError
+
+
+@dataclass(frozen=True, eq=False)
+class ImageFiles(EncodedImages):
+    """The image files under a root, sorted by class.
+
+    Paths are held as one array of bytes: a million Python strings would be copied into every loader worker.
+    """
+
+    root: Path
+    paths: NDArray[np.bytes_]  # (size,), relative to root
+    labels: torch.Tensor  # (size,) int64
+
+    def path(self, index: int) -> Path:
+        return self.root / os.fsdecode(self.paths[index])
+
+    @override
+    def place(self, index: int) -> str:
+        return str(self.path(index))
+
+    @override
+    def encoded(self, index: int) -> Path:
+        return self.path(index)
+
+
+def class_names(root: Path) -> list[str]:
+    """Return the sorted names of the subdirectories of `root`."""
+    names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not entry.name.startswith("."))
+    if not names:
+        raise UserError(f"{root}: no class folders in it; expected {root}/<class>/*.jpg")
+    return names
+
+
+def scan(root: Path, present: list[str], classes: list[str] | None = None) -> ImageFiles:
+    """List the images of the classes `present`, labelled by position in `classes` (default: in `present`)."""
+    numbers = {name: number for number, name in enumerate(classes or present)}
+    paths: list[bytes] = []
+    labels: list[int] = []
+    for name in present:
+        report_progress()
+        class_paths = sorted(_images_below(root, name))
+        if not class_paths:
+            raise UserError(f"{root / name}: no images in this class folder; add some or remove the folder")
+        paths += class_paths
+        labels += [numbers[name]] * len(class_paths)
+    return ImageFiles(root, np.array(paths), torch.tensor(labels))
+
+
+def _images_below(root: Path, name: str) -> Iterator[bytes]:
+    for directory, _, files in os.walk(root / name, followlinks=True):
+        inside = os.path.relpath(directory, root)
+        for file in files:
+            if is_image_name(file):
+                yield os.fsencode(os.path.join(inside, file))

@@ -1,0 +1,193 @@
+"""The label files of ImageNet's validation images, whose own names do not tell their classes.
+
+    LOC_val_solution.csv                        ILSVRC2012_val_00048981,n03995372 85 1 499 272      Kaggle
+    ILSVRC2012_validation_ground_truth.txt      490                 line n is image n               the devkit
+    imagenet_2012_validation_synset_labels.txt  n01751748           likewise                        TensorFlow
+    val.txt                                     ILSVRC2012_val_00000001.JPEG 65                     Caffe
+
+The devkit counts its classes from 1 and in an order of its own; its meta.mat gives their names. The devkit may be a
+directory or still a .tar.gz.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import tarfile
+import zlib
+from collections.abc import Sequence
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import numpy as np
+
+from pipeline.core.io.text_files import read_text
+from pipeline.core.limits import MAX_CONFIG_BYTES, quoted
+from pipeline.datasets.vision.listing import ClassLabels
+from pipeline.errors import UserError
+
+KAGGLE_LABELS = "LOC_val_solution.csv"
+KAGGLE_CLASSES = "LOC_synset_mapping.txt"
+DEVKIT = "ILSVRC2012_devkit_t12"
+GROUND_TRUTH = "ILSVRC2012_validation_ground_truth.txt"
+META = "meta.mat"
+KNOWN_NAMES = (
+    KAGGLE_LABELS,
+    f"{DEVKIT}/data/{GROUND_TRUTH}",
+    f"{DEVKIT}.tar.gz",
+    GROUND_TRUTH,
+    "imagenet_2012_validation_synset_labels.txt",
+)
+REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or give --val-labels FILE"
+_IMAGE_NUMBER = re.compile(r"_val_(\d{8})")
+_SEPARATORS = re.compile(r"[\s,;\"]+")
+
+
+class _LabelFile(NamedTuple):
+    """The labels in a file: by the stem of an image's name, or else one for each image in turn."""
+
+    by_image: dict[str, str]
+    in_order: list[str]
+    classes: Sequence[str] = ()
+
+
+def find_label_file(directories: Sequence[Path]) -> Path | None:
+    """Return the first of the known label files in these directories."""
+    candidates = (directory / name for directory in directories for name in KNOWN_NAMES)
+    return next((path for path in candidates if path.exists()), None)
+
+
+def listed_classes(directories: Sequence[Path]) -> list[str]:
+    """Return the sorted names of all classes, if Kaggle's list or a label file is in one of these directories."""
+    for directory in directories:
+        names = _kaggle_classes(directory)
+        if names:
+            return sorted(set(names))
+    path = find_label_file(directories)
+    return [] if path is None else sorted(set(_read(path).classes))
+
+
+def read_labels(path: Path, file_names: Sequence[str]) -> ClassLabels:
+    """Return the labels that the file or the devkit at `path` gives to these images.
+
+    Raises:
+        UserError: it cannot be read, or lacks an image.
+    """
+    label_file = _read(path)
+    stems = [PurePosixPath(name).stem for name in file_names]
+    by_image = label_file.by_image or _match_lines(label_file.in_order, stems, path)
+    missing = [name for name, stem in zip(file_names, stems, strict=True) if stem not in by_image]
+    if missing:
+        raise UserError(
+            f"{path}: no label for {missing[0]} ({len(missing)} of {len(stems)} images have none); give the label "
+            "file of these images, or remove them"
+        )
+    texts = np.array([os.fsencode(by_image[stem]) for stem in stems])
+    return ClassLabels.of_texts(texts, label_file.classes or list(by_image.values()))
+
+
+def _match_lines(labels: Sequence[str], stems: Sequence[str], path: Path) -> dict[str, str]:
+    """Give each image the line of the number in its name, so that a missing image shifts no label."""
+    numbers = {stem: int(match[1]) for stem in stems if (match := _IMAGE_NUMBER.search(stem))}
+    if numbers:
+        return {stem: labels[number - 1] for stem, number in numbers.items() if 1 <= number <= len(labels)}
+    if len(labels) != len(stems):
+        raise UserError(
+            f"{path}: {len(labels)} labels for {len(stems)} images; give one line for each image, in the order of "
+            "their names, or lines with an image's name and its class"
+        )
+    return dict(zip(sorted(stems), labels, strict=True))
+
+
+def _read(path: Path) -> _LabelFile:
+    if path.is_dir():
+        return _read_text_file(_in_devkit(path, GROUND_TRUTH) or path / "data" / GROUND_TRUTH)
+    if not _is_archive(path):
+        return _read_text_file(path)
+    lines = _from_archive(path, GROUND_TRUTH).decode(errors="replace").split()
+    return _through_devkit(lines, _from_archive(path, META), path)
+
+
+def _read_text_file(path: Path) -> _LabelFile:
+    lines = read_text(path, remedy=REMEDY).splitlines()
+    rows = [words for line in lines if (words := [word for word in _SEPARATORS.split(line) if word])]
+    if rows and rows[0][0] == "ImageId":  # Kaggle's heading
+        del rows[0]
+    if not rows:
+        raise UserError(f"{path}: no labels in it; {REMEDY}")
+    is_named = len(rows[0]) > 1
+    for row in rows:
+        if (len(row) > 1) != is_named:
+            expected = "an image's name and its class" if is_named else "one class"
+            raise UserError(f"{path}: expected {expected} in every line, found {quoted(' '.join(row))}; correct it")
+    if is_named:
+        return _LabelFile({PurePosixPath(row[0]).stem: row[1] for row in rows}, [], _kaggle_classes(path.parent))
+    labels = [row[0] for row in rows]
+    if labels[0].isdecimal():
+        return _through_devkit(labels, _meta_beside(path), path)
+    return _LabelFile({}, labels, labels)
+
+
+def _kaggle_classes(directory: Path) -> list[str]:
+    """Return the names of all classes, if Kaggle's list of them is in `directory`."""
+    path = directory / KAGGLE_CLASSES
+    lines = read_text(path).splitlines() if path.is_file() else []
+    return [line.split()[0] for line in lines if line.strip()]
+
+
+def _meta_beside(ground_truth: Path) -> bytes:
+    directory = ground_truth.parent
+    meta = _in_devkit(directory, META) or _in_devkit(directory / DEVKIT, META)
+    archive = directory / f"{DEVKIT}.tar.gz"
+    if meta is not None:
+        return meta.read_bytes()
+    if archive.is_file():
+        return _from_archive(archive, META)
+    raise UserError(
+        f"{ground_truth} numbers the classes in the devkit's order, which is not that of the models; put the devkit's "
+        f"{META} or {archive.name} beside it"
+    )
+
+
+def _through_devkit(numbers: Sequence[str], meta: bytes, path: Path) -> _LabelFile:
+    names = _devkit_names(meta, path)
+    for line, number in enumerate(numbers, 1):
+        if number not in names:
+            raise UserError(
+                f"{path}: label {line} is {quoted(number)}, none of the devkit's classes 1 to {len(names)}; give the "
+                f"devkit's own {GROUND_TRUTH}"
+            )
+    return _LabelFile({}, [names[number] for number in numbers], list(names.values()))
+
+
+def _devkit_names(meta: bytes, path: Path) -> dict[str, str]:
+    """Return the devkit's number of each class -> its name. The file also lists WordNet's inner nodes."""
+    from scipy.io import loadmat
+
+    try:
+        synsets = np.atleast_1d(loadmat(io.BytesIO(meta), squeeze_me=True)["synsets"])
+        return {str(int(row["ILSVRC2012_ID"])): str(row["WNID"]) for row in synsets if row["num_children"] == 0}
+    except Exception as error:  # scipy raises errors of many types
+        raise UserError(f"{path}: the devkit's {META} cannot be read ({error}); download {DEVKIT}.tar.gz") from error
+
+
+def _in_devkit(directory: Path, name: str) -> Path | None:
+    return next((path for path in (directory / name, directory / "data" / name) if path.is_file()), None)
+
+
+def _is_archive(path: Path) -> bool:
+    return path.name.endswith((".tar.gz", ".tgz", ".tar"))
+
+
+def _from_archive(path: Path, name: str) -> bytes:
+    try:
+        with tarfile.open(path) as archive:
+            for member in archive:
+                file = archive.extractfile(member) if PurePosixPath(member.name).name == name else None
+                if file is not None:
+                    return file.read(MAX_CONFIG_BYTES)
+    except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
+        reason = str(error).splitlines()[0]
+        raise UserError(f"{path}: cannot be read ({reason}); download it again") from error
+    raise UserError(f"{path}: no {name} in it; give {DEVKIT}.tar.gz")

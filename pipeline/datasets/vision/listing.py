@@ -1,0 +1,136 @@
+"""The labelled images of one split, in whatever form they are stored, and the numbering of their classes.
+
+A class has the same number in every form: the position of its name among the sorted names of the training classes.
+Numbers that are stored beside the images are taken as they are.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pipeline.datasets.image_io import EncodedImages
+from pipeline.errors import UserError
+from pipeline.loading.shard_shuffle import ShardShuffle
+
+WORDNET_ID = re.compile(r"(?<![A-Za-z0-9])n\d{8}(?!\d)")  # the name of an ImageNet class, such as n01440764
+MAX_CLASSES = 10**7
+_NUMBER = re.compile(r"-?\d{1,18}", re.ASCII)
+
+
+@dataclass(frozen=True, eq=False)
+class ClassLabels:
+    """The class of each image.
+
+    Attributes:
+        numbers: (images,) int64; positions in `names` if the classes have names.
+        names: sorted. They may include classes without an image.
+        count: the number of classes, if it is known.
+    """
+
+    numbers: NDArray[np.int64]
+    names: list[str] | None = None
+    count: int | None = None
+
+    @staticmethod
+    def of_texts(texts: NDArray[np.bytes_], other_names: Sequence[str] = ()) -> ClassLabels:
+        """Return the labels that are written as numbers or as names; `other_names` are classes too."""
+        distinct, positions = np.unique(texts, return_inverse=True)
+        words = [os.fsdecode(text) for text in distinct]
+        if all(_NUMBER.fullmatch(word) for word in words):
+            return ClassLabels(np.array([int(word) for word in words], dtype=np.int64)[positions])
+        names = sorted({*words, *other_names})
+        number_of = {name: number for number, name in enumerate(names)}
+        numbers = np.array([number_of[word] for word in words], dtype=np.int64)
+        return ClassLabels(numbers[positions], names, len(names))
+
+    def reordered(self, order: NDArray[np.intp]) -> ClassLabels:
+        return replace(self, numbers=self.numbers[order])
+
+
+@dataclass(frozen=True, eq=False)
+class Listing:
+    """The images of a split and their labels.
+
+    Attributes:
+        path: where they are, for messages.
+        shard_shuffle: the order in which they are fast to read, if not any order is.
+    """
+
+    path: Path
+    images: EncodedImages
+    labels: ClassLabels
+    shard_shuffle: ShardShuffle | None = None
+
+
+def class_in_name(file_name: str) -> str:
+    """Return the ImageNet class that a file's path names, or "".
+
+    >>> class_in_name("n01440764_10026.JPEG"), class_in_name("ILSVRC2012_val_00000001.JPEG")
+    ('n01440764', '')
+    """
+    match = WORDNET_ID.search(file_name)
+    return match[0] if match else ""
+
+
+def count_classes(train: Listing, val: Listing | None) -> int:
+    """Return the number of classes: as `train` declares it, else as far as the labels go.
+
+    Raises:
+        UserError: a label is negative, or too large for a class.
+    """
+    numbered = [listing for listing in (train, val) if listing is not None and listing.labels.names is None]
+    count = train.labels.count
+    if count is None:
+        count = min(MAX_CLASSES, 1 + max(int(listing.labels.numbers.max()) for listing in numbered))
+    _check_range(train, count)
+    return count
+
+
+def _check_range(listing: Listing, count: int) -> None:
+    numbers = listing.labels.numbers
+    wrong = np.flatnonzero((numbers < 0) | (numbers >= count))
+    if len(wrong):
+        raise UserError(
+            f"{listing.images.place(int(wrong[0]))}: label {numbers[wrong[0]]} is none of the classes 0 to "
+            f"{max(count, 1) - 1}; give labelled images, numbered alike for training and validation"
+        )
+
+
+def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.int64]:
+    """Return the labels of `val` as numbers of the `count` classes of `train`.
+
+    Raises:
+        UserError: `train` lacks one of the classes, or does not tell which number a name has.
+    """
+    labels = val.labels
+    train_names = train.labels.names
+    if labels.names is None and train_names and all(map(_NUMBER.fullmatch, train_names)):
+        # The folders 0, 1, 2 ... 10 are sorted as text, so these labels name them.
+        by_number = {int(name): name for name in train_names}
+        distinct, positions = np.unique(labels.numbers, return_inverse=True)
+        labels = ClassLabels(positions, [by_number.get(number, str(number)) for number in distinct.tolist()])
+    if labels.names is None:
+        _check_range(val, count)
+        return labels.numbers
+    if train_names is None:
+        if len(labels.names) != count:
+            raise UserError(
+                f"{val.path} names {len(labels.names)} classes, but {train.path} numbers {count}, so they cannot be "
+                "matched; give both in the same form"
+            )
+        return labels.numbers
+    number_of = {name: number for number, name in enumerate(train_names)}
+    renumbered = np.array([number_of.get(name, -1) for name in labels.names], dtype=np.int64)[labels.numbers]
+    unknown = np.flatnonzero(renumbered < 0)
+    if len(unknown):
+        name = labels.names[labels.numbers[unknown[0]]]
+        place = val.path / name if (val.path / name).is_dir() else val.images.place(int(unknown[0]))
+        raise UserError(f"{place}: no class {name!r} in {train.path}; remove it, or add it there")
+    return renumbered

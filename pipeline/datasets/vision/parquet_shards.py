@@ -1,0 +1,187 @@
+"""Images in Parquet files, as the Hugging Face Hub has them: a column "image" of {bytes, path}, and a column "label".
+
+A row can only be read together with its whole row group. So an epoch takes the row groups in a random order, and
+shuffles the rows of as many at a time as fit into `WINDOW_BYTES` (`loading/shard_shuffle.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+from typing import IO, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+from typing_extensions import override
+
+from pipeline.core.startup import report_progress
+from pipeline.datasets.image_io import EncodedImages, unreadable
+from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing
+from pipeline.datasets.vision.row_group_cache import RowGroupCache
+from pipeline.errors import UserError
+from pipeline.loading.shard_shuffle import ShardShuffle
+
+IMAGE_COLUMNS = ("image", "img", "jpg", "jpeg", "png", "webp")
+LABEL_COLUMNS = ("label", "labels", "cls", "fine_label")
+WINDOW_BYTES = 1 << 30  # about 9,000 of ImageNet's images
+MIN_WINDOW_GROUPS = 4
+CACHED_WINDOWS = 2.5  # loader processes begin the next window before they have finished one
+VALIDATION_CACHE_BYTES = 1 << 29  # validation reads in order
+FEW_CLASSES = 32  # in a window
+
+
+class _RowGroup(NamedTuple):
+    """A row group: its file, its number and first row there, and the column with the images' bytes."""
+
+    path: Path
+    number: int
+    first_row: int
+    rows: int
+    size_bytes: int
+    column: str
+
+
+@dataclass(frozen=True, eq=False)
+class ParquetImages(EncodedImages):
+    """The images of these row groups, which `shards` locates."""
+
+    groups: Sequence[_RowGroup]
+    shards: ShardShuffle
+    cache: RowGroupCache
+
+    def _locate(self, index: int) -> tuple[int, int]:
+        group, row = self.shards.locate(index)
+        return int(group), int(row)
+
+    @override
+    def place(self, index: int) -> str:
+        group, row = self._locate(index)
+        return f"{self.groups[group].path}, row {self.groups[group].first_row + row}"
+
+    @override
+    def encoded(self, index: int) -> IO[bytes]:
+        return BytesIO(self.cache.row(*self._locate(index), self._read_group))
+
+    def _read_group(self, number: int) -> list[bytes]:
+        group = self.groups[number]
+        with _opened(group.path) as file:
+            table = file.read_row_group(group.number, columns=[group.column], use_threads=False)
+        return [image or b"" for image in table.flatten().column(0).to_pylist()]
+
+
+def list_parquet(paths: Sequence[Path], *, shuffled: bool, warn: Callable[[str], None]) -> Listing:
+    """Return the images of these files, in the order in which they are stored.
+
+    Args:
+        shuffled: whether they are for training, and so are not read in that order.
+
+    Raises:
+        UserError: a file is damaged, or has no images or no labels.
+    """
+    groups: list[_RowGroup] = []
+    texts: list[bytes] = []
+    class_names: list[str] = []
+    for path in paths:
+        report_progress()
+        with _opened(path) as file:
+            groups += _row_groups(file, path)
+            label_column = _column(file, LABEL_COLUMNS, path)
+            labels = file.read(columns=[label_column], use_threads=False).column(0)
+            class_names = _class_names(file, label_column) or class_names
+        if labels.null_count or not (pa.types.is_integer(labels.type) or _is_text(labels.type)):
+            raise UserError(f"{path}: expected a class number or name in every row of the column {label_column!r}")
+        texts += [os.fsencode(str(label)) for label in labels.to_pylist()]
+    if not groups:
+        raise UserError(f"{paths[0]}: no rows in it; give Parquet files with images")
+
+    largest_bytes = max(group.size_bytes for group in groups)
+    mean_bytes = sum(group.size_bytes for group in groups) / len(groups)
+    window = max(MIN_WINDOW_GROUPS, int(WINDOW_BYTES / mean_bytes))
+    shards = ShardShuffle([group.rows for group in groups], window=window)
+    capacity = math.ceil(CACHED_WINDOWS * window * mean_bytes) if shuffled else VALIDATION_CACHE_BYTES
+    images = ParquetImages(groups, shards, RowGroupCache(len(groups), max(capacity, 3 * largest_bytes)))
+    if not images.encoded(0).read(1):
+        raise UserError(f"{images.place(0)}: the image is not embedded; give the folders of the images instead")
+    class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), class_names)
+    if not shuffled or len(groups) <= window:  # all fit into the cache
+        return Listing(paths[0].parent, images, class_labels)
+    _warn_of_few_classes(class_labels, shards, paths[0], warn)
+    return Listing(paths[0].parent, images, class_labels, shards)
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[pq.ParquetFile]:
+    try:
+        with path.open("rb") as source, pq.ParquetFile(source, pre_buffer=False) as file:
+            yield file
+    except (OSError, pa.ArrowException) as error:
+        if isinstance(error, OSError) and error.errno is not None:
+            raise unreadable(path, error) from error
+        reason = str(error).splitlines()[0]
+        raise UserError(f"{path}: not a whole Parquet file ({reason}); download it again") from None
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    if pa.types.is_dictionary(kind):
+        kind = kind.value_type
+    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))
+
+
+def _column(file: pq.ParquetFile, known_names: Sequence[str], path: Path) -> str:
+    columns = file.schema_arrow.names
+    for name in known_names:
+        if name in columns:
+            return name
+    raise UserError(f"{path}: no column {known_names[0]!r} among {', '.join(columns)}; rename the one that is meant")
+
+
+def _row_groups(file: pq.ParquetFile, path: Path) -> Iterator[_RowGroup]:
+    column = _column(file, IMAGE_COLUMNS, path)
+    kind = file.schema_arrow.field(column).type
+    if pa.types.is_struct(kind) and kind.get_field_index("bytes") >= 0:
+        column += ".bytes"
+    elif not (pa.types.is_binary(kind) or pa.types.is_large_binary(kind)):
+        raise UserError(f"{path}: the column {column!r} holds {kind}; expected the bytes of image files")
+    first_row = 0
+    for number in range(file.num_row_groups):
+        group = file.metadata.row_group(number)
+        if group.num_rows:
+            yield _RowGroup(path, number, first_row, group.num_rows, max(1, group.total_byte_size), column)
+        first_row += group.num_rows
+
+
+def _class_names(file: pq.ParquetFile, label_column: str) -> list[str]:
+    """Return the names of the classes by number, if the `datasets` library has written them into the file."""
+    with suppress(KeyError, TypeError, ValueError):
+        features = json.loads(file.schema_arrow.metadata[b"huggingface"])["info"]["features"]
+        return [str(name) for name in features[label_column]["names"]]
+    return []
+
+
+def _with_class_names(labels: ClassLabels, names: Sequence[str]) -> ClassLabels:
+    """Return the labels with the file's number of classes; ImageNet's are numbered by their names, as in all forms."""
+    if labels.names is not None or not names:
+        return labels
+    are_valid = labels.numbers.min() >= 0 and labels.numbers.max() < len(names)
+    if are_valid and all(map(WORDNET_ID.fullmatch, names)):
+        return ClassLabels.of_texts(np.array([name.encode() for name in names])[labels.numbers], names)
+    return ClassLabels(labels.numbers, count=len(names))
+
+
+def _warn_of_few_classes(labels: ClassLabels, shards: ShardShuffle, path: Path, warn: Callable[[str], None]) -> None:
+    groups = len(shards.sizes)
+    classes = len(np.unique(labels.numbers))
+    per_group = np.mean([len(np.unique(labels.numbers[shards.samples_of(group)])) for group in range(groups)])
+    per_window = per_group * shards.window
+    if per_window < min(FEW_CLASSES, classes):
+        warn(
+            f"warning: {path.parent} is sorted by class, in row groups so large that a batch mixes only about "
+            f"{per_window:.0f} of {classes} classes; write the files again, shuffled or with row groups of 100 rows"
+        )

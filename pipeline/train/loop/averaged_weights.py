@@ -1,0 +1,62 @@
+"""--model-ema in a run: build the moving average from the plan, describe it, and mark its validation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline.loading.loader import Samples
+from pipeline.stage.stage import Stage
+from pipeline.stage.weight_average import WeightAverage, average_rate
+from pipeline.train.plan import RunPlan
+
+LONG_SPAN = 0.25  # of the run; 2 % of such an average are still the weights that it began with
+USUAL_SPAN = 0.04  # torchvision's default on ImageNet
+
+
+@dataclass(frozen=True)
+class ForAverage:
+    """A validation set that is evaluated with the moving average in place of the weights."""
+
+    inputs: Samples
+    targets: Samples
+    size: int
+
+
+def _rate(plan: RunPlan) -> float:
+    settings = plan.settings
+    assert plan.global_batch is not None
+    return average_rate(
+        settings.model_ema_decay, global_batch=plan.global_batch, every=settings.model_ema_steps, epochs=settings.epochs
+    )
+
+
+def make_weight_average(plan: RunPlan, stage: Stage, guard: AbstractContextManager[Any]) -> WeightAverage | None:
+    """Return the moving average of a stage, if the run keeps one. It begins after the learning rate's warm-up."""
+    settings = plan.settings
+    if not settings.model_ema:
+        return None
+    warmup = settings.warmup_updates(plan.steps.updates_per_epoch)
+    return WeightAverage(stage, rate=_rate(plan), every=settings.model_ema_steps, warmup=warmup, guard=guard)
+
+
+def describe_average(plan: RunPlan, *, info: Callable[[str], None], warning: Callable[[str], None]) -> None:
+    """Log the decay that the options amount to, and warn if the average would stay near the first weights."""
+    settings = plan.settings
+    if not settings.model_ema:
+        return
+    rate = _rate(plan)
+    span = settings.model_ema_steps / rate
+    total = plan.steps.total_updates
+    info(
+        f"the moving average of the weights decays by {1 - rate:.6g} every {settings.model_ema_steps} step(s), and so "
+        f"spans about {span:.0f} of the run's {total} steps"
+    )
+    if span > LONG_SPAN * total and rate < 1:
+        decay = max(0.0, 1 - (1 - settings.model_ema_decay) * span / (USUAL_SPAN * total))
+        warning(
+            "warning: that average will stay close to the early weights, and it is what the run exports; "
+            f"--model-ema-decay {decay:.6g} would span {USUAL_SPAN:.0%} of the run"
+        )

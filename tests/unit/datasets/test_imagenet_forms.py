@@ -1,0 +1,222 @@
+"""ImageNet as it is shipped: class folders, flat folders with label files, tars and Parquet."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+import torch
+from torchvision.transforms import v2
+
+from pipeline import datasets
+from pipeline.datasets.vision import parquet_shards, tar_shards
+from pipeline.datasets.vision.row_group_cache import RowGroupCache
+from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
+from tests.helpers import imagenet_forms as forms
+from tests.helpers.imagenet_forms import CLASSES, FORMS
+
+TRAIN = forms.training_photos()
+VAL = forms.validation_photos()
+PLAIN = v2.Compose(
+    [
+        v2.Resize(82),
+        v2.CenterCrop(72),
+        v2.PILToTensor(),
+        v2.ToDtype(torch.float32, scale=True),
+        v2.Normalize((0.485, 0.456, 0.406), (0.229, 0.224, 0.225)),
+    ]
+)
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path_factory, monkeypatch):
+    directory = tmp_path_factory.mktemp("cache")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(directory))
+    return directory
+
+
+def load(folder, **options):
+    return datasets.load("imagenet", data_dir=folder, image_size=72, **options)
+
+
+def contents(split):
+    return sorted((int(split.targets[n][0]), split.inputs[n][0].numpy().tobytes()) for n in range(split.size))
+
+
+def expected(photos):
+    return sorted((photo.label, PLAIN(forms.opened(photo)).numpy().tobytes()) for photo in photos)
+
+
+def assert_refused(folder, message, **options):
+    with pytest.raises(UserError, match=message) as caught:
+        load(folder, **options)
+    assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_gives_the_same_images_and_class_numbers(tmp_path, form):
+    forms.class_folders(tmp_path / "folders", TRAIN, VAL)
+    form(tmp_path / "form", TRAIN, VAL)
+    before = sorted((tmp_path / "form").rglob("*"))
+    warnings = []
+    splits = load(tmp_path / "form", warn=warnings.append)
+    assert contents(splits.val) == expected(VAL)
+    assert splits.train.num_classes == 4 and splits.train.targets.labels.tolist() == [photo.label for photo in TRAIN]
+    folders = load(tmp_path / "folders").train
+    assert all(torch.equal(splits.train.inputs[1, n][0], folders.inputs[1, n][0]) for n in range(len(TRAIN)))
+    assert sorted((tmp_path / "form").rglob("*")) == before and not warnings
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_an_evaluation_needs_no_training_images(tmp_path, form):
+    form(tmp_path, [], VAL)
+    splits = load(tmp_path, training=False)
+    assert contents(splits.val) == expected(VAL) and splits.train.num_classes == 4
+    assert_refused(tmp_path, "no folder .*train")
+
+
+@pytest.mark.parametrize("form", [forms.official_unpacked, forms.kaggle])
+def test_missing_validation_images_shift_neither_labels_nor_class_numbers(tmp_path, form):
+    form(tmp_path, [], VAL)
+    for photo in VAL:
+        if photo.label == 0:
+            next(tmp_path.rglob(photo.name)).unlink()
+    splits = load(tmp_path, training=False)
+    assert contents(splits.val) == expected(photo for photo in VAL if photo.label) and splits.train.num_classes == 4
+
+
+@pytest.mark.parametrize("form", [forms.class_folders, forms.webdataset])
+def test_a_list_of_all_classes_lets_a_model_be_evaluated_on_some(tmp_path, form):
+    some = [photo for photo in VAL if photo.label in (1, 2)]
+    form(tmp_path, [], some)
+    (tmp_path / "LOC_synset_mapping.txt").write_text("\n".join(CLASSES))
+    splits = load(tmp_path, training=False)
+    assert contents(splits.val) == expected(some) and splits.train.num_classes == 4
+
+
+def test_kaggles_labels_are_found_from_its_folder_of_images(tmp_path):
+    forms.kaggle(tmp_path, TRAIN, VAL)
+    images = tmp_path / "ILSVRC" / "Data" / "CLS-LOC"
+    assert contents(load(images).val) == expected(VAL)
+    roots = {"IMAGENET_VAL_ROOT": str(images / "val")}
+    assert contents(load(None, environment=roots, training=False).val) == expected(VAL)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\ufeff" + "".join(f"{CLASSES[photo.label]}\r\n" for photo in VAL) + "\r\n",
+        "".join(f"{photo.name} {photo.label}\n" for photo in VAL),
+        "".join(f'"{photo.name}";"{CLASSES[photo.label]}"\n' for photo in VAL),
+    ],
+    ids=["tensorflow", "caffe", "spreadsheet"],
+)
+def test_other_label_files_are_given_by_name(tmp_path, text):
+    forms.write_files(tmp_path / "train", forms.in_class_folders(TRAIN))
+    forms.write_files(tmp_path / "val", forms.flat(VAL))
+    assert_refused(tmp_path, "12 of 12 images have no label.*LOC_val_solution.csv.*--val-labels")
+    (tmp_path / "labels.txt").write_bytes(text.encode())
+    assert contents(load(tmp_path, val_labels=tmp_path / "labels.txt").val) == expected(VAL)
+
+
+def test_the_official_labels_are_refused_without_the_devkits_class_names(tmp_path):
+    forms.official_unpacked(tmp_path, TRAIN, VAL)
+    devkit = tmp_path / "ILSVRC2012_devkit_t12"
+    shutil.move(devkit / "data" / "ILSVRC2012_validation_ground_truth.txt", tmp_path)
+    assert contents(load(tmp_path).val) == expected(VAL)
+    shutil.rmtree(devkit)
+    assert_refused(tmp_path, "numbers the classes in the devkit's order.*meta.mat")
+
+
+def test_numbers_name_class_folders_that_are_numbers(tmp_path):
+    names = ("1", "2", "10", "3")
+    forms.write_files(tmp_path / "train", {f"{names[photo.label]}/{photo.name}": photo.data for photo in TRAIN})
+    forms.write_files(tmp_path / "val", forms.flat(VAL))
+    (tmp_path / "labels").write_text("".join(f"{photo.name} {names[photo.label]}\n" for photo in VAL))
+    renumbered = [photo._replace(label=sorted(names).index(names[photo.label])) for photo in VAL]
+    assert contents(load(tmp_path, val_labels=tmp_path / "labels").val) == expected(renumbered)
+
+
+@pytest.mark.parametrize(
+    ("form", "name", "length", "message"),
+    [
+        (forms.webdataset, "imagenet1k-train-0001.tar", 1700, "not a whole, uncompressed tar"),
+        (forms.webdataset, "imagenet1k-train-0001.tar", 1024, "breaks off at byte 1024"),
+        (forms.official_archives, "ILSVRC2012_devkit_t12.tar.gz", 100, "cannot be read"),
+        (forms.parquet, "data/train-00001-of-00002.parquet", 2000, "not a whole Parquet file"),
+    ],
+)
+def test_a_download_that_broke_off_is_named(tmp_path, form, name, length, message):
+    form(tmp_path, TRAIN, VAL)
+    (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:length])
+    assert_refused(tmp_path, f"{name}: .*{message}")
+
+
+def test_missing_and_compressed_shards_are_reported(tmp_path):
+    forms.parquet(tmp_path / "hub", TRAIN, VAL)
+    (tmp_path / "hub" / "data" / "train-00001-of-00002.parquet").unlink()
+    warnings = []
+    assert load(tmp_path / "hub", warn=warnings.append).train.num_classes == 4
+    assert len(warnings) == 1 and "is the download complete?" in warnings[0]
+    forms.write_files(tmp_path / "old", {"train_images_0.tar.gz": forms.tar_of(forms.flat(TRAIN), "w:gz")})
+    assert_refused(tmp_path / "old", "decompress it")
+
+
+def test_a_tar_is_indexed_once_until_it_changes(tmp_path, monkeypatch, cache):
+    forms.webdataset(tmp_path, TRAIN, VAL)
+    load(tmp_path)
+    indexed = []
+    index = tar_shards._index
+    monkeypatch.setattr(tar_shards, "_index", lambda path: indexed.append(path.name) or index(path))
+    assert load(tmp_path).train.size == 32 and not indexed
+    forms.webdataset(tmp_path, TRAIN[:2], [])
+    assert load(tmp_path).train.size == 29 and indexed == ["imagenet1k-train-0000.tar"]
+
+    (cache / "file").touch()
+    warnings = []
+    splits = load(tmp_path, environment={"XDG_CACHE_HOME": str(cache / "file")}, warn=warnings.append)
+    assert contents(splits.val) == expected(VAL) and "XDG_CACHE_HOME" in warnings[0]
+
+
+@pytest.mark.integration
+def test_batches_mix_the_classes_of_sorted_parquet_files_and_read_each_row_group_once(tmp_path, monkeypatch):
+    train = forms.training_photos(per_class=24)
+    forms.parquet(tmp_path / "hub", train, VAL)
+    forms.class_folders(tmp_path / "folders", train, VAL)
+    monkeypatch.setattr(parquet_shards, "WINDOW_BYTES", sum(len(photo.data) for photo in train) // 3)
+    split = load(tmp_path / "hub").train
+    reads = tmp_path / "reads"
+    read_group = parquet_shards.ParquetImages._read_group
+
+    def noted(images, number):
+        with reads.open("a") as file:
+            file.write(f"{number}\n")
+        return read_group(images, number)
+
+    monkeypatch.setattr(parquet_shards.ParquetImages, "_read_group", noted)
+    sampler = TrainSampler(size=96, batch_size=8, order=split.shard_shuffle)
+    folders = load(tmp_path / "folders").train
+    for number, (images,) in MicrobatchFeed(split.inputs, sampler, stop_microbatch=12, workers=2):
+        assert torch.equal(images, torch.stack([folders.inputs[key][0] for key in sampler.keys(number)]))
+    batches = [sampler.indices(batch) for batch in range(12)]
+    assert sorted(index for batch in batches for index in batch) == list(range(96))
+    assert sum(len({train[index].label for index in batch}) for batch in batches) / 12 > 2.7
+    assert split.shard_shuffle.window < 32 and len(reads.read_text().split()) <= 33
+
+
+def test_the_cache_of_row_groups_overwrites_the_oldest():
+    reads = []
+
+    def read(group):
+        reads.append(group)
+        return [bytes([group]) * 10, b"", bytes([group + 100]) * (200 if group == 9 else 20)]
+
+    cache = RowGroupCache(10, 200)  # for three groups
+    for group in (0, 1, 2, 0, 1, 3, 1, 2, 0, 9, 9, 3):
+        for row in (2, 0, 1)[: 1 if group == 9 else 3]:
+            value = cache.row(group, row, read)
+            assert value == read(group)[row]
+            reads.pop()
+    assert reads == [0, 1, 2, 3, 0, 9, 9]
