@@ -11,7 +11,7 @@
 #                   unit tests and a job of each kind there
 # make test-latest  install the newest release of every dependency in .venv-latest (LATEST_VENV), and run test-ci there
 # make test-gpu     run `heturun doctor --train` on this machine's GPUs, then bench/gpu.py; fails without a GPU
-# make check        check formatting, lint and types
+# make check        check formatting, lint, packed idioms and types
 # make tables       regenerate the tables in docs/ from the code
 # make docs         build the manual as a searchable site, out/docs/index.html; fails on a broken link
 # make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
@@ -126,6 +126,7 @@ test-gpu: env
 check: env
 	ruff format --check .
 	ruff check .
+	python3 tests/idioms.py heturun pipeline datasets examples *.py
 	mypy
 
 tables: env

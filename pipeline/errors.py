@@ -9,7 +9,9 @@ from typing import TypeVar
 from typing_extensions import override
 
 T = TypeVar("T")
-MAX_WORD_LENGTH, MAX_LINE_LENGTH = 300, 1200  # characters, in an error message
+# Characters, in an error message.
+MAX_WORD_LENGTH = 300
+MAX_LINE_LENGTH = 1200
 
 
 def shorten(text: str, limit: int = 60) -> str:

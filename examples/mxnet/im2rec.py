@@ -140,7 +140,8 @@ def pack_list(path: Path, args: argparse.Namespace) -> None:
         for number, record in made:
             writer.write(number, record)
             if count % LOG_EVERY == 0:
-                begin, before = time.time(), begin
+                before = begin
+                begin = time.time()
                 print(f"time: {begin - before}  count: {count}")
             count += 1
         if not count:

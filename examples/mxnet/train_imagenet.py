@@ -71,11 +71,13 @@ def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
         world = join(me, job, gpus=gpus)
         say = make_line_printer(args["log_file"])
         say(f"start with arguments {args.arguments()}")
-        for remark in job.remarks if world.rank == 0 else ():
-            say(remark)
+        if world.rank == 0:
+            for remark in job.remarks:
+                say(remark)
         splits = load(args, job)
-        for remark in num_examples_warnings(args, splits.train.size) if world.rank == 0 else ():
-            say(remark)
+        if world.rank == 0:
+            for remark in num_examples_warnings(args, splits.train.size):
+                say(remark)
         if args["test_io"]:
             read(splits.train, job, say)
         else:

@@ -25,8 +25,12 @@ from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, Variant
 
-TRAIN, VAL = 40, 20  # images of 32 x 32 pixels
-CROPS, SIDE = {"train": 16, "val": 4}, 256  # crops per class, and their side in pixels
+# Images of 32 x 32 pixels.
+TRAIN = 40
+VAL = 20
+# Crops per class, and their side in pixels.
+CROPS = {"train": 16, "val": 4}
+SIDE = 256
 
 
 def make(folder: Path) -> None:

@@ -275,8 +275,12 @@ def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> l
     kept = list(command[: script.position + 1])
     words = iter(command[script.position + 1 :])
     for word in words:
-        (moved if word.partition("=")[0] in names else kept).append(word)
-        moved += islice(words, word in names and word not in REPLAN_SWITCHES)
+        if word.partition("=")[0] not in names:
+            kept.append(word)
+            continue
+        moved.append(word)
+        if word in REPLAN_OPTIONS:  # its value is the next word
+            moved += islice(words, 1)
     return [*moved, *argv[: len(argv) - len(command)], *kept]
 
 

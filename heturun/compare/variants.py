@@ -95,9 +95,10 @@ def parse_variant(text: str) -> Variant:
             f"{did_you_mean(canonical_sync_name(name), SYNCHRONISERS)}"
         )
     arguments = ["--sync", sync_option(name)]
-    for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma within a value is followed by a digit
-        field, equals, value = part.partition("=")
-        arguments += [option(field), value] if equals else [option(field)]
+    if rest:
+        for part in re.split(r",(?=[a-z])", rest):  # a comma within a value is followed by a digit
+            field, equals, value = part.partition("=")
+            arguments += [option(field), value] if equals else [option(field)]
     return Variant(text, tuple(arguments))
 
 

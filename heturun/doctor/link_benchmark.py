@@ -20,7 +20,9 @@ from typing import NamedTuple
 TOKEN_BYTES = 32
 CONNECT_S = 2.0
 ECHOES = 30
-SETTLE_S, COUNT_S = 0.05, 0.2  # a connection takes a moment to get up to speed
+# A connection takes a moment to get up to speed.
+SETTLE_S = 0.05
+COUNT_S = 0.2
 CHUNK = 1 << 18
 
 

@@ -164,7 +164,9 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
         moved = _moved(layout, lambda each: replace(each, host=gpus[each.index][0], index=gpus[each.index][1]))
     else:
         moved = layout.on_cluster([cluster.chief.host])
-    for host in moved.hosts if device != "cpu" else ():
+    if device == "cpu":
+        return moved
+    for host in moved.hosts:
         needed = gpus_needed(moved, host)
         allocated = cluster.node(host).gpus
         if allocated is not None and needed > allocated:

@@ -17,9 +17,10 @@ def check_encryption(plan: ProcessPlan, *, relay: bool = False) -> None:
     if not plan.options.requires_encryption and not is_switched_on(plan.env, REQUIRE_ENCRYPTION):
         return
     is_elastic = plan.training_script is not None and plan.default_min_replicas is not None
-    for world in () if is_elastic and plan.placement is None else plan.worlds():  # only workers know those pipelines
-        tunnels = [bool({**plan.env, **process.env}.get(TUNNEL_VARIABLE)) for process in world]
-        check_tunnels("the tensors of MPI, Gloo or NCCL", [process.host for process in world], tunnels)
+    if not is_elastic or plan.placement is not None:  # otherwise only the workers know the pipelines
+        for world in plan.worlds():
+            tunnels = [bool({**plan.env, **process.env}.get(TUNNEL_VARIABLE)) for process in world]
+            check_tunnels("the tensors of MPI, Gloo or NCCL", [process.host for process in world], tunnels)
     for node in plan.all_nodes:
         if allocated_node(plan, node.host) is not None and not hosts.is_here(node.host, node.address):
             raise UserError(

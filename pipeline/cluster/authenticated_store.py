@@ -123,7 +123,9 @@ class AuthenticatedStore(Store):
     def num_keys(self) -> int:
         return int(self._inner.num_keys())
 
-    deleteKey, getNumKeys = delete_key, num_keys  # the names that torch's C++ calls
+    # The names that torch's C++ calls.
+    deleteKey = delete_key
+    getNumKeys = num_keys
 
     @override
     def multi_get(self, names: Sequence[str]) -> list[bytes]:

@@ -44,7 +44,9 @@ LOST_S = DEADLINES.host_lost_s
 OUTAGE_S = DEADLINES.outage_s
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
 SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
-TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms)
+# Size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms).
+TCP_INFO_BYTES = 104
+LAST_ACK_RECEIVED = 56
 
 
 class OtherProtocol(PermissionError):

@@ -10,7 +10,10 @@ from __future__ import annotations
 import ctypes
 import os
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -3, -4  # parameters of mallopt(3)
+# Parameters of mallopt(3).
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
+_MMAP_MAX = -4
 MAX_KEPT_BYTES = 512 << 20  # free bytes kept at the top of the heap
 MAX_HEAP_BLOCK_BYTES = 32 << 20  # largest block served from the heap; the limit of mallopt(3)
 SMALLEST = 64 << 10  # when memory is scarce, blocks from this size on are unmapped on free

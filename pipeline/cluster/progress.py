@@ -139,7 +139,8 @@ class ProgressDeadline:
         self._polled = self._now()
         if latest in ("", self._seen):
             return False
-        self._seen, self._began = latest, self._polled
+        self._seen = latest
+        self._began = self._polled
         return True
 
     def expired(self) -> bool:

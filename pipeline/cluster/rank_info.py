@@ -30,7 +30,9 @@ MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
 # Under --trainer, a program reads the number of pipelines in the former, and the latter count the processes.
 TRUE_SIZES = {"WORLD_SIZE": "HETURUN_WORLD_SIZE", "LOCAL_WORLD_SIZE": "HETURUN_LOCAL_WORLD_SIZE"}
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
-_SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ephemeral port range
+# Below the ephemeral port range.
+_SLURM_FIRST_PORT = 20000
+_SLURM_PORTS = 10000
 
 
 @dataclass(frozen=True, kw_only=True)

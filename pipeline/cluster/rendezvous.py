@@ -90,7 +90,9 @@ def networks() -> Networks:
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     found: dict[str, list[str]] = {name: [] for name in psutil.net_if_addrs() if name in up}
     for name, entries in psutil.net_if_addrs().items():
-        for entry in entries if name in up else ():
+        if name not in up:
+            continue
+        for entry in entries:
             if entry.family in (socket.AF_INET, socket.AF_INET6):
                 address = ipaddress.ip_address(entry.address.partition("%")[0])
                 if not address.is_link_local:
@@ -272,7 +274,9 @@ def adopt_store(me: RankInfo, store: Store) -> None:
 
 def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
     """Let the other ranks see this process's start-up phases from now on, also before the rendezvous."""
-    BOARD.rank, BOARD.size, BOARD.reach = me.rank, me.size, partial(open_early, me)
+    BOARD.rank = me.rank
+    BOARD.size = me.size
+    BOARD.reach = partial(open_early, me)
     if isinstance(control, SharedValues):
         BOARD.values = control
     listen_to_progress(BOARD.post if me.size > 1 or me.threads else lambda phase: None)

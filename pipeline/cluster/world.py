@@ -68,7 +68,9 @@ _SHUTDOWN_S = 10.0  # how long rank 0 keeps the store open for the others at the
 POLL_S = 0.01
 
 
-_TAG, _UNUSED_TAG = 2**30, 2**30 + 1  # above those of the transports
+# Above those of the transports.
+_TAG = 2**30
+_UNUSED_TAG = 2**30 + 1
 _FOR_EVER = timedelta(seconds=MAX_TIMEOUT_S)
 _WAKE_S = 5.0
 
@@ -182,7 +184,8 @@ class World:
         self.launcher = me.launcher
         self.mpi = me.mpi
         self._workers = placement.workers()
-        self.pipeline, self.stage = self._workers[me.rank].pipeline, self._workers[me.rank].stage
+        self.pipeline = self._workers[me.rank].pipeline
+        self.stage = self._workers[me.rank].stage
         self.num_stages = placement.depths[self.pipeline]
         self.num_pipelines = placement.num_pipelines
         self.rows_per_stage = placement.rows_of(self.pipeline)

@@ -79,7 +79,9 @@ class AveragingGroup:
 
     def check_devices(self, tensors: Sequence[Tensor]) -> None:
         """Raise `UserError` if the process group has no backend for a tensor's device."""
-        for kind in {tensor.device.type for tensor in tensors} if self.handle is not None else ():
+        if self.handle is None:
+            return
+        for kind in {tensor.device.type for tensor in tensors}:
             backends = dist.get_backend_config(self.handle)
             if f"{kind}:" not in backends:
                 raise UserError(

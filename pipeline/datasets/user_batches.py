@@ -122,8 +122,9 @@ class BatchSource:
 
     def singles(self) -> Iterator[Any]:
         """Yield batches of one sample from all over the data set, and of its last; none of a stream."""
-        for key in () if self.stream else (*self.probed_keys(), (0, len(self) - 1)):
-            yield self.batch([key])
+        if not self.stream:
+            for key in (*self.probed_keys(), (0, len(self) - 1)):
+                yield self.batch([key])
 
     def probed_keys(self) -> Keys:
         """Return a few keys from all over the data set, or from the start of a stream."""
@@ -400,7 +401,9 @@ class _MicrobatchReader:
 
     def check_counts_repeat(self) -> None:
         """Refuse counts that depend on a generator which cannot be seeded from here."""
-        for key in self.source.probed_keys() if self._data.count is not None else ():
+        if self._data.count is None:
+            return
+        for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):
                 raise UserError(
                     f"sample {key[1]} has another number of counted labels each time it is read, so the first and the "

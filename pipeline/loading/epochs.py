@@ -66,7 +66,7 @@ class StepSchedule:
 
     @cached_property
     def updates_per_epoch(self) -> int:
-        return -(-self.batches_per_epoch // self.accumulate)
+        return math.ceil(self.batches_per_epoch / self.accumulate)
 
     @cached_property
     def shift(self) -> int:
@@ -106,9 +106,9 @@ class StepSchedule:
         epoch, within = divmod(batches, self.batches_per_epoch)
         if epoch == self._resumed_epoch:
             left = (epoch + 1) * self.batches_per_epoch - self.start
-            before_start = (epoch + 1) * self.updates_per_epoch - -(-left // self.accumulate)
-            return before_start + -(-(batches - self.start) // self.accumulate)
-        return epoch * self.updates_per_epoch + -(-within // self.accumulate)
+            before_start = (epoch + 1) * self.updates_per_epoch - math.ceil(left / self.accumulate)
+            return before_start + math.ceil((batches - self.start) / self.accumulate)
+        return epoch * self.updates_per_epoch + math.ceil(within / self.accumulate)
 
     @cached_property
     def _resumed_epoch(self) -> int:
@@ -211,7 +211,8 @@ class Segments:
 
         A rank that has missed earlier cuts gets the right ranges from the next segment on.
         """
-        before = (*self.sync_points, *(batches,) * segment)[:segment]
+        before = list(self.sync_points[:segment])
+        before += [batches] * (segment - len(before))  # empty segments stand for the cuts that it has missed
         after = replace(self).sync_points  # as scheduled
         self.sync_points = (*before, batches, *(point for point in after if point > batches))
 

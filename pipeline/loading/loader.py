@@ -210,7 +210,9 @@ class MicrobatchFeed:
 
 def _avoid_dead_worker_lock(loader: Any) -> None:
     """Keep torch from checking an event after a worker has died: that takes a lock which the worker may hold."""
-    status, queues = loader._workers_status, loader._index_queues  # a reference to the loader would keep it alive
+    # A reference to the loader would keep it alive.
+    status = loader._workers_status
+    queues = loader._index_queues
 
     def mark(worker: int, shutdown: bool = False) -> None:
         status[worker] = False  # nothing else is needed for an abort

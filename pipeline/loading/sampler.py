@@ -21,6 +21,7 @@ as with `every_sample`.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, fields
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple, Protocol
@@ -448,8 +449,8 @@ class ValidationSampler:
         return [(0, first + index) for index in range(start, min(start + size, length))]
 
     def _parts(self, length: int) -> int:
-        largest = -(-self.batch_size // self.microbatches)
-        return max(1, min(-(-length // largest), length // self.min_samples))
+        largest = math.ceil(self.batch_size / self.microbatches)
+        return max(1, min(math.ceil(length / largest), length // self.min_samples))
 
     def _range(self) -> tuple[int, int]:
         start = self.size * self.pipeline // self.pipelines

@@ -21,7 +21,9 @@ from pipeline.loading.loader import Batch, Key, Locatable, Samples
 from pipeline.models.global_rng import forked_generators, seeded
 from pipeline.stage.rng import GENERATOR_LOCK
 
-TRAIN, VALIDATION = 0, 1  # samples of the two splits draw different numbers
+# Samples of the two splits draw different numbers.
+TRAIN = 0
+VALIDATION = 1
 
 
 def generator_lock() -> AbstractContextManager[None]:

@@ -168,9 +168,11 @@ class SamplerOrder:
 
     def _draw(self, epoch: int) -> Tensor:
         with generator_lock():
-            for each in () if epoch in self._drawn else range(min(self._next, epoch), epoch + 1):
-                self._drawn = dict(list(self._drawn.items())[-3:]) | {each: self._iterate(each)}
-                self._next = max(self._next, each + 1)
+            if epoch not in self._drawn:
+                for drawn_epoch in range(min(self._next, epoch), epoch + 1):
+                    self._drawn = dict(list(self._drawn.items())[-3:])
+                    self._drawn[drawn_epoch] = self._iterate(drawn_epoch)
+                    self._next = max(self._next, drawn_epoch + 1)
             return self._drawn[epoch]
 
     def _iterate(self, epoch: int) -> Tensor:

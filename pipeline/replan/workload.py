@@ -20,7 +20,9 @@ from pipeline.models.profile_file import LARGEST_COUNT, JsonFields, Profile, par
 from pipeline.planning.problem import Strategy
 from pipeline.schedules.orders import SCHEDULES
 
-WORKLOAD, DEVICE = "workload", "device report"  # the keys under which workers publish them
+# The keys under which workers publish them.
+WORKLOAD = "workload"
+DEVICE = "device report"
 MAX_MICROBATCHES = 1 << 20
 
 

@@ -47,7 +47,8 @@ class WandB:
 
     def __init__(self) -> None:
         self._wandb = import_module("wandb")
-        self._run, self._is_own = self._wandb.run, self._wandb.run is None
+        self._run = self._wandb.run
+        self._is_own = self._wandb.run is None
 
     def open(self, run: str, name: str, config: Mapping[str, Any]) -> None:
         if self._is_own:

@@ -199,7 +199,9 @@ class TrainingLog:
         self.log = MetricsLogger(
             criterion, is_logging_rank=is_logging_rank, writers=tuple(writers), sdpipe=settings.task != FIT
         )
-        self._unread, self._updates = Window(), list[float]()  # sums still on the device, and their updates
+        # Sums still on the device, and their updates.
+        self._unread = Window()
+        self._updates = list[float]()
         self.own_loss: float | None = None  # this pipeline's last loss read from the device
         self._own: list[Row] = []  # read from the device, not yet shared
         self._window: list[Row] = []  # of all pipelines, since the last line
@@ -244,7 +246,8 @@ class TrainingLog:
         self._grad_norm = grad_norm
         self._reached_batch = max(self._reached_batch, batch_index + 1)
         if self._since is None:
-            self._since, self._window_start = self._reached_batch, self._clock()
+            self._since = self._reached_batch
+            self._window_start = self._clock()
             self.log.go_on(self._step_schedule.updates_after(self._batches))
             self._window_busy = self._busy_s()
         ends = self._listeners.in_step and self._ends_epoch(batches)
@@ -314,7 +317,9 @@ class TrainingLog:
         self._updates.clear()
         if own:
             self.own_loss = self._means(sums_read)["loss"]
-        for update, sums in own if check else ():
+        if not check:
+            return
+        for update, sums in own:
             if sums.get("samples") == 0:  # all labels were ignored: there is no loss, and nothing has diverged
                 continue
             warning = self._watch.see(update, self._means(sums)["loss"])

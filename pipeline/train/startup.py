@@ -384,12 +384,13 @@ def describe_run(plan: RunPlan, world: World) -> str:
         is_lagged = plan.settings.lags_norm(max(world.placement.depths))
         parts.append(f"norm rule lagged, by {lag} updates" if is_lagged else "norm rule exact")
     unit = "stage" if per_worker == 1 else "worker"
-    for owner, borrower in () if plan.unequal else spec.links:
-        first, *more = (
-            tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
-        )
-        names = f"{first} and {len(more)} more" if more else first
-        parts.append(f"{names} of {unit} {owner} shared with {unit} {borrower}")
+    if not plan.unequal:
+        for owner, borrower in spec.links:
+            first, *more = (
+                tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
+            )
+            names = f"{first} and {len(more)} more" if more else first
+            parts.append(f"{names} of {unit} {owner} shared with {unit} {borrower}")
     if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
         parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
     sync_description = make_synchroniser(plan.settings).describe(max(world.placement.depths), world.num_pipelines)

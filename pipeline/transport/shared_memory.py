@@ -142,7 +142,8 @@ def create(nbytes: int) -> Segment:
             _check_room(nbytes, reserved=True)  # other workers create theirs at the same time
             os.pwrite(file.fileno(), token, nbytes)
             mapping = mmap.mmap(file.fileno(), nbytes + _TOKEN_BYTES)
-            inode, descriptor = os.fstat(file.fileno()).st_ino, os.dup(file.fileno())
+            inode = os.fstat(file.fileno()).st_ino
+            descriptor = os.dup(file.fileno())
     except OSError as error:
         raise SharedMemoryUnavailable(f"cannot reserve {_megabytes(nbytes)} in {DIRECTORY}: {error.strerror}") from None
     handle = Handle(socket.gethostname(), os.getpid(), descriptor, inode, nbytes, token.hex())

@@ -17,6 +17,7 @@ lap have been received, and the sender releases the buffers of those.
 
 from __future__ import annotations
 
+import math
 import struct
 import time
 from collections import deque
@@ -73,7 +74,7 @@ class _Envelope:
         at = _HEADER.size
         for layout in layouts:
             starts.append(at)
-            at += -(-layout.nbytes // _ALIGNED) * _ALIGNED
+            at += math.ceil(layout.nbytes / _ALIGNED) * _ALIGNED
         self.memory = torch.zeros(at, dtype=torch.uint8)
         self.text = self.memory.numpy().data
         self.views = [

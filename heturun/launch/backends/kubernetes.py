@@ -38,7 +38,9 @@ PORT = 29400
 RESTARTS = 6
 CHECKPOINT_STORAGE = "50Gi"
 EXIT_S = 5  # what a pod needs to exit after the workers' grace
-CPU_WORKER, GPU_WORKER = (1, 2), (4, 8)  # cores and GiB requested for each worker
+# Cores and GiB requested for each worker.
+CPU_WORKER = (1, 2)
+GPU_WORKER = (4, 8)
 USAGE_ERROR = 2
 UNSUPPORTED_OPTIONS = {  # heturun options that pods cannot honour, and the alternative
     "min_replicas": "a lost pod restarts the whole job; leave it out",

@@ -199,8 +199,9 @@ class ControlServer:
 
     def abandon(self, ranks: Collection[int], incarnation: int, what: str = "stop") -> None:
         """Stop or "kill" only these ranks, and keep agents that connect later from starting them."""
-        for rank in ranks if HOLD in self._announcements.newest else ():
-            self.push(rank, {"type": END, "incarnation": incarnation})
+        if HOLD in self._announcements.newest:
+            for rank in ranks:
+                self.push(rank, {"type": END, "incarnation": incarnation})
         with self._lock:
             self._abandoned.update((rank, incarnation) for rank in ranks)
             agents = [agent for agent, theirs in self._agents.items() if set(theirs.ranks) & set(ranks)]

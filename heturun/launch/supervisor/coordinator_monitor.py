@@ -55,8 +55,9 @@ class CoordinatorMonitor:
         if event.key == COORDINATOR:
             self._number = self._number + 1
             self.deadline = inf
-            for notice in self._notices if self._number else ():
-                self._control.push(self._rank, notice)
+            if self._number:
+                for notice in self._notices:
+                    self._control.push(self._rank, notice)
             for older in range(self._number):
                 self._control.publish(successor_key(older), f"{self._number} {event.value}")
         elif event.key == COORDINATOR_ALIVE and state.ready:

@@ -359,11 +359,13 @@ class SupervisorState:
         if self.elastic is None or not finished:
             return self
         end_by = min(self.end_by, now + END_S)
-        late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
-        reasons = [HOST_UNREACHABLE if p.unreachable else None if p.trained else late for p in self.pipelines]
-        pipelines = [
-            p if reason is None else p.abandoned(reason, now) for p, reason in zip(self.pipelines, reasons, strict=True)
-        ]
+        pipelines = []
+        for pipeline in self.pipelines:
+            if pipeline.unreachable:
+                pipeline = pipeline.abandoned(HOST_UNREACHABLE, now)
+            elif not pipeline.trained and now >= end_by:
+                pipeline = pipeline.abandoned(f"it had not ended {END_S:g} s after the others", now)
+            pipelines.append(pipeline)
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
     def _pipeline_actions(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:

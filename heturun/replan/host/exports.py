@@ -25,7 +25,10 @@ from pipeline.core.io.formatting import human_bytes
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 
-LIST, READ, RECEIVE = "export list", "export read", "export receive"  # requests
+# Requests.
+LIST = "export list"
+READ = "export read"
+RECEIVE = "export receive"
 CHUNK_BYTES = 1 << 18
 MAX_JSON_BYTES = 100 << 20  # as safetensors allows for its header
 _STEM = "(adapter_model|model|diffusion_pytorch_model|pytorch_lora_weights)"

@@ -15,7 +15,9 @@ FILLER = "filler"  # the request for meaningless bytes
 FRAME_BYTES = 64 << 10
 FRAMES = (1, 4, 16, 64)  # of ever longer answers
 REPEATS = 3
-ENOUGH_S, ENOUGH_ROUND_TRIPS = 0.05, 4  # an answer that takes their sum tells the bandwidth
+# An answer that takes their sum tells the bandwidth.
+ENOUGH_S = 0.05
+ENOUGH_ROUND_TRIPS = 4
 
 
 def send_filler(message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:

@@ -42,7 +42,9 @@ from pipeline.core.startup import report_progress
 FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file
 READ_FROZEN = "frozen read"  # the same for a frozen weight
-FINISHED, WAS_SAFE = "finished", "was-safe"  # marks: the final weights are written; a snapshot has been safe
+# Marks: the final weights are written; a snapshot has been safe.
+FINISHED = "finished"
+WAS_SAFE = "was-safe"
 CHUNK_BYTES = 1 << 18  # a second of a slow uplink
 MAX_RECORD_BYTES = 1 << 20
 CONNECT_S = 5.0

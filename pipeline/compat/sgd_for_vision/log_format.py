@@ -97,7 +97,9 @@ class VisionLogger:
         self._next_writer = beside
         self._epoch = RunningMeans()
         self._shown = self._trained = 0  # updates at the last line, and at the end of the last epoch
-        self._steps, self._seconds = 0, 0.0  # of this run
+        # Of this run.
+        self._steps = 0
+        self._seconds = 0.0
         self._best = {"acc": 0.0, "acc5": 0.0}  # in percent
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
@@ -141,7 +143,8 @@ class VisionLogger:
         steps = max(1, values["update"] - self._trained)
         self._epoch = RunningMeans()
         self._trained = values["update"]
-        self._steps, self._seconds = self._steps + steps, self._seconds + values["seconds"]
+        self._steps += steps
+        self._seconds += values["seconds"]
         if self._format.times:
             mean = 1000 * values["seconds"] / steps
             self._print(f"GPU {self._rank}, epoch {values['epoch']}, Average training time {mean:.3f}ms")

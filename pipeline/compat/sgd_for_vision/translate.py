@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePath
@@ -124,7 +125,7 @@ def translate(
         "dataset": dataset,
         "data": args["data"],
         "batch_size": args["batch_size"] // processes,
-        "workers": min(-(-args["workers"] // processes), max(0, cores - 1)),
+        "workers": min(math.ceil(args["workers"] / processes), max(0, cores - 1)),
         "seed": args["seed"] or 0,
         "lr_milestones": tuple(range(LR_DECAY_EPOCHS, max(args["epochs"], LR_DECAY_EPOCHS + 1), LR_DECAY_EPOCHS)),
         "checkpoint": None if args["evaluate"] else str(directory),

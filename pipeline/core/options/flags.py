@@ -147,6 +147,10 @@ def from_values(kind: type[T], values: Mapping[str, Any]) -> T:
     known = {field.name for field in dataclasses.fields(kind)}  # type: ignore[arg-type]
     if mismatched := sorted(values.keys() ^ known):
         raise UserError(f"settings of another version: {', '.join(mismatched)}")
-    return kind(
-        **{name: tuple(v) if isinstance(v, list) else math.inf if v == "inf" else v for name, v in values.items()}
-    )
+    fields = dict(values)
+    for name, value in values.items():
+        if isinstance(value, list):
+            fields[name] = tuple(value)
+        elif value == "inf":  # JSON has no infinity
+            fields[name] = math.inf
+    return kind(**fields)

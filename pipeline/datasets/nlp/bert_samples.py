@@ -19,7 +19,9 @@ Sentence = list[int]  # token ids
 Article = list[Sentence]
 
 NVIDIA_PREDICTIONS = 20  # for 128 tokens; shorter sequences get as many columns
-MASK_SHARE, KEEP_SHARE = 0.8, 0.1  # of the chosen words; the rest become random words
+# Of the chosen words; the rest become random words.
+MASK_SHARE = 0.8
+KEEP_SHARE = 0.1
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ Marcus et al. 1993; Mikolov et al. 2010.)
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -105,7 +106,7 @@ def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
     Raises:
         UserError: a stream would have no word to predict.
     """
-    width = -(-len(text) // places)
+    width = math.ceil(len(text) / places)
     if width < 2:
         raise UserError(
             f"a text of {len(text)} words is too short for {places} parallel streams; give fewer pipelines or a "
@@ -134,7 +135,7 @@ class BpttWindows:
     @property
     def steps(self) -> int:
         """The number of windows per stream."""
-        return -(-(self.columns.shape[1] - 1) // self.length)
+        return math.ceil((self.columns.shape[1] - 1) / self.length)
 
     def find(self, keys: Sequence[Key]) -> tuple[Tensor, Tensor]:
         """Return each sample's stream and the offset of its first word, both (samples,)."""

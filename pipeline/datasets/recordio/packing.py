@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -58,7 +59,7 @@ def split_lists(
     >>> [(name, len(listed)) for name, listed in split_lists(images, chunks=1, train=0.75, test=0.1)]
     [('_test', 1), ('_val', 2), ('_train', 7)]
     """
-    size = -(-len(images) // chunks)
+    size = math.ceil(len(images) / chunks)
     for chunk in range(chunks):
         name = f"_{chunk}" if chunks > 1 else ""
         listed = list(images[chunk * size : (chunk + 1) * size])

@@ -10,6 +10,7 @@ them.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -42,7 +43,7 @@ def part_by_index(records: int, *, part: int, parts: int) -> slice:
 
 
 def _share(size: int, parts: int) -> int:
-    return -(-size // parts)
+    return math.ceil(size / parts)
 
 
 def _not_empty(first: int, last: int, *, part: int, parts: int, records: int) -> slice:

@@ -20,7 +20,9 @@ from pipeline.datasets.base import Labels, Options, Split, Splits, generator_for
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 
-MEAN, STD = 0.3057, 0.3236  # of the enlarged training images, from 0 to 1
+# Of the enlarged training images, from 0 to 1.
+MEAN = 0.3057
+STD = 0.3236
 _SPLIT_SEED = 1797
 _DATA_FILE = "datasets/data/digits.csv.gz"  # within scikit-learn
 

@@ -35,7 +35,9 @@ from pipeline.errors import UserError
 from pipeline.loading.loader import Key
 
 NUM_CLASSES = 1000  # counting them would read the whole file
-KEYS, LENGTH = b"__keys__", b"__len__"  # entries that are no samples
+# Entries that are no samples.
+KEYS = b"__keys__"
+LENGTH = b"__len__"
 _REMEDY = "give --data DIR with train.lmdb and val.lmdb in it"
 _NOT_MESSAGEPACK = (ValueError, TypeError, KeyError, msgpack.UnpackException)
 

@@ -36,8 +36,12 @@ IMAGENET = {
     200: (3, 24, 36, 3),
     269: (3, 30, 48, 8),
 }
-SMALL, SMALL_STEM = 28, 32  # pixels
-DEEP, DEEP_SMALL = 50, 164  # depths from which units are bottlenecks
+# Pixels.
+SMALL = 28
+SMALL_STEM = 32
+# Depths from which units are bottlenecks.
+DEEP = 50
+DEEP_SMALL = 164
 
 
 class UnitLayout(NamedTuple):
