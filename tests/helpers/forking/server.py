@@ -29,6 +29,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline.core.fast_exit import hide_leak_report
 from tests.helpers.forking import proxy
 from tests.helpers.forking.site import cost_events
 
@@ -194,6 +195,7 @@ def main() -> None:
     for module in modules:
         importlib.import_module(module)
     gc.freeze()
+    hide_leak_report()
     gc.enable()
     cost_events.append(cost_events.CPU_SECONDS, time.process_time())
     if "torch" in sys.modules and sys.modules["torch"].cuda.is_available():
