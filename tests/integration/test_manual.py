@@ -1,6 +1,6 @@
 """The commands and Python snippets of the README and the getting-started pages run as they are printed.
 
-HETURUN_ARGS shortens the jobs. `two_hosts/test_two_hosts_training.py` runs the README's cluster command.
+HETURUN_ARGS shortens the jobs. `test_cluster_commands.py` runs the README's cluster commands.
 """
 
 from __future__ import annotations

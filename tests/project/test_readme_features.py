@@ -26,10 +26,12 @@ FEATURES = {
     "test_a_real_fine_tune_equals_a_plain_loop": ["QLoRA", "only its own stage of the weights"],
     "test_an_own_loop_evaluates_predicts_and_saves": ["Metrics, predictions"],
     "test_stages_generate_what_the_whole_model_does": ["generation"],
-    "test_readme_command_of_another_system_runs[sdpipe/resnet50-preduce]": [
+    "test_the_readme_trains_resnet_50_on_photographs": [
         "ResNet-50 on ImageNet",
         "--batch-size --model --dataset --learning-rate --weight-decay --epochs --data",
     ],
+    "test_the_readme_trains_bert_base_on_wikipedia": ["train_bert.py"],
+    "test_readme_command_of_another_system_runs[sdpipe/resnet50-preduce]": ["SDPipe"],
     "test_readme_command_of_another_system_runs[chocosgd/": ["ChocoSGD"],
     "test_readme_command_of_another_system_runs[mxnet/": ["MXNet"],
     "test_every_rank_runs_on_the_host_that_the_layout_names": ["List the hosts"],
