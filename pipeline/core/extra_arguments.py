@@ -12,6 +12,7 @@ from pipeline.errors import UserError
 USER_ARGS = "HETURUN_ARGS"  # the user's flags; the command line overrides them
 ADDED_ARGS = "HETURUN_ADDED_ARGS"  # the launcher's flags, such as --dry-run; they override the command line
 COLUMNS = "HETURUN_COLUMNS"  # the width of the launcher's terminal
+SPLIT_SEED = "HETURUN_SPLIT_SEED"  # drawn by the launcher, for a program under --split that sets none
 STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
 NO_ENCRYPTION = "HETURUN_NO_ENCRYPTION"
 NO_PLOTS = "HETURUN_NO_PLOTS"

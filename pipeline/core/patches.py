@@ -374,3 +374,47 @@ MODEL_METHODS = Patch(
     "PreTrainedModel.forward PreTrainedModel.generate PreTrainedModel.save_pretrained",
     "Trainer and scripts call them on a model whose weights lie in several stages.",
 )
+
+# --- heturun --split
+
+SPLIT_MODEL = Patch(
+    "torch",
+    "Optimizer.__init__ Module.forward Module.__call__",
+    "The model is the module whose weights the optimisers have, and its calls must reach the stages.",
+)
+SPLIT_BACKWARD = Patch(
+    "torch",
+    "autograd._engine_run_backward",
+    "The stages must know what kind of backward reaches them, and in which state of the model.",
+)
+REMOTE_TENSORS = Patch(
+    "torch",
+    "Tensor.data optimizer._foreach_supported_types",
+    "No operator sees an assignment to .data, and optimisers choose their kernels by a tensor's exact class.",
+)
+GUARDED_TENSORS = Patch(
+    "torch",
+    "Tensor.__class__",
+    "Optimisers and closures keep the model's tensors, so those are made remote, watched or absent in place.",
+    assigned_in="split/remote.py split/deferral.py split/refusal.py",
+)
+ONE_DEVICE = Patch(
+    "torch",
+    "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes",
+    "The program is one process with one device, which holds and runs only a part of the model.",
+)
+OWN_GPU = Patch(
+    "os",
+    "os.putenv",
+    "A program that sets CUDA_VISIBLE_DEVICES would put all stages on one GPU.",
+)
+SILENT_TRACKERS = Patch(
+    "torch",
+    "writer.FileWriter",
+    "A serving stage runs the start of the program too, and would leave a second TensorBoard log.",
+)
+GENERATION_WITHOUT_CACHE = Patch(
+    "transformers",
+    "GenerationMixin.generate",
+    "Each stage would fill a key-value cache only for its own layers.",
+)

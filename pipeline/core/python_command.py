@@ -19,6 +19,7 @@ from pathlib import Path, PurePath
 from pipeline.errors import UserError
 
 TRAINER_ENTRY = "heturun.trainer"
+SPLIT_ENTRY = "heturun.split"
 PRELOAD_ENTRY = "heturun.preload"
 EXECUTABLE = "--executable"  # the program is looked up on each host's PATH, and names its own interpreter
 
@@ -112,6 +113,31 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
             f"--trainer: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m MODULE"
         )
     return [*command[:start], "-m", TRAINER_ENTRY, *program]
+
+
+def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
+    """Return the command that `heturun --split` runs. The program is one word, so that no flag in it is read as ours.
+
+    >>> with_split_entry("python3 -u train.py --device cpu".split(), python="python3")
+    ['python3', '-u', '-m', 'heturun.split', 'train.py --device cpu']
+
+    Raises:
+        UserError: as `with_trainer_entry`.
+    """
+    if not command or module_of(command) == SPLIT_ENTRY:
+        return list(command)
+    launcher = launcher_in(with_plain_module_option(command))
+    if launcher is not None:
+        raise UserError(
+            f"--split: the command starts a launcher of its own ({launcher}), but heturun starts the stages; give it "
+            "the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
+        )
+    try:
+        words = with_trainer_entry(command, python=python)
+    except UserError as error:
+        raise UserError(str(error).replace("--trainer", "--split")) from None
+    position = words.index(TRAINER_ENTRY)
+    return [*words[:position], SPLIT_ENTRY, shlex.join(words[position + 1 :])]
 
 
 def with_plain_module_option(command: Sequence[str]) -> Sequence[str]:

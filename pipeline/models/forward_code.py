@@ -50,6 +50,11 @@ def may_differentiate(block: nn.Module) -> bool:
     return not _names(block).isdisjoint({"grad", "grad_and_value", "vjp", "jacrev", "hessian"})
 
 
+def may_watch_gradients(block: nn.Module) -> bool:
+    """Whether the block's own code may keep the gradients of its activations, or hook them."""
+    return not _names(block).isdisjoint({"retain_grad", "register_hook"})
+
+
 def may_be_sparse(block: nn.Module) -> bool:
     """Whether the block may call a function with `sparse=True`, such as `F.embedding`."""
     return not _names(block).isdisjoint({"sparse", "sparse_grad"})

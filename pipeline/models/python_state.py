@@ -96,7 +96,7 @@ class Reachable:
         if type(value) is _Variable or isinstance(value, (CellType, *_GENERATORS)):
             self._hold(name, value)
             if not isinstance(value, _GENERATORS):
-                yield from ((name, element) for element in _contents(value))
+                yield from ((name, element) for element in contents_of(value))
         elif isinstance(value, dict | list | tuple | set | deque):
             base = _builtin_of(value)
             if base.__len__(value) <= MAX_ITEMS:
@@ -238,7 +238,7 @@ class PythonState:
         self._holders = dict(holders)
         # Most holders are empty tables, which need no copy.
         self._saved = {
-            name: _contents(holder) for name, holder in holders.items() if type(holder) not in _TABLES or holder
+            name: contents_of(holder) for name, holder in holders.items() if type(holder) not in _TABLES or holder
         }
 
     def _before(self, name: str) -> Any:
@@ -253,7 +253,7 @@ class PythonState:
             if before is None:
                 is_same = type(holder) in _TABLES and not holder
             else:
-                is_same = _identical(before, holder if type(holder) is dict else _contents(holder))
+                is_same = _identical(before, holder if type(holder) is dict else contents_of(holder))
             if not is_same:
                 yield name, holder
 
@@ -271,7 +271,7 @@ class PythonState:
             holders = {name: later.get(name, holder) for name, holder in holders.items()}
         for name, holder in self._differing(holders):
             before = self._before(name)
-            now = _contents(holder)
+            now = contents_of(holder)
             if isinstance(before, dict) and isinstance(now, dict):
                 path = name.rstrip()
                 path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
@@ -285,12 +285,12 @@ class PythonState:
         """Restore all contents, or `only` these values of `changes`."""
         if only is None:
             for name, holder in self._differing(self._holders):
-                _fill(holder, self._before(name))
+                fill(holder, self._before(name))
         for name, key in only or ():
             holder = self._holders[name]
             before = self._before(name)
             if key is None:
-                _fill(holder, before)
+                fill(holder, before)
             elif key in before:
                 holder[key] = before[key]
             else:
@@ -311,7 +311,7 @@ def _describe(key: Any) -> str:
     return repr(key) if type(key) in _SCALARS else type(key).__name__
 
 
-def _contents(holder: Any) -> Any:
+def contents_of(holder: Any) -> Any:
     """Return a shallow copy of a holder's contents, as a dict or a list."""
     if type(holder) is dict:
         return holder.copy()
@@ -327,7 +327,8 @@ def _contents(holder: Any) -> Any:
     return list(_builtin_of(holder).__iter__(holder))
 
 
-def _fill(holder: Any, contents: Any) -> None:
+def fill(holder: Any, contents: Any) -> None:
+    """Give a holder these contents; the inverse of `contents_of`."""
     if isinstance(holder, dict | set | list | deque):
         base = _builtin_of(holder)
         base.clear(holder)

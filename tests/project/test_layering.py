@@ -46,6 +46,7 @@ LAYERS: dict[str, str] = {
     "analysis": "*",
     "api": "*",
     "selfcheck": "*",
+    "split": "core cluster models transport planning train api",
     "replicas": "core placement sync coordination cluster stage transport loading report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync loading stage hetero report "

@@ -51,6 +51,11 @@ class SimulatedCuda(TorchDispatchMode):
     def __torch_dispatch__(self, op, subclasses, args=(), kwargs=None):
         kwargs = dict(kwargs or {})
         name = op._opname
+        if any(kind.__module__ == "pipeline.split.remote" for kind in subclasses):
+            return NotImplemented  # torch then calls the subclass with this mode in force, for the copies that it makes
+        if name == "to":  # below autograd, torch has not taken it apart
+            with self:
+                return op.decompose(*args, **kwargs)
         if op.is_view or (torch.Tag.inplace_view in op.tags and name != "resize_") or subclasses:
             return op(*args, **kwargs)
         if name == "is_pinned":

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
-from functools import wraps
+from functools import cache, wraps
 from types import ModuleType
 from typing import Any
 
@@ -45,6 +45,8 @@ class _State:
         last_gpu: the one that a model was last to be loaded onto.
         in_stages: has the modules of the models that Trainers split as its keys.
         offloaded: module -> the GPU that it reports, for models that run layer by layer.
+        pretrained_classes: transformers' base class of models, once it is imported.
+        awaited: under --split, the modules that are split if they are called; otherwise None.
     """
 
     is_deferring: bool = False
@@ -52,6 +54,8 @@ class _State:
     in_stages: Any = field(default_factory=WeakIdKeyDictionary)
     offloaded: Any = field(default_factory=WeakIdKeyDictionary)
     notices: set[str] = field(default_factory=set)
+    pretrained_classes: tuple[type, ...] = ()
+    awaited: Container[nn.Module] | None = None
 
 
 _state = _State()
@@ -87,6 +91,34 @@ def settle_models(model: nn.Module, others: Iterable[object]) -> None:
             _move(other, pending.device)
 
 
+# --- what --split calls
+
+
+def defer_moves_for_split() -> None:
+    """Defer torch's moves from now on, also in a program that never imports transformers."""
+    _state.is_deferring = True
+    _state.awaited = ()
+    _defer_module_moves()
+
+
+def await_split(modules: Container[nn.Module]) -> None:
+    """Let a call of these modules, or of one that contains them, move nothing."""
+    _state.awaited = modules
+
+
+def take_for_split(model: nn.Module) -> torch.device:
+    """Drop a model's move, and return the device on which the program means it to be."""
+    pending = _pending_move(model)
+    _cancel(model)
+    if pending is not None:
+        return pending.device
+    return next((weight.device for weight in model.parameters() if weight.is_cuda), CPU)
+
+
+def _is_awaited(model: nn.Module) -> bool:
+    return any(module in (_state.awaited or ()) for module in model.modules())
+
+
 # --- deferred moves
 
 
@@ -103,10 +135,10 @@ class _PendingMove:
 
     def __call__(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         device = next((tensor.device for tensor in tensors_in((args, kwargs)) if tensor.is_cuda), None)
-        if device is None:
+        if device is None or _is_awaited(module):
             return
         model = self.model
-        if model is None or not any(part is module for part in model.modules()):
+        if model is None or _is_awaited(model) or not any(part is module for part in model.modules()):
             model = module
         _move(model, device)
 
@@ -122,7 +154,8 @@ class _PendingMove:
 def _defer(model: nn.Module, device: torch.device) -> None:
     _cancel(model)
     is_in_stages = any(module in _state.in_stages for module in model.modules())
-    if is_in_stages or _host_bytes(model) > USABLE_MEMORY * torch.cuda.mem_get_info(device)[0]:
+    is_too_large = _state.awaited is None and _host_bytes(model) > USABLE_MEMORY * torch.cuda.mem_get_info(device)[0]
+    if is_in_stages or is_too_large:
         offload_layers(model)
         _state.offloaded.update(dict.fromkeys(model.modules(), device))
         return
@@ -170,7 +203,7 @@ def _gpu_for(named: torch.device) -> torch.device:
 
 def _say_deferred(model: nn.Module, device: torch.device) -> None:
     notice = f"{type(model).__name__} stays on the host until a Trainer splits it or it is called on {device}"
-    if notice not in _state.notices:
+    if notice not in _state.notices and _state.awaited is None:
         _state.notices.add(notice)
         logger.info(notice)
 
@@ -182,7 +215,8 @@ def defer_moves(modeling: ModuleType) -> None:
     """Defer the moves of transformers and torch from now on."""
     _state.is_deferring = True
     _defer_device_maps(modeling)
-    _defer_module_moves(modeling.PreTrainedModel)
+    _state.pretrained_classes = (modeling.PreTrainedModel,)
+    _defer_module_moves()
     _report_deferred_device(modeling.PreTrainedModel)
 
 
@@ -244,7 +278,8 @@ def _works_on_host(quantiser: Any) -> bool:
     return config.quant_method == "bitsandbytes" or bool(getattr(config, "dequantize", False))
 
 
-def _defer_module_moves(pretrained_class: type) -> None:
+@cache
+def _defer_module_moves() -> None:
     stock_to = patches.DEFERRED_MOVES.original(nn.Module, "to")
     stock_cuda = patches.DEFERRED_MOVES.original(nn.Module, "cuda")
     stock_cpu = patches.DEFERRED_MOVES.original(nn.Module, "cpu")
@@ -256,7 +291,7 @@ def _defer_module_moves(pretrained_class: type) -> None:
             return False
         if any(getattr(weight, "bnb_quantized", None) is False for weight in module.parameters()):
             return False  # the move is what quantises it
-        if any(isinstance(part, pretrained_class) for part in module.modules()):
+        if any(isinstance(part, _state.pretrained_classes) for part in module.modules()):
             return _host_bytes(module) > 0
         return _host_bytes(module) >= LARGE_MODULE_BYTES
 

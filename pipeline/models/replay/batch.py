@@ -92,8 +92,11 @@ class BatchFormat:
         tensors = zip(self._paths, self.example, strict=True)
         return sorted({f"{path} {tensor.dtype} {tensor.dim()}" for path, tensor in tensors})
 
-    def flatten(self, batch: Any) -> Tensors:
+    def flatten(self, batch: Any, *, any_form: bool = False) -> Tensors:
         """Return a batch's tensors, and its structure unless that is the example's.
+
+        Args:
+            any_form: accept a batch that has no tensor where the example has one.
 
         Raises:
             UserError: it is of another kind than the example, or holds a value that cannot be described.
@@ -101,7 +104,7 @@ class BatchFormat:
         described = Described(batch, self._known)
         if json.dumps(described.tree) == self._text:
             return tuple(described.tensors)
-        if set(described.paths).isdisjoint(self._paths):
+        if not any_form and set(described.paths).isdisjoint(self._paths):
             raise UserError(
                 f"a batch has {_shown(described.paths)}, but the first had {_shown(self._paths)}; "
                 "give batches of one form"

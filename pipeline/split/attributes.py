@@ -1,0 +1,207 @@
+"""Keep the Python state of the stages' models equal: modes, attributes, hooks, and the globals that their code names.
+
+Before each call and each backward, the program's stage sends what has changed since the last one. After a forward, a
+serving stage sends what its layers have changed. Plain values and tensors travel. Any other object arrives as an
+`Unavailable`, so it is refused only if it is used.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from types import ModuleType
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.modules import module as torch_module
+from typing_extensions import override
+
+from pipeline.models.python_state import PythonState, Reachable, contents_of, fill, is_users_file
+from pipeline.split.link import SCALARS, Node, NotSendable, decode, encode, is_small_array
+from pipeline.split.refusal import Unavailable, refusal
+
+Changes = Mapping[str, tuple[str, Any]]  # as `PythonState.changes` gives them
+MAX_TENSORS = 64  # in a list that is sent whole; a longer one is a log, which would be sent again at every step
+_GLOBAL_HOOKS = ("_global_forward_pre_hooks", "_global_forward_hooks", "_global_backward_hooks")
+_OF_OPTIONS = ("argparse", "omegaconf", "ml_collections")
+_NOT_FOR_A_FORWARD = re.compile(r"(_state_dict_\w*hooks|_non_persistent_buffers_set) *$")
+_HOOK_TABLE = re.compile(r"_hooks(_with_kwargs|_always_called)? *$")
+
+
+def is_hook_table(holder_name: str) -> bool:
+    return _HOOK_TABLE.search(holder_name) is not None
+
+
+class _ReachableWithOptions(Reachable):
+    """Also looks into what a forward only reads and a program may change: its options, and its own Python modules."""
+
+    @override
+    def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
+        if type(value) is ModuleType and is_users_file(vars(value).get("__file__") or "-packages"):
+            self._hold(name, vars(value))
+        elif type(value).__module__.partition(".")[0] in _OF_OPTIONS and hasattr(value, "__dict__"):
+            self._data.add(id(value))
+        return super()._visit(name, value)
+
+
+class Attributes:
+    """The containers that a model's code can reach, and their contents when they were last agreed on.
+
+    Attributes:
+        holders: by a name that is the same on all stages.
+        tensors: id -> (name, tensor) of all that they hold.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self.holders: dict[str, Any] = {}
+        self._look()
+
+    def _look(self) -> None:
+        reachable = _ReachableWithOptions(self._model, {name: getattr(torch_module, name) for name in _GLOBAL_HOOKS})
+        self.tensors = reachable.tensors
+        self._arrays = [(array, array.copy()) for _, array in reachable.arrays.values() if is_small_array(array)]
+        of_tensors = {id(vars(tensor)) for _, tensor in self.tensors.values()}
+        names = {id(holder): name for name, holder in self.holders.items()}  # a holder keeps its first name
+        self.holders = {
+            names.get(id(holder), name): holder
+            for name, holder in reachable.holders.items()
+            if id(holder) not in of_tensors and not _NOT_FOR_A_FORWARD.search(name)
+        }
+        self._agreed = PythonState(self.holders)
+
+    def changes(self) -> Changes:
+        changes = self._agreed.changes()
+        for array, before in self._arrays:
+            if array.tobytes() != before.tobytes():
+                changes |= self.places_of(array)
+        return changes
+
+    def places_of(self, wanted: object) -> dict[str, tuple[str, Any]]:
+        """Return the entries that hold an object, as if they had changed."""
+        places: dict[str, tuple[str, Any]] = {}
+        for name, holder in self.holders.items():
+            contents = contents_of(holder)
+            if isinstance(contents, dict):
+                places |= {f"{name}.{key}": (name, key) for key, value in contents.items() if value is wanted}
+            elif any(value is wanted for value in contents):
+                places[name] = name, None
+        return places
+
+    def accept(self, changes: Changes) -> bool:
+        """Take the present contents as agreed on; return whether they include new containers or tensors."""
+        if all(self._is_scalar(*place) for place in changes.values()):
+            if changes:
+                self._agreed = PythonState(self.holders)
+            return False
+        self._look()
+        return True
+
+    def _is_scalar(self, holder_name: str, key: Any) -> bool:
+        value = self.value(holder_name, key)
+        values = [value] if isinstance(self.holders[holder_name], dict) else value
+        return all(type(element) in SCALARS for element in values)
+
+    @contextmanager
+    def undone(self, changes: Changes) -> Iterator[None]:
+        """Run the body with the contents that were agreed on."""
+        present = PythonState({name: self.holders[name] for name, _ in changes.values()})
+        self._agreed.restore(changes.values())
+        try:
+            yield
+        finally:
+            present.restore()
+
+    def value(self, holder_name: str, key: Any) -> Any:
+        """Return an entry of a dict, None if it has been deleted, or the contents of any other holder."""
+        holder = self.holders[holder_name]
+        return holder.get(key) if isinstance(holder, dict) else contents_of(holder)
+
+    def plain_values(self) -> Changes:
+        """Return all numbers, strings and arrays, which unseeded programs may have drawn differently on each stage."""
+        entries: dict[str, tuple[str, Any]] = {}
+        for name, holder in self.holders.items():
+            contents = contents_of(holder)
+            if isinstance(contents, dict):
+                keys = (key for key, value in contents.items() if type(key) is str and _is_plain(value))
+                entries |= {f"{name}.{key}": (name, key) for key in keys}
+            elif contents and all(map(_is_plain, contents)):
+                entries[name] = name, None
+        return entries
+
+    def pack(self, changes: Changes, on_tensor: Callable[[Tensor], Node], reason: str) -> Node:
+        """Describe changes. `reason` says why an object is unavailable, with {name} for its name."""
+        entries = []
+        values: list[Node] = []
+        indices: dict[int, int] = {}  # an object that is assigned in several places stays one object
+        for name, (holder_name, key) in changes.items():
+            holder = self.holders[holder_name]
+            key_node = _described(key, _no_tensor, "", is_entry=True)
+            if key_node == ["unavailable", ""]:
+                raise refusal(f"{holder_name.strip()} changes, but has a {type(key).__name__} as a key; use strings")
+            if isinstance(holder, dict) and key not in holder:
+                entries.append([name, holder_name, key_node, None])
+                continue
+            value = self.value(holder_name, key)
+            is_entry = isinstance(holder, dict)
+            if not is_entry or id(value) not in indices:
+                values.append(_described(value, on_tensor, reason.format(name=_shown(name, holder_name)), is_entry))
+                if is_entry:
+                    indices[id(value)] = len(values) - 1
+            entries.append([name, holder_name, key_node, indices[id(value)] if is_entry else len(values) - 1])
+        return [entries, values]
+
+    def unpack(self, packed: Node, on_tensor: Callable[[Node], Tensor], *, skip: Collection[str] = ()) -> Changes:
+        """Make the changes that `pack` has described, except those with a name in `skip`; return them."""
+        entries, nodes = packed
+
+        def on_leaf(node: Node) -> Any:
+            return Unavailable(node[1]) if node[0] == "unavailable" else on_tensor(node)
+
+        values = [decode(node, on_leaf) for node in nodes]
+        changes = {}
+        for name, holder_name, key_node, index in entries:
+            key = decode(key_node, on_leaf)
+            holder = self.holders.get(holder_name)
+            if holder is None or name in skip:  # the former lies within an unavailable object
+                continue
+            changes[name] = holder_name, key
+            if index is None:
+                holder.pop(key, None)
+            elif isinstance(holder, dict):
+                holder[key] = values[index]
+            else:
+                fill(holder, values[index])
+        return changes
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) is tuple:
+        return all(map(_is_plain, value))
+    return type(value) in SCALARS or is_small_array(value)
+
+
+def _described(value: Any, on_tensor: Callable[[Tensor], Node], reason: str, is_entry: bool) -> Node:
+    def tensor_without_graph(tensor: Tensor) -> Node:
+        if tensor.requires_grad and not isinstance(tensor, nn.Parameter):
+            raise NotSendable
+        return on_tensor(tensor)
+
+    try:
+        if isinstance(value, list) and sum(issubclass(type(element), Tensor) for element in value) > MAX_TENSORS:
+            raise NotSendable
+        return encode(value, tensor_without_graph)
+    except (NotSendable, RecursionError):
+        unavailable = ["unavailable", reason]
+        return unavailable if is_entry else ["list", *[unavailable] * len(value)]
+
+
+def _no_tensor(tensor: Tensor) -> Node:
+    raise NotSendable
+
+
+def _shown(name: str, holder_name: str) -> str:
+    if is_hook_table(holder_name):
+        return f"a hook in {holder_name.strip()}"
+    return name.strip()

@@ -1,0 +1,174 @@
+"""What the program has changed in its model since the last call, and how that reaches the serving stages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from pipeline.api.hf_trainer.whole.checksums import fast_checksum
+from pipeline.split.attributes import Attributes, Changes
+from pipeline.split.division import Division
+from pipeline.split.link import EFFECTS, SCALARS, Node, Parcel
+from pipeline.split.operations import Operations
+from pipeline.split.refusal import Absent, refusal
+from pipeline.split.remote import Remote, fetch, received_remote, stage_of
+
+LARGE_BYTES = 16 << 20  # outside the model, a larger tensor and any weight are judged by their versions alone
+_UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot follow that change"
+
+
+class Changed(NamedTuple):
+    """The entries of containers that differ, the tensors that were written to, and whether a weight was (un)frozen."""
+
+    entries: Changes
+    tensors: list[Tensor]
+    is_frozen_anew: bool
+
+    def __bool__(self) -> bool:
+        return bool(self.entries or self.tensors or self.is_frozen_anew)
+
+
+class Agreement:
+    """The state of the program's model as the serving stages know it.
+
+    Args:
+        tensors: those that all stages know by their position in it.
+
+    Attributes:
+        is_as_traced: no switch outside the units has changed, so a forward needs what it needed in the trace.
+    """
+
+    def __init__(self, division: Division, operations: Operations, tensors: Mapping[str, Tensor]) -> None:
+        self._division = division
+        self._operations = operations
+        self._servers = operations.servers
+        self.attributes = Attributes(division.model)
+        self.tensors = list(tensors.values())
+        self._positions = {id(tensor): position for position, tensor in enumerate(self.tensors)}
+        self._weights = list(division.model.parameters())
+        self._trained = [weight.requires_grad for weight in self._weights]
+        modules = division.model.modules()
+        self._structure = {id(table) for module in modules for table in (module._parameters, module._modules)}
+        self.is_as_traced = True
+        self._copied: dict[int, tuple[Tensor, object]] = {}  # what serving stages have copies of, with its checksum
+        self._find_copied()
+
+    def _find_copied(self) -> None:
+        division = self._division
+        members = {id(tensor) for tensor in (*self._weights, *division.model.buffers())}
+        self._members = members
+        self.local_tensors = []
+        copied = {}
+        for key, (name, tensor) in self.attributes.tensors.items():
+            if isinstance(tensor, Remote | Absent) or tensor.grad_fn is not None or tensor.is_meta:
+                continue
+            if key in members:
+                self.local_tensors.append(tensor)
+            owners = division.users(tensor) if isinstance(tensor, nn.Parameter) else division.owners(name)
+            if owners != {division.last} and division.users(tensor) != {division.last}:
+                copied[key] = self._copied.get(key) or (tensor, self._checksum(tensor))
+        self._copied = copied
+        self._operations.model_tensors = members
+
+    def _checksum(self, tensor: Tensor) -> object:
+        is_small = type(tensor) is Tensor and tensor.numel() * tensor.itemsize < LARGE_BYTES
+        if id(tensor) in self._members or is_small:
+            return fast_checksum(tensor)
+        return 0 if tensor.is_inference() else tensor._version
+
+    def changed(self, *, weights: bool = True) -> Changed:
+        """Look for changes; without `weights`, not in the values of tied ones."""
+        written = []
+        for key, (tensor, checksum) in self._copied.items():
+            if weights or not isinstance(tensor, nn.Parameter):
+                now = None if isinstance(tensor, Remote) else self._checksum(tensor)
+                if now != checksum:
+                    written.append(tensor)
+                    self._copied[key] = tensor, now
+        is_frozen_anew = [weight.requires_grad for weight in self._weights] != self._trained
+        return Changed(self.attributes.changes(), written, is_frozen_anew)
+
+    def send(self, changed: Changed) -> None:
+        """Bring the serving stages up to date."""
+        servers = self._servers
+        entries = dict(changed.entries)
+        for tensor in changed.tensors:
+            if id(tensor) in self._positions:
+                self.overwrite(tensor)
+            else:
+                entries |= self.attributes.places_of(tensor)
+        for name, place in entries.items():
+            self._check_entry(name, *place)
+        for stage in servers.stages:
+            needed = {name: place for name, place in entries.items() if self._is_for(stage, name)}
+            with servers.link.lock:
+                if needed:
+                    servers.post(stage, "change", self.attributes.pack(needed, partial(self._node, stage), _UNSENT))
+            if changed.is_frozen_anew:
+                servers.post(stage, "set_trained", [weight.requires_grad for weight in self._weights])
+        self._trained = [weight.requires_grad for weight in self._weights]
+        if self.attributes.accept(entries):
+            self._find_copied()
+
+    def overwrite(self, tensor: Tensor) -> None:
+        """Send a tensor's values to the serving stages that have a copy."""
+        servers = self._servers
+        for stage in self._division.users(tensor) - {self._division.last}:
+            with servers.link.lock:
+                node = servers.parcels[stage].add(fetch([tensor])[0])
+                servers.post(stage, "overwrite", self._positions[id(tensor)], node)
+
+    def _check_entry(self, name: str, holder_name: str, key: Any) -> None:
+        holder = self.attributes.holders[holder_name]
+        value = self.attributes.value(holder_name, key)
+        if id(holder) in self._structure:
+            raise refusal(
+                f"the program has replaced, added or removed {name} since the model's first call; do so before it"
+            )
+        owners = self._division.owners(name)
+        if not owners and key != "training" and (value is None or type(value) is bool):
+            self.is_as_traced = False
+        if name in self._division.tree.homes and isinstance(value, Tensor):  # a buffer lives on its stage alone
+            stage = None if self._division.last in owners else min(owners)
+            if stage_of(value) != stage:
+                local = fetch([value])[0].clone() if isinstance(value, Remote) else value
+                holder[key] = local if stage is None else self._operations.adopt(local, stage, holder_name, name)
+
+    def _is_for(self, stage: int, name: str) -> bool:
+        return name not in self._division.tree.homes or stage in self._division.owners(name)
+
+    def _node(self, stage: int, tensor: Tensor) -> Node:
+        if stage_of(tensor) == stage:
+            return ["handle", tensor._handle.number]  # type: ignore[attr-defined]
+        if id(tensor) in self._positions:
+            return ["named", self._positions[id(tensor)]]
+        if isinstance(tensor, Absent):
+            return ["unavailable", tensor.reason]
+        return self._servers.parcels[stage].add(fetch([tensor])[0])
+
+    def after_forward(self, stages_with_effects: list[int]) -> list[tuple[int, Tensor]]:
+        """Accept what a forward has changed here and on these stages; return the inputs that those wrote to."""
+        changed = self.changed(weights=False).entries
+        changed_here = dict(changed)
+        written = []
+        for stage in stages_with_effects:
+            effects, parcel = self._servers.receive(stage, EFFECTS)
+            entries, values = effects["attributes"]
+            for name, _, _, index in entries:
+                if name not in changed_here or index is None:
+                    continue
+                value = self.attributes.value(*changed_here[name])
+                if type(value) in SCALARS and value != values[index]:
+                    raise refusal(f"the layers of several stages change {name}; give each layer a value of its own")
+            on_tensor = partial(self._received, stage, parcel)
+            changed = {**changed, **self.attributes.unpack(effects["attributes"], on_tensor, skip=changed_here)}
+            written += [(index, parcel.take(node)) for index, node in effects["inputs"]]
+        if self.attributes.accept(changed):
+            self._find_copied()
+        return written
+
+    def _received(self, stage: int, parcel: Parcel, node: Node) -> Tensor:
+        return self.tensors[node[1]] if node[0] == "named" else received_remote(self._servers, stage, node)

@@ -1,0 +1,151 @@
+"""Let the model's part of a backward wait for the next call, so that it runs beside the earlier stages' forward.
+
+The program gets outputs that are cut off from the model's graph. Its `backward` ends at them, and their gradients are
+kept. Until the stages have caught up, the tensors of this stage are `Watched`: any use of a weight, a buffer or a
+gradient completes the backward first, as any use of a remote tensor does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import GradientEdge, get_gradient_edge
+from torch.utils._pytree import tree_flatten, tree_unflatten
+from typing_extensions import override
+
+from pipeline.models.forward_code import may_recompute, may_watch_gradients
+from pipeline.models.python_state import is_users_file
+from pipeline.split.operations import is_shared
+from pipeline.split.remote import is_query
+
+COPIED_BYTES = 16 << 20  # an output up to this size is a copy, which the program may change after its backward
+_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")  # of BatchNorm, whose backward needs none
+
+Root = tuple[GradientEdge, Tensor]  # where a backward continues, and the gradient there
+
+
+def why_not_deferred(model: nn.Module, written: Collection[str]) -> str | None:
+    """Return why a backward of this model must run at once, given the state that its forward changes."""
+    changing = [name for name in written if not name.endswith(_STATISTICS)]
+    if changing:
+        return f"its forward changes {changing[0]}"
+    if written and may_recompute(model):
+        return "gradient checkpointing updates its BatchNorm statistics in the backward"
+    if may_watch_gradients(model) or any(map(_has_users_hooks, model.modules())):
+        return "it has hooks of the program"
+    return None
+
+
+def _has_users_hooks(module: nn.Module) -> bool:
+    hooks = (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+    is_users = any(not hasattr(hook, "__code__") or is_users_file(hook.__code__.co_filename) for hook in hooks)
+    return is_users or bool(module._backward_hooks or module._backward_pre_hooks)
+
+
+class _Pause(torch.autograd.Function):
+    @staticmethod
+    @override
+    def forward(ctx: Any, anchor: Tensor, outputs: list[Tensor], edges: Any, roots: list[Root]) -> tuple[Tensor, ...]:
+        ctx.edges = edges
+        ctx.roots = roots
+        ctx.set_materialize_grads(False)
+        return tuple(output.clone() if output.nbytes <= COPIED_BYTES else output.detach() for output in outputs)
+
+    @staticmethod
+    @override
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[None, ...]:
+        ctx.roots += [root for root in zip(ctx.edges, gradients, strict=True) if root[1] is not None]
+        return None, None, None, None
+
+
+def paused(output: Any, roots: list[Root]) -> Any:
+    """Return a model's output with tensors at which a backward stops, after it has added to `roots`."""
+    leaves, structure = tree_flatten(output)
+    results = {id(leaf): leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.grad_fn is not None}
+    if not results:
+        return output
+    edges = [get_gradient_edge(result) for result in results.values()]
+    copies = _Pause.apply(torch.zeros((), requires_grad=True), list(results.values()), edges, roots)
+    by_id = dict(zip(results, copies, strict=True))
+    return tree_unflatten([by_id.get(id(leaf), leaf) for leaf in leaves], structure)
+
+
+def is_pause(node: Any) -> bool:
+    return isinstance(node, _Pause._backward_cls)
+
+
+def nodes_below(outputs: Sequence[Any]) -> set[Any]:
+    """Return the nodes of the graph that a backward from these tensors or edges would run."""
+    pending = [output.grad_fn if isinstance(output, Tensor) else output.node for output in outputs]
+    nodes = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            pending += [child for child, _ in node.next_functions]
+    return nodes
+
+
+class Watched(Tensor):
+    """A tensor of this stage while a backward is incomplete; `settle` completes that, and gives it its class back."""
+
+    settle: ClassVar[Callable[[], None]]
+
+    @classmethod
+    @override
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if is_query(function):
+            with torch._C.DisableTorchFunctionSubclass():
+                return function(*args, **(kwargs or {}))
+        Watched.settle()
+        return function(*args, **(kwargs or {}))
+
+    @override
+    def __deepcopy__(self, memo: Any) -> Any:
+        Watched.settle()
+        return self.__deepcopy__(memo)
+
+    @override
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        Watched.settle()
+        return self.__reduce_ex__(protocol)
+
+
+class WatchedParameter(Watched, nn.Parameter):
+    """A watched parameter."""
+
+
+_WATCHED_CLASS: dict[type, type] = {Tensor: Watched, nn.Parameter: WatchedParameter}
+
+
+class Watch:
+    """Makes tensors and their gradients `Watched` for a while."""
+
+    def __init__(self) -> None:
+        self._classes: list[tuple[Tensor, type]] = []
+
+    def start(self, tensors: Iterable[Tensor]) -> bool:
+        """Watch these tensors; or return False if the program could use one of them unseen."""
+        watched = {}
+        for tensor in tensors:
+            if type(tensor) in _WATCHED_CLASS:
+                watched[id(tensor)] = tensor
+            elif tensor.requires_grad:
+                return False
+            gradient = tensor.grad if tensor.is_leaf else None
+            if type(gradient) is Tensor:
+                if gradient.layout is not torch.strided or is_shared(gradient):
+                    return False
+                watched[id(gradient)] = gradient
+        self._classes = [(tensor, type(tensor)) for tensor in watched.values()]
+        for tensor, kind in self._classes:
+            tensor.__class__ = _WATCHED_CLASS[kind]
+        return True
+
+    def stop(self) -> None:
+        while self._classes:
+            tensor, kind = self._classes.pop()
+            tensor.__class__ = kind

@@ -1,0 +1,126 @@
+"""A model that has been cut, and which stages have each of its tensors. Every stage derives the same."""
+
+from __future__ import annotations
+
+import gc
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.models.partition import stage_ranges
+from pipeline.models.quantised import attached_tensors
+from pipeline.models.replay.batch import BatchFormat
+from pipeline.models.replay.cut import CutModel, CutOptions, cut
+from pipeline.models.replay.shell import ModuleTree
+from pipeline.models.replay.trial import Conditions
+from pipeline.models.replay.units import held_tensors
+from pipeline.models.tensor_access import keeping_views
+from pipeline.split.attributes import Attributes
+from pipeline.split.forward import Call, loss_of_all_outputs
+from pipeline.split.modes import Modes
+
+T = TypeVar("T")
+
+
+def live_objects(kind: type[T]) -> list[T]:
+    """Return all objects of a class in this process."""
+    return [candidate for candidate in gc.get_objects() if type.__subclasscheck__(kind, type(candidate))]
+
+
+def cut_for_call(model: nn.Module, call: Call, modes: Modes, device: torch.device) -> CutModel:
+    """Find the possible cuts of a model, with the program's first call as the example."""
+    batches = BatchFormat(call).with_samples(lambda size: call)
+    options = CutOptions(in_place=True, conditions=Conditions(device, modes.autocast_dtype))
+    return cut(model, batches, loss=loss_of_all_outputs, options=options)
+
+
+def fingerprint(cut_model: CutModel) -> int:
+    """Return a checksum of a model's modules, hooks, weights' shapes and blocks."""
+    model = cut_model.recipe.template
+    plan = cut_model.recipe.plan
+    modules = [
+        (path, type(module).__name__, list(module._forward_pre_hooks), list(module._forward_hooks))
+        for path, module in model.named_modules()
+    ]
+    weights = [(name, weight.shape, weight.dtype) for name, weight in model.named_parameters()]
+    return zlib.crc32(repr((modules, weights, plan.starts, plan.contents)).encode())
+
+
+def named_tensors(model: nn.Module, attributes: Attributes) -> dict[str, Tensor]:
+    """Return every plain leaf that the model's code can reach, under one name."""
+    names = {id(parameter): name for name, parameter in model.named_parameters()}
+    scales = [
+        (f"{names[id(scale.parameter)]}.{scale.key} {index}", scale.tensor)
+        for index, scale in enumerate(attached_tensors(model))
+    ]
+    first: dict[int, tuple[str, Tensor]] = {}
+    for name, tensor in (*held_tensors(model), *scales, *attributes.tensors.values()):
+        if tensor.is_leaf and tensor.layout is torch.strided and not tensor.is_meta:
+            first.setdefault(id(tensor), (name, tensor))
+    return dict(first.values())
+
+
+class Division:
+    """The blocks of each stage, and what follows from them.
+
+    A tensor of one serving stage lives there alone. The program's stage has the values of all others: its own, tied
+    weights, and those that no stage owns, such as a table of positions. The stages that use them have copies.
+
+    Attributes:
+        blocks: those of this stage.
+    """
+
+    def __init__(self, cut_model: CutModel, counts: Sequence[int], stage: int) -> None:
+        self.model = cut_model.recipe.template
+        self.plan = cut_model.recipe.plan
+        self.batches = cut_model.recipe.batches
+        self.tree = ModuleTree(self.model, self.plan)
+        self.stage = stage
+        self.last = len(counts) - 1
+        ranges = [range(*bounds) for bounds in stage_ranges(counts)]
+        self.blocks = ranges[stage]
+        self._of_path = defaultdict[str, set[int]](set)  # of the units, and of the state outside them
+        for number, blocks in enumerate(ranges):
+            for block in blocks:
+                for path in (*self.plan.contents[block].units, *self.plan.contents[block].tensors):
+                    self._of_path[path].add(number)
+        self._of_tensor = defaultdict[int, set[int]](set)
+        changing = self.plan.counters | self.plan.written
+        for name, tensor in held_tensors(self.model):
+            if name in self.tree.homes or name in changing:
+                self._of_tensor[id(tensor)] |= self.owners(name)
+        for scale in attached_tensors(self.model):
+            self._of_tensor[id(scale.tensor)] |= self._of_tensor[id(scale.parameter)]
+
+    def owners(self, name: str) -> set[int]:
+        """Return the stages that compute the unit in which a module, tensor or attribute lies; none outside units."""
+        path = name.partition("[")[0].strip()
+        while path and path not in self._of_path:
+            path = path.rpartition(".")[0]
+        return self._of_path.get(path, set())
+
+    def users(self, tensor: Tensor) -> set[int]:
+        """Return the stages that need the values of a tensor."""
+        return self._of_tensor.get(id(tensor)) or set(range(self.last + 1))
+
+    def server_of(self, tensor: Tensor) -> int | None:
+        """Return the serving stage that alone has a tensor, if one does."""
+        users = self.users(tensor)
+        return min(users) if len(users) == 1 and self.last not in users else None
+
+    def move_to(self, device: torch.device) -> None:
+        """Make the move that the program has asked for, of what this stage has."""
+        with keeping_views(self.model.parameters()):
+            for tensor in self._movable():
+                is_here = self.stage in self.users(tensor)
+                if tensor.is_cpu and (is_here or (self.stage == self.last and self.server_of(tensor) is None)):
+                    tensor.data = tensor.data.to(device)
+
+    def _movable(self) -> Iterator[Tensor]:
+        yield from self.model.parameters()
+        yield from self.model.buffers()
+        yield from (scale.tensor for scale in attached_tensors(self.model))

@@ -1,0 +1,385 @@
+"""The last stage's part of the program's calls and backwards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+from typing_extensions import override
+
+from pipeline.core.host_data import is_host_data
+from pipeline.errors import UserError
+from pipeline.models.boundary import Tensors
+from pipeline.models.replay.shell import Shell
+from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
+from pipeline.split.attributes import Changes, is_hook_table
+from pipeline.split.changes import Agreement
+from pipeline.split.deferral import Root, Watch, Watched, is_pause, nodes_below, paused, why_not_deferred
+from pipeline.split.division import Division
+from pipeline.split.forward import Call, StageForward, is_cache
+from pipeline.split.link import ACTIVATIONS, GRADIENTS, Node, Parcel
+from pipeline.split.modes import Modes, pack_generators, set_generators
+from pipeline.split.operations import Operations
+from pipeline.split.refusal import as_refusal, raise_failure, refusal
+from pipeline.split.remote import Remote, fetch, received_remote
+from pipeline.split.servers import Handle
+
+
+@dataclass
+class _Graphs:
+    """The graphs that the serving stages keep of one call, back to the first stage that a gradient can reach."""
+
+    handles: list[Handle]
+    has_inputs: bool  # whether the program waits for the gradients of its inputs
+
+
+class _FromEarlierStages(torch.autograd.Function):
+    """Joins what the stage before has sent to the call's inputs."""
+
+    @staticmethod
+    @override
+    def forward(ctx: Any, send: Any, received: list[Tensor], anchor: Tensor, *inputs: Tensor) -> Tensors:
+        ctx.send = send
+        ctx.set_materialize_grads(False)
+        return tuple(received)
+
+    @staticmethod
+    @override
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        if torch.is_grad_enabled():
+            raise refusal("create_graph=True needs the graph of the whole model, which is spread over the stages")
+        return None, None, None, *ctx.send(gradients)
+
+
+class Driver:
+    """Runs the calls of a split model, and the backwards that pass through them.
+
+    Args:
+        written: the names of the state that the model's forward changes.
+        evaluation_problem: why the stages differ from the whole model in evaluation mode, or "".
+
+    Attributes:
+        is_in_forward: whether the model's own code is running.
+    """
+
+    def __init__(
+        self,
+        division: Division,
+        operations: Operations,
+        agreement: Agreement,
+        *,
+        written: Collection[str],
+        evaluation_problem: str,
+    ) -> None:
+        self._division = division
+        self._operations = operations
+        self._agreement = agreement
+        self._written = written
+        self._evaluation_problem = evaluation_problem
+        self._servers = operations.servers
+        self._link = operations.servers.link
+        self._device = self._link.device
+        self._shell = Shell(division.tree, division.blocks, self._device, lambda unit, call: call())
+        self._weights = {id(weight) for weight in division.model.parameters()}
+        self.is_in_forward = False
+        self._depth = 0  # of `_at_work`
+        self._calls = 0
+        self.why_not_deferred = why_not_deferred(division.model, written)
+        self._is_bypassed = False  # a loss has reached the model other than through its outputs
+        self._accumulates: list[bool] = []  # for each backward that is running: whether it is one for the weights
+        self._watch = Watch()
+        self._roots: list[Root] = []  # of the backward that waits
+        self._waiting: tuple[Modes, bool] | None = None  # its modes, and whether it keeps the graph
+        self._is_overlapping = False
+        self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it is to follow
+        self._with_gradients: set[int] = set()  # the stages whose gradients the program has not seen yet
+        self._servers.settle = self.settle
+        Watched.settle = self.settle
+
+    @contextmanager
+    def _at_work(self) -> Iterator[None]:
+        """Context in which this stage's tensors are plain; they are watched afterwards if a backward is incomplete."""
+        self._depth += 1
+        self._watch.stop()
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            is_incomplete = self._depth == 0 and (self._roots or self._with_gradients)
+            is_unwatched = is_incomplete and not self._start_watching()
+        if is_unwatched:
+            self.settle()
+
+    def _start_watching(self) -> bool:
+        return not self._operations.data_aliases and self._watch.start(self._agreement.local_tensors)
+
+    # --- a call
+
+    def call(self, call: Call) -> Any:
+        """Return the model's output."""
+        raise_failure()
+        if self._evaluation_problem and not self._division.model.training:
+            raise refusal(self._evaluation_problem)
+        if any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
+            call = tree_map_only(Remote, _brought_here, call)
+        modes = Modes.current(self._device)
+        with self._at_work(), modes.applied(self._device):
+            self._operations.before_call(trains=modes.grad)
+            self._send_changes()
+            inputs = flat_inputs(self._division, call)
+            handles = self._start_forward(inputs, modes)
+            self._send_backwards(self._calls)
+            self._run_waiting(overlaps=True)
+            message, parcel = self._servers.receive(self._link.last - 1, ACTIVATIONS)
+            set_generators(self._device, message["generators"], parcel)
+            trained_inputs = [tensor for tensor in inputs if tensor.requires_grad and modes.grad]
+            forward = _LastForward(self._shell, self._division.plan, self._division.blocks, sends_all=False)
+            self.is_in_forward = True
+            try:
+                forward.run(self._division.batches, self._joined(message, parcel, handles, trained_inputs))
+            except UserError as error:
+                raise as_refusal(error) from None
+            finally:
+                self.is_in_forward = False
+                written = self._agreement.after_forward(message["effects"])
+            _write_back(call, forward, [*written, *forward.written_inputs().items()])
+            output = forward.take_output()
+            if modes.grad and not trained_inputs and self._may_defer():
+                output = paused(output, self._roots)
+        return output
+
+    def _may_defer(self) -> bool:
+        if self.why_not_deferred or self._is_bypassed or self._accumulates:
+            return False
+        return not any(table for tensor in self._agreement.local_tensors for table in hook_tables(tensor))
+
+    def _send_changes(self) -> None:
+        changed = self._agreement.changed()
+        if not changed:
+            return
+        self._run_waiting(changed.entries)
+        self._send_backwards()
+        self._agreement.send(changed)
+        if any(key != "training" and (self._written or is_hook_table(name)) for name, key in changed.entries.values()):
+            self.why_not_deferred = why_not_deferred(self._division.model, self._written)
+
+    def _start_forward(self, inputs: Tensors, modes: Modes) -> list[Handle]:
+        """Tell every serving stage of a call; return the handles of the graphs that they may keep."""
+        servers = self._servers
+        self._calls += 1
+        sends_all = not self._agreement.is_as_traced or (bool(inputs) and is_host_data(inputs[-1]))
+        handles = [servers.new_handle(stage) for stage in servers.stages]
+        with self._link.lock:
+            parcel = servers.parcels[0]
+            start = {
+                "tensors": [parcel.add_on_host(t) if is_host_data(t) else parcel.add(t) for t in inputs],
+                "have_graphs": [tensor.requires_grad and modes.grad for tensor in inputs],
+                "generators": pack_generators(self._device, parcel),
+                "graphs": [],
+                "effects": [],
+            }
+            for handle in handles:
+                message = None if handle.stage else start
+                servers.post(handle.stage, "forward", handle.number, modes, sends_all, message, at_once=True)
+        return handles
+
+    def _joined(self, message: Node, parcel: Parcel, handles: list[Handle], trained_inputs: list[Tensor]) -> Tensors:
+        """Return this stage's inputs, with a graph that leads to the earlier stages."""
+        received = [parcel.take(node) for node in message["tensors"]]
+        positions = [position for position, has_graph in enumerate(message["have_graphs"]) if has_graph]
+        if positions:
+            first = max((stage + 1 for stage, has_graph in enumerate(message["graphs"]) if not has_graph), default=0)
+            inputs = trained_inputs if first == 0 else []
+            send = partial(self._send_gradients, _Graphs(handles[first:], bool(inputs)))
+            anchor = torch.zeros((), requires_grad=True)
+            joined = _FromEarlierStages.apply(send, [received[at] for at in positions], anchor, *inputs)
+            for position, tensor in zip(positions, joined, strict=True):
+                received[position] = tensor
+        return tuple(received)
+
+    # --- a backward
+
+    def backward(self, engine: Callable[..., Any], outputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Stands for torch's `_engine_run_backward`, which both `backward` and `autograd.grad` call."""
+        gradients, keeps_graph, creates_graph, targets, *rest = args
+        if self._depth:  # a reentrant checkpoint, or a backward within the model's forward or within a hook
+            with self._running(accumulates=not targets):
+                return engine(outputs, *args, **kwargs)
+        raise_failure()
+        modes = Modes.current(self._device)
+        with self._at_work():
+            self._send_changes()
+            self._run_waiting()
+            self._send_backwards()
+            nodes = nodes_below(outputs) if targets or not self._is_bypassed else set()
+            is_paused = any(map(is_pause, nodes))
+            self._check_targets(targets, nodes, is_paused=is_paused, creates_graph=creates_graph)
+            # A loss may also reach the model through a weight, or through a tensor that a layer has kept. Both parts of
+            # such a backward may need the same nodes. Later calls are not paused, and so need only one.
+            self._is_bypassed |= not targets and is_paused and any(map(self._is_of_model, nodes))
+            keeps_for_both = keeps_graph or (self._is_bypassed and any(map(is_pause, nodes or nodes_below(outputs))))
+            with self._running(accumulates=not targets):
+                result = engine(outputs, gradients, keeps_for_both, creates_graph, targets, *rest, **kwargs)
+            self._waiting = modes, keeps_graph
+            if self._is_bypassed or any(not isinstance(output, Tensor) or output.numel() > 1 for output in outputs):
+                self._run_waiting()  # the gradients of several values are the program's own tensors
+        return result
+
+    def _is_of_model(self, node: Any) -> bool:
+        is_weight = id(getattr(node, "variable", None)) in self._weights
+        return is_weight or isinstance(node, _FromEarlierStages._backward_cls)
+
+    def _check_targets(self, targets: Sequence[Any], nodes: set[Any], *, is_paused: bool, creates_graph: bool) -> None:
+        if creates_graph and is_paused and not targets:
+            raise refusal("create_graph=True needs the graph of the whole model, which is spread over the stages")
+        for target in targets:
+            node = target.grad_fn if isinstance(target, Tensor) else target.node
+            if id(target) in self._weights or (is_paused and node is not None and node not in nodes):
+                raise refusal(
+                    "torch.autograd.grad and backward(inputs=) cannot reach into the model, whose graph is spread "
+                    "over the stages; call backward() and read .grad"
+                )
+
+    @contextmanager
+    def _running(self, *, accumulates: bool) -> Iterator[None]:
+        self._accumulates.append(accumulates)
+        try:
+            yield
+        finally:
+            self._accumulates.pop()
+
+    def _run_waiting(self, changes: Changes | None = None, *, overlaps: bool = False) -> None:
+        """Run the model's part of the last backward, in the state of that moment; `changes` have been made since."""
+        if not self._roots or self._accumulates:
+            return
+        assert self._waiting is not None
+        modes, keeps_graph = self._waiting
+        edges, gradients = zip(*self._roots, strict=True)
+        self._roots.clear()
+        self._is_overlapping = overlaps
+        try:
+            with self._agreement.attributes.undone(changes or {}), modes.applied(self._device):
+                torch.autograd.backward(edges, gradients, retain_graph=keeps_graph)
+        finally:
+            self._is_overlapping = False
+
+    def _send_gradients(self, graphs: _Graphs, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Start a backward on the earlier stages; return the gradients of the call's inputs."""
+        link = self._link
+        accumulates = self._accumulates[-1]
+        arguments = [torch._C._autograd._get_current_graph_task_keep_graph(), accumulates, Modes.current(self._device)]
+        parcel = link.parcel()
+        nodes = [None if gradient is None else parcel.add(gradient) for gradient in gradients]
+        link.send(link.last - 1, GRADIENTS, {"result": nodes}, parcel)
+        for handle in graphs.handles:
+            # As under 1F1B, each stage is one more call ahead than the next, so that none waits for a gradient.
+            lead = link.last - 1 - handle.stage
+            to: int | None = handle.stage - 1
+            if handle is graphs.handles[0]:
+                to = link.last if graphs.has_inputs else None
+            self._unsent.append((self._calls + lead, handle, [*arguments, to]))
+            if accumulates:
+                self._with_gradients.add(handle.stage)
+        self._send_backwards(self._calls if self._is_overlapping and not graphs.has_inputs else None)
+        if not graphs.has_inputs:
+            return []
+        nodes, parcel = self._servers.receive(0, GRADIENTS)
+        return [None if node is None else parcel.take(node) for node in nodes]
+
+    def _send_backwards(self, until_call: int | None = None) -> None:
+        unsent = self._unsent
+        self._unsent = []
+        for call, handle, arguments in unsent:
+            if until_call is None or call <= until_call:
+                self._servers.post(handle.stage, "backward", handle.number, *arguments, at_once=True)
+            else:
+                self._unsent.append((call, handle, arguments))
+
+    def settle(self) -> None:
+        """Complete the backwards that the program has asked for, so that every `.grad` is as in one process."""
+        if self._depth == 0 and (self._roots or self._with_gradients):
+            with self._at_work():
+                self._complete()
+
+    def _complete(self) -> None:
+        if self._roots:
+            self._run_waiting(self._agreement.attributes.changes())
+        self._send_backwards()
+        with Modes.current(self._device).plain().applied(self._device), torch._C.DisableTorchFunction():
+            while self._with_gradients:
+                stage = self._with_gradients.pop()
+                for position, node in self._servers.ask(stage, "gradients")[0]:
+                    _accumulate(self._agreement.tensors[position], received_remote(self._servers, stage, node))
+
+
+class _LastForward(StageForward):
+    """Also notes what the model's code does to the dicts among its arguments."""
+
+    @override
+    def before_model(self, call: Call) -> None:
+        self.dicts = [(argument, dict(argument)) for argument in _dicts_in(call)]
+
+    def take_output(self) -> Any:
+        """Return the output, and keep nothing alive until this object is collected."""
+        output = self.output
+        vars(self).clear()
+        return output
+
+
+def flat_inputs(division: Division, call: Call) -> Tensors:
+    """Return the tensors of a call, and its structure unless that is the first call's."""
+    check_arguments(call)
+    try:
+        return division.batches.flatten(call, any_form=True)
+    except UserError as error:
+        what = str(error).partition(";")[0].replace("batch[0]", "args").replace("batch[1]", "kwargs")
+        raise refusal(f"in a call of the model, {what}; give tensors, numbers and strings") from None
+
+
+def check_arguments(call: Call) -> None:
+    """Refuse the arguments that have a state which all stages would change."""
+    for argument in leaves(call):
+        if is_cache(argument) or isinstance(argument, torch.Generator):
+            raise refusal(
+                f"the model is given a {type(argument).__name__}, which the stages cannot share; leave it out"
+            )
+
+
+def _brought_here(remote: Remote) -> Tensor:
+    return remote + torch.zeros(remote.shape, dtype=remote.dtype, device=remote.device)  # this keeps its graph
+
+
+def _dicts_in(call: Call) -> list[dict[Any, Any]]:
+    args, kwargs, _ = call
+    return [argument for argument in (*args, *kwargs.values()) if isinstance(argument, dict)]
+
+
+def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, Tensor]]) -> None:
+    """Do to the program's arguments what the model has done to its copies of them."""
+    originals = tensors_in(call)
+    for index, value in written:
+        if originals[index].requires_grad:
+            raise refusal("the model changes an input in place that needs a gradient; give it a clone to change")
+        with torch.inference_mode(originals[index].is_inference()), torch.no_grad():
+            originals[index].copy_(value)
+    for original, (copy, before) in zip(_dicts_in(call), forward.dicts, strict=True):
+        for key in before.keys() - copy.keys():
+            del original[key]
+        for key, value in copy.items():
+            if key not in before or value is not before[key]:
+                original[key] = value
+
+
+def _accumulate(weight: Tensor, gradient: Remote) -> None:
+    if weight.grad is not None:
+        weight.grad.add_(gradient)
+    elif isinstance(weight, Remote):
+        weight.grad = gradient
+    else:  # a tied weight
+        (weight.grad,) = fetch([gradient])

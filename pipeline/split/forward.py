@@ -1,0 +1,117 @@
+"""One stage's forward of a call that the program has made, which ends with the model's own outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from typing_extensions import override
+
+from pipeline.models.boundary import Tensors
+from pipeline.models.python_state import Reachable
+from pipeline.models.replay.batch import BatchFormat
+from pipeline.models.replay.plan import END, Plan
+from pipeline.models.replay.run import Run
+from pipeline.models.replay.shell import Shell
+from pipeline.models.tensor_access import tensors_in
+from pipeline.split.refusal import Unavailable, make_absent
+
+Call = list[Any]  # [args, kwargs, the method that the program has entered: "forward" or "__call__"]
+
+
+def call_model(model: nn.Module, call: Call) -> Any:
+    args, kwargs, method = call
+    return getattr(type(model), method)(model, *args, **kwargs)
+
+
+def is_cache(value: Any) -> bool:
+    """Whether a value is a key-value cache of transformers, which each stage fills only for its own layers."""
+    return any(kind.__name__ == "Cache" for kind in type(value).__mro__)
+
+
+def output_tensors(output: Any) -> list[Tensor]:
+    """Return the tensors in a model's result, also those in objects such as distributions; but not a cache's."""
+    tensors = []
+    for leaf in _parts(output):
+        if isinstance(leaf, Tensor):
+            tensors.append(leaf)
+        elif not is_cache(leaf) and not isinstance(leaf, nn.Module) and hasattr(leaf, "__dict__"):
+            reachable = Reachable(None, {"output": leaf}, functions=False, libraries=True)
+            tensors += [tensor for _, tensor in reachable.tensors.values()]
+    return tensors
+
+
+def _parts(value: Any) -> list[Any]:
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        return [part for element in value for part in _parts(element)]
+    return [value]
+
+
+def loss_of_all_outputs(model: nn.Module, call: Call) -> Tensor:
+    """The loss that the splitter traces. It reads every output, since the program's own loss may."""
+    total = torch.zeros(())
+    for tensor in output_tensors(call_model(model, call)):
+        values = tensor.abs() if tensor.is_complex() else tensor
+        total = total + values.float().mean()
+    return total
+
+
+class StageForward(Run):
+    """Computes one stage's part of a call.
+
+    Args:
+        sends_all: send on every result that is still referred to. For a call that is not as the traced one was.
+
+    Attributes:
+        call: the arguments that the model got on this stage.
+        output: its result, on the last stage.
+    """
+
+    def __init__(self, shell: Shell, plan: Plan, blocks: range, *, sends_all: bool) -> None:
+        super().__init__(shell, plan, blocks)
+        self._sends_all = sends_all
+        self.call: Call = []
+        self.output: Any = None
+        self._versions: list[tuple[Tensor, int]] = []
+
+    def run(self, batches: BatchFormat, inputs: Tensors) -> Tensors:
+        """Return the next stage's inputs."""
+        outputs = self(batches, self._enter_model, inputs)
+        for placeholder, what in list(self._absent.items()):
+            if type(placeholder) is Tensor:
+                make_absent(placeholder, what)
+        return outputs
+
+    def _enter_model(self, model: nn.Module, call: Call) -> Any:
+        self.call = call
+        self._versions = [(tensor, tensor._version) for tensor in tensors_in(call)]
+        self.before_model(call)
+        return call_model(model, call)
+
+    def before_model(self, call: Call) -> None:
+        """Is given the arguments before the model can change them."""
+
+    def written_inputs(self) -> dict[int, Tensor]:
+        """Return the inputs that this stage has changed in place, by their positions in `tensors_in(call)`."""
+        return {index: tensor for index, (tensor, version) in enumerate(self._versions) if tensor._version != version}
+
+    @override
+    def _advance(self, position: int, arguments: Sequence[Any]) -> None:
+        if self._sends_all and max(position, self._position) >= self._stop:
+            arguments = [*arguments, *self._numbers]
+        super()._advance(position, arguments)
+
+    @override
+    def _finish(self, result: Any) -> Tensors:
+        tensors = output_tensors(result)
+        self._advance(END, tensors)
+        self._read(tensors, "its result")
+        for cache in filter(is_cache, _parts(result)):
+            reason = "the program reads a key-value cache, which is spread over the stages; give use_cache=False"
+            vars(cache)["layers"] = Unavailable(reason)
+        self.output = result
+        return ()

@@ -1,0 +1,182 @@
+"""Messages between the stages: JSON, and the bytes of the tensors that it describes. Nothing is pickled."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from threading import RLock
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from pipeline.errors import PeerLost, PeerOverdue
+from pipeline.split.refusal import lasting, refusal
+from pipeline.transport.protocol import Transport, bytes_of
+
+# The transport's channels, by what they carry here.
+ACTIVATIONS = "A"
+GRADIENTS = "G"
+COMMANDS = "C"
+REPLIES = "W"
+EFFECTS = "N"
+
+Node = Any  # a JSON value
+CPU = torch.device("cpu")
+SCALARS = frozenset({bool, int, float, str, type(None)})
+_SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict)}
+MAX_ARRAY = 100_000  # elements of a NumPy array that is part of a model; a larger one is data
+_TEXT_BYTES = 256  # texts are padded to a multiple of this, since a transport is fastest if sizes repeat
+
+
+class NotSendable(Exception):
+    """A value has no description."""
+
+
+def encode(value: Any, on_tensor: Callable[[Tensor], Node]) -> Node:
+    """Describe a plain value as JSON; `on_tensor` returns a list that starts with a tag of its own."""
+    kind = type(value)
+    if kind in SCALARS:
+        return value
+    if issubclass(kind, Tensor):
+        return on_tensor(value)
+    if _SEQUENCES.get(kind.__name__) is kind:
+        return [kind.__name__, *[encode(element, on_tensor) for element in value]]
+    if _MAPPINGS.get(kind.__name__) is kind:
+        return [kind.__name__, *[encode(item, on_tensor) for item in value.items()]]
+    if kind in (torch.dtype, torch.layout, torch.memory_format):
+        return ["torch", str(value).removeprefix("torch.")]
+    if kind is torch.device:
+        return ["device", str(value)]
+    if kind is complex:
+        return ["complex", value.real, value.imag]
+    if issubclass(kind, np.generic) and value.dtype.kind in "biuf":
+        return ["number", value.dtype.str, value.item()]
+    if is_small_array(value):
+        return ["array", value.dtype.str, value.shape, value.ravel().tolist()]
+    raise NotSendable(kind.__name__)
+
+
+def is_small_array(value: Any) -> bool:
+    return type(value) is np.ndarray and value.dtype.kind in "biuf" and value.size <= MAX_ARRAY
+
+
+def decode(node: Node, on_tensor: Callable[[Node], Any]) -> Any:
+    """The inverse of `encode`."""
+    if type(node) is not list:
+        return node
+    tag = node[0]
+    container = _SEQUENCES.get(tag) or _MAPPINGS.get(tag)
+    if container is not None:
+        return container([decode(element, on_tensor) for element in node[1:]])
+    if tag == "torch":
+        return getattr(torch, node[1])
+    if tag == "device":
+        return torch.device(node[1])
+    if tag == "complex":
+        return complex(*node[1:])
+    if tag == "number":
+        return np.array([node[2]], dtype=node[1])[0]
+    if tag == "array":
+        return np.array(node[3], dtype=node[1]).reshape(node[2])
+    return on_tensor(node)
+
+
+def dtype_name(tensor: Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
+class Parcel:
+    """The tensors of one message, for a stage on `device`. Each is copied when it is added."""
+
+    def __init__(self, device: torch.device, blobs: Sequence[Tensor] = ()) -> None:
+        self._device = device
+        self.blobs = list(blobs)
+
+    def add(self, tensor: Tensor) -> Node:
+        """Return the description of a tensor that travels by value."""
+        if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized:
+            raise refusal(f"a {tensor.layout} tensor cannot travel between stages; make it a plain dense one")
+        with torch._C.DisableTorchFunction():
+            copy = tensor.detach().to(CPU, copy=True)
+            self.blobs.append(bytes_of(copy) if copy.numel() else torch.empty(0, dtype=torch.uint8))
+        on_host = tensor.is_cpu and self._device.type != "cpu"
+        return ["value", len(self.blobs) - 1, dtype_name(copy), copy.shape, copy.stride(), on_host]
+
+    def add_on_host(self, tensor: Tensor) -> Node:
+        """As `add`, for a tensor that must stay in host memory even if the other stage has another kind of device."""
+        return [*self.add(tensor)[:-1], True]
+
+    def take(self, node: Node, device: torch.device | None = None) -> Tensor:
+        """Return the tensor that `add` has described: on `device`, or else where it was on its own stage."""
+        _, index, dtype, shape, stride, on_host = node
+        blob = self.blobs[index]
+        if blob.numel():
+            tensor: Tensor = blob.view(getattr(torch, dtype)).as_strided(shape, stride).data
+        else:
+            tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=CPU)
+        return tensor.to(device or (CPU if on_host else self._device))
+
+
+class Link:
+    """One stage's end of the connections to all others.
+
+    Attributes:
+        last: the stage that runs the program.
+        device: that of this stage, once the model has been called.
+    """
+
+    def __init__(self, transport: Transport, stage: int, hosts: Sequence[str]) -> None:
+        self._transport = transport
+        self.stage = stage
+        self.hosts = hosts
+        self.last = len(hosts) - 1
+        self.device = CPU
+        self.lock = RLock()  # autograd and a program that saves in the background have threads of their own
+        self._sent = Counter[tuple[int, str]]()
+        self._received = Counter[tuple[int, str]]()
+
+    def parcel(self) -> Parcel:
+        return Parcel(self.device)
+
+    def send(self, to: int, channel: str, content: Node, parcel: Parcel | None = None) -> None:
+        """Send without waiting."""
+        text = json.dumps(content, separators=(",", ":")).encode()
+        header = torch.frombuffer(bytearray(text + b" " * (-len(text) % _TEXT_BYTES)), dtype=torch.uint8)
+        blobs = [] if parcel is None else parcel.blobs
+        with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
+            try:
+                self._transport.send(to, channel, self._sent[to, channel], (header, *blobs))
+            except RuntimeError as error:
+                raise self._lost(to, error) from error
+            self._sent[to, channel] += 1
+
+    def receive(self, source: int, channel: str) -> tuple[Node, Parcel]:
+        """Return the next message.
+
+        Raises:
+            PeerLost: the stage has gone away, or has not answered in time.
+        """
+        with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
+            try:
+                header, *blobs = self._transport.recv(source, channel, self._received[source, channel])
+            except RuntimeError as error:
+                raise self._lost(source, error) from error
+            self._received[source, channel] += 1
+        return json.loads(header.numpy().tobytes()), Parcel(self.device, blobs)
+
+    def flush(self) -> None:
+        """Wait until the other stages have taken all messages, which frees their memory."""
+        self._transport.flush()
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def _lost(self, stage: int, error: Exception) -> PeerLost:
+        what = "has not answered in time; raise --timeout if it is only slow"
+        if not isinstance(error, PeerOverdue):
+            what = "has gone away"
+        return lasting(PeerLost(f"--split: stage {stage} on {self.hosts[stage]} {what}"))

@@ -1,0 +1,80 @@
+"""What torch itself knows of a call: the grad mode, autocast, its global switches, and its random generators."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch.backends import cuda, cudnn
+
+from pipeline.split.link import Node, Parcel
+
+
+def _attribute(owner: Any, name: str) -> tuple[Callable[[], Any], Callable[[Any], object]]:
+    return lambda: getattr(owner, name), lambda value: setattr(owner, name, value)
+
+
+_SWITCHES: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (  # how to read and set each
+    (lambda: _name(torch.get_default_dtype()), lambda name: torch.set_default_dtype(getattr(torch, name))),
+    (cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
+    (cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
+    (cuda.math_sdp_enabled, cuda.enable_math_sdp),
+    _attribute(cuda.matmul, "fp32_precision"),
+    _attribute(cudnn, "enabled"),
+    _attribute(cudnn, "benchmark"),
+    _attribute(cudnn, "deterministic"),
+)
+
+
+def _name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+class Modes(NamedTuple):
+    """The modes of the program's thread. Inference mode counts as `no_grad`, since replay reads version counters."""
+
+    grad: bool
+    autocast: str | None
+    switches: list[Any]
+
+    @staticmethod
+    def current(device: torch.device) -> Modes:
+        is_cast = torch.is_autocast_enabled(device.type)
+        autocast = _name(torch.get_autocast_dtype(device.type)) if is_cast else None
+        return Modes(torch.is_grad_enabled(), autocast, [read() for read, _ in _SWITCHES])
+
+    @property
+    def autocast_dtype(self) -> torch.dtype | None:
+        return None if self.autocast is None else getattr(torch, self.autocast)
+
+    def plain(self) -> Modes:
+        """Return these modes without gradients and autocast."""
+        return self._replace(grad=False, autocast=None)
+
+    @contextmanager
+    def applied(self, device: torch.device) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.enter_context(torch.inference_mode(False))
+            stack.enter_context(torch.set_grad_enabled(self.grad))
+            stack.enter_context(torch.autocast(device.type, self.autocast_dtype, enabled=self.autocast is not None))
+            for (read, write), value in zip(_SWITCHES, self.switches, strict=True):
+                if read() != value:
+                    stack.callback(write, read())
+                    write(value)
+            yield
+
+
+def pack_generators(device: torch.device, parcel: Parcel) -> dict[str, Node]:
+    """Describe the states of the generators. They travel with a forward, which thus draws what one process would."""
+    states = {"cpu": parcel.add_on_host(torch.get_rng_state())}
+    if device.type == "cuda":
+        states["cuda"] = parcel.add_on_host(torch.cuda.get_rng_state(device))
+    return states
+
+
+def set_generators(device: torch.device, states: dict[str, Node], parcel: Parcel) -> None:
+    torch.set_rng_state(parcel.take(states["cpu"]))
+    if device.type == "cuda" and "cuda" in states:
+        torch.cuda.set_rng_state(parcel.take(states["cuda"]), device)

@@ -1,0 +1,286 @@
+"""Run an operator whose operands are on several stages.
+
+    the operator                                       runs
+    draws random numbers                               in the program, with its generators
+    writes to a tensor                                 where that tensor is
+    reads one stage's tensors, and single numbers      on that stage, and its results stay there
+    reads any others                                   in the program
+    takes lists, as `_foreach_add_` does               by these rules, for each position in the lists
+
+Operands travel to that place as copies, and what is written to a copy travels back. The program does not wait for a
+stage, except for values, and for the layout of a result the first time that an operator meets such operands.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+from torch.utils.weak import WeakIdKeyDictionary
+
+from pipeline.models.tensor_access import tensors_in
+from pipeline.split.link import CPU, Node, NotSendable, decode, dtype_name, encode
+from pipeline.split.refusal import refusal
+from pipeline.split.remote import Remote, become, describe, fetch, new_remote, received_remote, stage_of
+from pipeline.split.servers import Servers
+
+MAX_LAYOUTS = 100_000
+DATA = vars(torch._C.TensorBase)["data"]  # torch's own `Tensor.data`
+_COPY = torch.ops.aten.copy_.default
+
+Arguments = dict[str, Any]  # by name
+
+
+class Traits(NamedTuple):
+    """What an operator's schema and tags say.
+
+    Attributes:
+        names: of its arguments.
+        written: the arguments that it writes to.
+        returned: those that it returns, if it returns nothing else; otherwise None.
+        has_fixed_layout: whether the layouts of its results follow from those of its operands.
+        is_elementwise: whether they do so whatever real numbers it is given.
+    """
+
+    names: tuple[str, ...]
+    written: tuple[str, ...]
+    returned: tuple[str, ...] | None
+    takes_lists: bool
+    is_composite: bool
+    is_random: bool
+    has_fixed_layout: bool
+    is_elementwise: bool
+
+
+@cache
+def traits_of(operator: Any) -> Traits:
+    schema = operator._schema
+    name = operator._opname
+    tags = set(operator.tags)
+    names = tuple(argument.name for argument in schema.arguments)
+    writable = [argument for argument in schema.arguments if argument.alias_info and argument.alias_info.is_write]
+    written = tuple(argument.name for argument in writable)
+    if "running_mean" in names and "backward" not in name:  # their schemas do not say so
+        written += ("running_mean", "running_var")
+    returns_written = all(result.alias_info and result.alias_info.is_write for result in schema.returns)
+    takes_lists = name.startswith(("_foreach_", "_fused_ada", "_fused_sgd", "_amp_foreach_"))
+    return Traits(
+        names=names,
+        written=written,
+        returned=written[: len(schema.returns)] if returns_written else None,
+        takes_lists=takes_lists,
+        is_composite=_has_kernel(operator, "CompositeImplicitAutograd") and not _has_kernel(operator, "CPU"),
+        is_random=torch.Tag.nondeterministic_seeded in tags,
+        has_fixed_layout=operator.namespace == "aten"
+        and not tags & {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output},
+        is_elementwise=takes_lists or torch.Tag.pointwise in tags,
+    )
+
+
+def _has_kernel(operator: Any, key: str) -> bool:
+    return bool(torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), key))
+
+
+def place_of(operands: Sequence[Tensor], written: Sequence[Tensor]) -> int | None:
+    """Return the serving stage on which an operator runs, or None for the program's own."""
+    if written:
+        return stage_of(max(written, key=Tensor.numel))
+    large = [tensor for tensor in operands if tensor.numel() > 1]
+    places = {stage_of(tensor) for tensor in large or operands}
+    return places.pop() if len(places) == 1 else None
+
+
+class Operations:
+    """Runs the operators of all `Remote` tensors.
+
+    Attributes:
+        model_tensors: the ids of the model's tensors that are here, and must stay here.
+        data_aliases: has the living results of their `.data` as its keys; a write to one leaves no trace.
+    """
+
+    def __init__(self, servers: Servers) -> None:
+        self.servers = servers
+        self.model_tensors: Collection[int] = ()
+        self.data_aliases: Any = WeakIdKeyDictionary()
+        self._layouts: dict[Any, Node] = {}  # of results, by the operator and its operands' layouts
+        self._snapshots: dict[Any, Tensor] = {}
+        self._assigned: dict[int, tuple[str, Tensor, int]] = {}  # by the target's id: its name, the value, its version
+
+    def run(self, operator: Any, args: Sequence[Any], kwargs: Arguments) -> Any:
+        traits = traits_of(operator)
+        if traits.is_composite:  # in inference mode, torch has not taken it apart
+            return operator._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
+        arguments = dict(zip(traits.names, args, strict=False)) | kwargs
+        if torch.Tag.inplace_view in operator.tags or operator._opname in ("set_", "record_stream"):
+            remote = next(tensor for tensor in tensors_in(arguments) if isinstance(tensor, Remote))
+            raise refusal(f"{operator._opname} cannot be used on {describe(remote)}; assign to its .data instead")
+        if traits.written:
+            self._snapshots.clear()
+        if traits.takes_lists:
+            return self._run_by_position(operator, arguments)
+        operands = tensors_in(arguments)
+        place = place_of(operands, tensors_in([arguments.get(name) for name in traits.written]))
+        device = arguments.get("device")
+        if traits.is_random or (device is not None and device.type != self.servers.link.device.type):
+            place = None
+        elif operator.is_view:
+            place = stage_of(operands[0])
+        return self._run_at(place, operator, arguments)
+
+    def _run_by_position(self, operator: Any, arguments: Arguments) -> Any:
+        traits = traits_of(operator)
+        lists = {name: value for name, value in arguments.items() if isinstance(value, list | tuple) and value}
+        size = len(next(iter(lists.values())))
+        positions = defaultdict[int | None, list[int]](list)
+        for position in range(size):
+            row = {name: value[position] for name, value in lists.items() if isinstance(value[position], Tensor)}
+            written = [row[name] for name in traits.written if name in row]
+            positions[place_of(list(row.values()), written)].append(position)
+        results: dict[int, Tensor] = {}
+        for place in sorted(positions, key=lambda stage: stage is None):  # the stages compute beside the program
+            chosen = positions[place]
+            part = arguments | {name: [value[position] for position in chosen] for name, value in lists.items()}
+            if isinstance(arguments.get("scalars"), Tensor):
+                part["scalars"] = arguments["scalars"][chosen]
+            results.update(zip(chosen, self._run_at(place, operator, part) or (), strict=False))
+        return [results[position] for position in range(size)] if results else None
+
+    def _run_at(self, place: int | None, operator: Any, arguments: Arguments) -> Any:
+        traits = traits_of(operator)
+        written = tensors_in([arguments.get(name) for name in traits.written])
+        strays = [tensor for tensor in written if stage_of(tensor) != place]
+        foreign = [tensor for tensor in tensors_in(arguments) if stage_of(tensor) not in (place, None)]
+        copies = dict(zip(map(id, foreign), fetch(foreign, _destination(operator, arguments)), strict=True))
+        if place is not None:
+            copies |= {id(tensor): self.upload(copies.get(id(tensor), tensor), place) for tensor in strays}
+        moved = arguments
+        if copies:
+            moved = tree_map_only(Tensor, lambda tensor: copies.get(id(tensor), tensor), arguments)
+        result = operator(**moved) if place is None else self._run_on_stage(place, operator, moved)
+        for tensor in strays:
+            self._run_at(stage_of(tensor), _COPY, {"self": tensor, "src": copies[id(tensor)]})
+        if traits.returned is None:
+            return result
+        returned = tuple(arguments[name] for name in traits.returned)
+        return returned[0] if len(returned) == 1 else returned or None
+
+    def _run_on_stage(self, stage: int, operator: Any, arguments: Arguments) -> Any:
+        traits = traits_of(operator)
+        servers = self.servers
+        with servers.link.lock:
+            try:
+                nodes = {name: encode(value, lambda t: self._operand(t, stage)) for name, value in arguments.items()}
+            except NotSendable as error:
+                raise refusal(f"{operator} is given a {error}, which cannot be sent to stage {stage}") from None
+            if traits.returned is not None:
+                servers.post(stage, "operate", str(operator), nodes, [], at_once=traits.takes_lists)
+                return None
+            key = (operator, stage, *arguments, _signature(list(arguments.values()), traits.is_elementwise))
+            if key in self._layouts:
+                result = decode(self._layouts[key], lambda node: self._expected(stage, node))
+                numbers = [remote._handle.number for remote in tensors_in(result)]  # type: ignore[attr-defined]
+                servers.post(stage, "operate", str(operator), nodes, numbers, at_once=traits.takes_lists)
+            else:
+                description, _ = servers.ask(stage, "operate", str(operator), nodes, None)
+                result = decode(description, lambda node: received_remote(servers, stage, node))
+                if traits.has_fixed_layout and tensors_in(result) and len(self._layouts) < MAX_LAYOUTS:
+                    self._layouts[key] = description
+        if operator.is_view:
+            for view in tensors_in(result):
+                vars(view)["weight_name"] = arguments[traits.names[0]].weight_name
+        return result
+
+    def _operand(self, tensor: Tensor, stage: int) -> Node:
+        if isinstance(tensor, Remote):
+            return ["handle", tensor._handle.number]
+        return self.servers.parcels[stage].add(tensor)
+
+    def _expected(self, stage: int, node: Node) -> Remote:
+        return new_remote(self.servers.new_handle(stage), node[2], self.servers.link.device)
+
+    def upload(self, tensor: Tensor, stage: int) -> Remote:
+        """Return a copy of a local tensor on a stage."""
+        handle = self.servers.new_handle(stage)
+        with self.servers.link.lock:
+            node = self.servers.parcels[stage].add(tensor)
+            self.servers.post(stage, "keep", handle.number, node)
+        return new_remote(handle, [dtype_name(tensor), node[3], node[4], 0], self.servers.link.device)
+
+    def snapshot(self, remote: Remote) -> Tensor:
+        """Return a copy in host memory that lives until the next write or call; tied weights get the same one."""
+        handle = remote._handle
+        address, _ = self.servers.ask(handle.stage, "address", handle.number)
+        key = (handle.stage, address, remote.dtype, remote.shape, remote.stride())
+        if key not in self._snapshots:
+            # Keeping the handle keeps the stage from using the address again.
+            (self._snapshots[key],) = fetch([remote], CPU)
+            vars(self._snapshots[key])["source"] = handle
+        return self._snapshots[key]
+
+    # --- tensor.data = value
+
+    def assign(self, target: Tensor, value: Tensor) -> None:
+        """Give `target` the memory of `value`, one of which is remote."""
+        self.servers.settle()
+        self._snapshots.clear()
+        self._assigned.pop(id(target), None)
+        with torch._C.DisableTorchFunction():
+            stage = stage_of(target)
+            if stage is None and id(target) not in self.model_tensors:
+                become(target, value.detach())  # type: ignore[arg-type]
+                return
+            if isinstance(value, Remote) and stage_of(value) != stage:
+                if value.weight_name:
+                    raise refusal(f"the program ties a tensor to {describe(value)}; tie it before the first call")
+                value = fetch([value])[0].clone()  # the transport shares the memory of what it has received
+            if not isinstance(target, Remote):
+                DATA.__set__(target, value)
+                return
+            if not isinstance(value, Remote):
+                value = self.adopt(value, target._handle.stage, target, describe(target))
+            self.servers.post(target._handle.stage, "assign", target._handle.number, value._handle.number)
+            if _signature(target, False) != _signature(value, False):
+                DATA.__set__(target, value)
+
+    def adopt(self, value: Tensor, stage: int, target: object, name: str) -> Remote:
+        """Upload a tensor whose memory `target` is to share. The copy is exact while nobody else uses that memory."""
+        self._assigned[id(target)] = name, value.detach(), 0 if value.is_inference() else value._version
+        return self.upload(value, stage)
+
+    def before_call(self, *, trains: bool) -> None:
+        """Drop what a call of the model outdates, and refuse if it matters that `adopt` has made a copy."""
+        self._snapshots.clear()
+        for key, (name, value, version) in list(self._assigned.items()):
+            has_changed = not value.is_inference() and value._version != version
+            if has_changed or (trains and is_shared(value)):
+                raise refusal(
+                    f"the program assigns a tensor to {name}, and goes on using that tensor, but the two cannot share "
+                    "their memory; use copy_, or assign a clone"
+                )
+            if not is_shared(value):
+                del self._assigned[key]
+
+
+def is_shared(tensor: Tensor) -> bool:
+    """Whether another tensor uses the memory of this one."""
+    storage = tensor.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) > 2  # the storage's Python object counts too
+
+
+def _destination(operator: Any, arguments: Arguments) -> torch.device | None:
+    """Return the CPU if the operator only copies its operand there, which then need not visit the program's GPU."""
+    return CPU if operator._opname == "_to_copy" and arguments.get("device") == CPU else None
+
+
+def _signature(value: Any, is_elementwise: bool) -> Any:
+    """Return what the layouts of an operator's results may depend on."""
+    if isinstance(value, Tensor):
+        return value.dtype, value.shape, value.stride(), value.storage_offset()
+    if isinstance(value, list | tuple):
+        return tuple(_signature(element, is_elementwise) for element in value)
+    return type(value) if is_elementwise and type(value) in (int, float) else (type(value), value)

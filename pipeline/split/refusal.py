@@ -1,0 +1,101 @@
+"""Refusals, which a program cannot catch and ignore, and the stand-ins for values that a stage cannot have."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NoReturn, TypeVar
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from pipeline.errors import UserError
+from pipeline.models.tensor_access import METADATA, function_name, tensors_in
+
+E = TypeVar("E", bound=Exception)
+
+_OF_FIT = re.compile(r",? or (give )?((it|the model) as a list of blocks|check=False)")
+_failures: list[Exception] = []
+
+
+def lasting(error: E) -> E:
+    """Return an error that `raise_failure` raises again, since a loop may skip a batch on any exception."""
+    _failures.append(error)
+    return error
+
+
+def refusal(text: str) -> UserError:
+    """Return the lasting error for something that would not be done as in one process."""
+    return lasting(UserError(f"--split: {text}"))
+
+
+def as_refusal(error: UserError) -> UserError:
+    """Return the splitter's error as a refusal, without the remedies that only `fit` offers."""
+    return refusal(_OF_FIT.sub("", str(error).removeprefix("--split: ")))
+
+
+def raise_failure() -> None:
+    """Raise the first lasting error, if there was one."""
+    if _failures:
+        raise _failures[0]
+
+
+class Unavailable:
+    """Stands for an object that cannot be sent from one stage to another. Any use of it is refused, with `reason`."""
+
+    __slots__ = ("reason",)
+    in_forward = False  # a forward must not take another branch because `isinstance` is false for a stand-in
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+
+    def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise refusal(self.reason)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        self._refuse()
+
+    @property  # type: ignore[misc]
+    @override
+    def __class__(self) -> type:
+        if Unavailable.in_forward:
+            self._refuse()
+        return Unavailable
+
+    def __deepcopy__(self, memo: Any) -> Unavailable:
+        return self
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        values = [*args, *(kwargs or {}).values()]
+        items = [item for value in values if type(value) in (list, tuple) for item in value]
+        next(value for value in (*values, *items) if type(value) is cls)._refuse()
+
+    __call__ = __bool__ = __iter__ = __len__ = __getitem__ = __setitem__ = __contains__ = __float__ = _refuse
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __lt__ = __gt__ = _refuse
+    __eq__ = __hash__ = __reduce_ex__ = _refuse
+
+
+class Absent(Tensor):
+    """A placeholder for an earlier stage's result that has outlived its forward, as in an attribute of the model."""
+
+    reason: str
+
+    @classmethod
+    @override
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function_name(function) not in METADATA and function_name(function) not in ("is_leaf", "requires_grad"):
+            absent = next(tensor for tensor in tensors_in((args, kwargs)) if isinstance(tensor, Absent))
+            raise refusal(absent.reason)
+        with torch._C.DisableTorchFunctionSubclass():
+            return function(*args, **(kwargs or {}))
+
+
+def make_absent(placeholder: Tensor, what: str) -> None:
+    """Refuse all later reads of a placeholder for `what`."""
+    placeholder.__class__ = Absent
+    vars(placeholder)["reason"] = (
+        f"the program reads {what}, which stays on another stage; let the model's forward return it"
+    )

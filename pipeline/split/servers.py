@@ -1,0 +1,94 @@
+"""The program's end of the serving stages: a queue of commands for each, and handles of what they keep."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+from pipeline.errors import PeerLost, UserError
+from pipeline.split.link import COMMANDS, REPLIES, Link, Node, Parcel
+from pipeline.split.refusal import lasting, raise_failure, refusal
+
+BATCH = 24  # commands in a message
+_ERRORS = {"refusal": UserError, "lost": PeerLost, "error": RuntimeError}
+
+
+class Handle:
+    """The number under which a stage keeps a tensor or a graph, for as long as this object lives."""
+
+    __slots__ = ("number", "servers", "stage")
+
+    def __init__(self, servers: Servers, stage: int, number: int) -> None:
+        self.servers = servers
+        self.stage = stage
+        self.number = number
+
+    def __del__(self) -> None:
+        self.servers.free(self)
+
+
+class Servers:
+    """Commands run in the order in which they are posted. A stage reports a failure with its next answer.
+
+    Attributes:
+        settle: completes every backward that the program has asked for.
+        parcels: the tensors of each stage's next message. Hold `link.lock` from adding one until it is posted.
+    """
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self.stages = range(link.last)
+        self.settle: Callable[[], None] = lambda: None
+        self.parcels = [link.parcel() for _ in self.stages]
+        self._queues = [deque[Node]() for _ in self.stages]
+        self._numbers = count()  # a stage's own numbers are negative
+        self._process = os.getpid()
+        self._has_ended = False
+
+    def new_handle(self, stage: int) -> Handle:
+        return Handle(self, stage, next(self._numbers))
+
+    def free(self, handle: Handle) -> None:
+        self._queues[handle.stage].append(["free", handle.number])  # never sends: a garbage collection may call it
+
+    def post(self, stage: int, *command: Any, at_once: bool = False) -> None:
+        """Queue a command: the name of a method of `Server`, and its arguments."""
+        if self._has_ended or os.getpid() != self._process:
+            raise refusal(
+                "a forked process or an exit handler uses a tensor of another stage; do that in the program itself"
+            )
+        with self.link.lock:
+            queue = self._queues[stage]
+            queue.append(command)
+            if at_once or len(queue) >= BATCH or self.parcels[stage].blobs:
+                parcel = self.parcels[stage]
+                self.parcels[stage] = self.link.parcel()
+                self.link.send(stage, COMMANDS, [queue.popleft() for _ in range(len(queue))], parcel)
+
+    def ask(self, stage: int, *command: Any) -> tuple[Node, Parcel]:
+        """Run a command, and return its result."""
+        raise_failure()
+        with self.link.lock:
+            self.post(stage, "answer", *command, at_once=True)
+            return self.receive(stage, REPLIES)
+
+    def receive(self, stage: int, channel: str) -> tuple[Node, Parcel]:
+        """Return a stage's message, or raise the failure that it reports."""
+        message, parcel = self.link.receive(stage, channel)
+        if "failure" in message:
+            raise lasting(_ERRORS[message["kind"]](message["failure"]))
+        return message["result"], parcel
+
+    def end(self) -> None:
+        """Let the stages end."""
+        try:
+            for stage in self.stages:
+                self.post(stage, "end", at_once=True)
+            for stage in self.stages:
+                self.link.receive(stage, REPLIES)
+        finally:
+            self._has_ended = True
+            self.link.close()

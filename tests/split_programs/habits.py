@@ -1,0 +1,456 @@
+"""Programs with one habit each. One that has a `refusal` must end with these words."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import copy
+import os
+import random
+import signal
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from tests.split_programs.loops import CLASSES, WIDTH, Layer, Net
+
+SETTINGS = {"gain": 1.0}
+
+
+@dataclass(frozen=True)
+class Habit:
+    function: Callable
+    partition: str | None
+    refusal: str | None
+    gpu: bool
+    tolerance: float
+    resume = None
+
+    def __call__(self, folder: Path):
+        return self.function(folder)
+
+
+HABITS: dict[str, Habit] = {}
+
+
+def habit(partition="2,3", *, refusal=None, gpu=False, tolerance=1e-5):
+    def register(function):
+        HABITS[function.__name__] = Habit(function, partition, refusal, gpu, tolerance)
+        return function
+
+    return register
+
+
+def batch():
+    return torch.randint(CLASSES, (4,)), torch.randn(4, WIDTH)
+
+
+def plain_loss(model):
+    tokens, features = batch()
+    return F.cross_entropy(model(tokens, features), tokens)
+
+
+def train(model, loss_of=plain_loss, *, between=lambda: None, optimizer=None, steps=2):
+    """Train with accumulation, and call `between` after each backward."""
+    optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    losses = []
+    for _ in range(steps):
+        for _ in range(2):
+            loss = loss_of(model)
+            loss.backward()
+            losses.append(loss.item())
+            between()
+        optimizer.step()
+        optimizer.zero_grad()
+    return {"losses": losses, "weights": {name: value.cpu() for name, value in model.state_dict().items()}}
+
+
+def llama(**options):
+    import transformers
+
+    config = transformers.LlamaConfig(
+        vocab_size=32, hidden_size=64, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2, **options
+    )
+    return transformers.LlamaForCausalLM(config)
+
+
+def language_loss(model):
+    tokens = torch.randint(32, (2, 6))
+    return model(input_ids=tokens, labels=tokens).loss
+
+
+# --- equal
+
+
+@habit("2,3")
+def tied_llama_saves_and_generates(folder):
+    import safetensors.torch
+
+    model = llama(tie_word_embeddings=True)
+    model.gradient_checkpointing_enable()
+    result = train(model, language_loss)
+    model.save_pretrained(folder)
+    tokens = model.eval().generate(torch.tensor([[1, 5, 7]]), max_new_tokens=4, do_sample=True, pad_token_id=0)
+    return result, safetensors.torch.load_file(folder / "model.safetensors"), tokens
+
+
+@habit("2,3")
+def lora_switches_and_merges_its_adapter(folder):
+    import peft
+    import safetensors.torch
+
+    model = peft.get_peft_model(llama(), peft.LoraConfig(r=2, target_modules=["q_proj"], init_lora_weights=False))
+
+    def loss_against_the_base(model):
+        tokens = torch.randint(32, (2, 6))
+        with torch.no_grad(), model.disable_adapter():
+            reference = model(input_ids=tokens).logits
+        output = model(input_ids=tokens, labels=tokens, output_hidden_states=True)
+        return output.loss + F.mse_loss(output.logits, reference) + output.hidden_states[1].square().mean()
+
+    result = copy.deepcopy(train(model, loss_against_the_base))
+    model.save_pretrained(folder)
+    return (
+        result,
+        safetensors.torch.load_file(folder / "adapter_model.safetensors"),
+        model.merge_and_unload().state_dict(),
+    )
+
+
+@habit("2,3")
+def lora_on_4_bit_weights(folder):
+    import peft
+    import transformers
+
+    torch.manual_seed(0)
+    llama().save_pretrained(folder / str(os.getpid()))
+    config = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_use_double_quant=True)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder / str(os.getpid()), quantization_config=config)
+    model = peft.prepare_model_for_kbit_training(model)
+    return train(peft.get_peft_model(model.train(), peft.LoraConfig(r=2, target_modules="all-linear")), language_loss)
+
+
+@habit("2,3", gpu=True)
+def a_move_to_the_gpu_waits_for_the_cut(folder):
+    model = llama().to("cuda")
+    teacher = llama().to("cuda")
+    twin = llama().to("cuda")
+
+    def loss_of(model):
+        tokens = torch.randint(32, (2, 6)).cuda()
+        with torch.no_grad():
+            target = teacher(tokens).logits
+        return F.mse_loss(model(tokens).logits, target)
+
+    result = train(model, loss_of, optimizer=torch.optim.AdamW(model.parameters(), eps=1e-4))
+    with torch.no_grad():
+        torch._foreach_lerp_(list(twin.parameters()), list(model.parameters()), 0.5)
+    return result, [weight.detach().cpu() for weight in twin.parameters()], model.cpu().state_dict()
+
+
+@habit("2,3", gpu=True)
+def data_parallel_on_one_gpu(folder):
+    model = nn.DataParallel(Net(), device_ids=[0]).cuda()
+    model.scatter = lambda inputs, kwargs, device_ids: ([inputs], [kwargs])  # the simulated GPU has no torch.Stream
+    return train(model, lambda model: model(*(tensor.cuda() for tensor in batch())).square().mean())
+
+
+@habit()
+def an_optimiser_with_a_closure(folder):
+    model = Net().double()
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=3)
+    tokens, features = batch()
+
+    def closure():
+        optimizer.zero_grad()
+        loss = F.cross_entropy(model(tokens, features.double()), tokens)
+        loss.backward()
+        return loss
+
+    optimizer.step(closure)
+    return model.state_dict()
+
+
+@habit()
+def noise_on_the_weights(folder):
+    model = Net()
+
+    def add_noise():
+        for weight in model.parameters():
+            weight.data.add_(0.01 * torch.randn_like(weight))
+        nn.init.normal_(model.layers[0].up.weight, std=0.1)
+
+    return train(model, between=add_noise)
+
+
+@habit()
+def a_state_dict_from_before_the_first_call_stays_live(folder):
+    model = Net()
+    state = model.state_dict()
+    train(model, between=lambda: state["embedding.weight"][0].zero_())
+    return state
+
+
+@habit()
+def gradients_that_the_program_keeps_stay_live(folder):
+    model = Net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    plain_loss(model).backward()
+    gradients = [weight.grad for weight in model.parameters()]
+    plain_loss(model).backward()
+    sums = [gradient.sum().item() for gradient in reversed(gradients)]
+    views = [gradient.view(-1) for gradient in gradients]
+    plain_loss(model).backward()
+    sums += [view.sum().item() for view in reversed(views)]
+    optimizer.step()
+    return sums, model.state_dict()
+
+
+@habit()
+def the_program_keeps_a_weights_data_and_writes_to_it(folder):
+    model = Net()
+    train(model)
+    values = model.head.weight.data.view(-1)
+    return train(model, between=lambda: values.mul_(0.5))
+
+
+@habit()
+def parts_of_the_model_are_called(folder):
+    model = Net(batch_norm=True)
+    train(model)
+    return train(model, lambda model: plain_loss(model) + model.layers[0](model.embedding(batch()[0])).mean())
+
+
+@habit()
+def the_whole_model_is_pickled(folder):
+    model = Net(tied=True)
+    train(model)
+    torch.save(model, folder / "model.pt")
+    loaded = torch.load(folder / "model.pt", weights_only=False)
+    weight = model.layers[0].up.weight
+    return loaded(*batch()).detach(), weight.tolist(), weight.detach().numpy().sum().item(), f"{weight.sum():.3f}"
+
+
+@habit()
+def the_model_changes_its_dtype(folder):
+    model = Net(batch_norm=True)
+    train(model)
+    model.double()
+    return train(model, lambda model: model(batch()[0], batch()[1].double()).square().mean())
+
+
+@habit()
+def an_adversarial_step_needs_only_the_inputs_gradient(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        (gradient,) = torch.autograd.grad(model(tokens, features.requires_grad_()).square().sum(), features)
+        return F.cross_entropy(model(tokens, features.detach() + 0.1 * gradient), tokens)
+
+    return train(Net(), loss_of)
+
+
+@habit("1,2,2")
+def two_backwards_of_one_call(folder):
+    def loss_of(model):
+        logits = model(*batch())
+        logits.square().mean().backward(retain_graph=True)
+        return logits.mean()
+
+    return train(Net(), loss_of)
+
+
+@habit()
+def a_hook_on_the_last_stage_feeds_the_loss(folder):
+    model = Net()
+    features = []
+    model.layers[2].register_forward_hook(lambda module, args, output: features.append(output))
+    return train(model, lambda model: plain_loss(model) + features.pop().square().mean())
+
+
+class Keeping(Net):
+    def forward(self, tokens, features):
+        x = self.embedding(tokens) + features
+        self.first = self.layers[0](x)
+        self.last = self.layers[2](self.layers[1](self.first) * SETTINGS["gain"])
+        return self.head(self.last)
+
+
+@habit("3,2")
+def an_attribute_feeds_the_loss(folder):
+    return train(Keeping(), lambda model: plain_loss(model) + model.last.square().mean())
+
+
+@habit("4,1")
+def a_global_changes(folder):
+    return train(Keeping(), between=lambda: SETTINGS.update(gain=SETTINGS["gain"] / 2))
+
+
+class Configured(Net):
+    def __init__(self, options):
+        super().__init__()
+        self.options = options
+        self.order = np.array(random.sample(range(WIDTH), WIDTH))
+        self.table = torch.rand(WIDTH)
+
+    def forward(self, tokens, features):
+        return super().forward(tokens, features[:, self.order.tolist()] * self.options.gain + self.table)
+
+
+@habit()
+def options_arrays_and_plain_tensors_change(folder):
+    model = Configured(argparse.Namespace(gain=1.0))
+
+    def change():
+        model.options.gain /= 2
+        model.order[:] = model.order[::-1].copy()
+        model.table.data.add_(1)
+
+    return train(model, between=change)
+
+
+class Counting(Layer):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+        self.register_buffer("mean", torch.zeros(WIDTH))
+
+    def forward(self, x):
+        self.calls += 1
+        self.mean = 0.5 * self.mean + 0.5 * x.detach().mean(0)
+        return super().forward(x - self.mean) / self.calls
+
+
+@habit()
+def a_layer_changes_its_own_state(folder):
+    model = Net()
+    model.layers[0] = Counting()
+    first = copy.deepcopy(train(model))
+    calls = model.layers[0].calls
+    model.layers[0].calls = 0
+    model.layers[0].mean = torch.ones(WIDTH)
+    return first, calls, train(model)
+
+
+class InPlace(Net):
+    def forward(self, tokens, features):
+        return super().forward(tokens, features.mul_(2))
+
+
+@habit()
+def the_model_writes_to_its_input(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        return (model(tokens, features)[:, :WIDTH] * features).mean()
+
+    return train(InPlace(), loss_of)
+
+
+# --- refused
+
+
+@habit(refusal="a hook in layers.0._forward_hooks")
+def a_later_hook(folder):
+    model = Net()
+    train(model, between=lambda: model.layers[0].register_forward_hook(lambda module, args, output: 2 * output))
+
+
+@habit(refusal="layers.0 or a hook of it changes")
+def a_hook_that_records_on_another_stage(folder):
+    model = Net()
+    norms = []
+    model.layers[0].register_forward_hook(lambda module, args, output: norms.append(output.norm().item()))
+    train(model)
+
+
+@habit(refusal="layers.0.up.weight has a gradient hook")
+def a_gradient_hook(folder):
+    model = Net()
+    model.layers[0].up.weight.register_hook(torch.sign)
+    train(model)
+
+
+@habit(refusal="register_hook cannot be used on embedding.weight")
+def a_later_gradient_hook(folder):
+    model = Net()
+    train(model, between=lambda: model.embedding.weight.register_hook(torch.sign))
+
+
+@habit(refusal="replaced, added or removed head")
+def a_new_head(folder):
+    model = Net()
+    train(model, between=lambda: setattr(model, "head", nn.Linear(WIDTH, CLASSES)))
+
+
+@habit("4,1", refusal="a result of layers.0, which stays on another stage")
+def an_earlier_stages_activation(folder):
+    train(Keeping(), lambda model: plain_loss(model) + model.first.mean())
+
+
+@habit(refusal="torch.autograd.grad")
+def gradients_as_a_result(folder):
+    train(Net(), lambda model: torch.autograd.grad(plain_loss(model), list(model.parameters()), allow_unused=True))
+
+
+@habit(refusal="create_graph=True")
+def a_gradient_penalty(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        return torch.autograd.grad(model(tokens, features.requires_grad_()).sum(), features, create_graph=True)[0].sum()
+
+    train(Net(), loss_of)
+
+
+@habit(refusal="data_ptr cannot be used on embedding.weight")
+def a_refusal_that_the_program_catches(folder):
+    model = Net()
+    train(model)
+    with contextlib.suppress(Exception):
+        model.embedding.weight.data_ptr()
+
+
+@habit(refusal="assigns a tensor to embedding.weight")
+def a_weight_that_shares_the_programs_memory(folder):
+    model = Net()
+    train(model)
+    table = torch.zeros(CLASSES, WIDTH)
+    model.embedding.weight.data = table
+    train(model)
+
+
+class Drawing(Layer):
+    def forward(self, x):
+        random.random()
+        return super().forward(x)
+
+
+@habit(refusal="Python's or NumPy's generator")
+def a_layer_draws_with_python(folder):
+    model = Net()
+    model.layers[0] = Drawing()
+    train(model)
+
+
+@habit(refusal="has called no module")
+def no_optimiser(folder):
+    plain_loss(Net()).backward()
+
+
+class Dying(Layer):
+    dies = False
+
+    def forward(self, x):
+        if self.dies and "SERVING" in os.environ:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().forward(x)
+
+
+@habit("2,2,1", refusal="stage 0 on here has gone away")
+def a_lost_stage(folder):
+    model = Net()
+    model.layers[0] = Dying()
+    train(model, between=lambda: setattr(model.layers[0], "dies", True))

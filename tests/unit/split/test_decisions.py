@@ -1,0 +1,80 @@
+"""What --split decides without a job: the cut, the model, a worker's GPU, and how values travel."""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from pipeline.cluster.rank_info import RankInfo
+from pipeline.errors import UserError
+from pipeline.models.profile_file import BlockCost
+from pipeline.split.balance import StageDevice, balanced_counts, expected_gain
+from pipeline.split.link import CPU, Parcel, decode, encode
+from pipeline.split.process import own_gpu, partition_in
+from pipeline.split.program import possible_models
+from tests.split_programs.loops import Net
+
+BLOCKS = [BlockCost(f"block {index}", 1.0, 2.0, 0, 100, activation_bytes=0) for index in range(8)]  # 400 bytes each
+
+
+@pytest.mark.parametrize(
+    ("devices", "counts"),
+    [
+        ([(1, 1e6), (1, 1e6)], (4, 4)),
+        ([(3, 1e6), (1, 1e6)], (6, 2)),
+        ([(3, 1400), (1, 1e6)], (3, 5)),
+        ([(3, 100), (1, 300)], (2, 6)),
+    ],
+    ids=["equal", "faster", "faster but small", "none fits"],
+)
+def test_the_cut_follows_speed_and_memory(devices, counts):
+    assert balanced_counts(BLOCKS, [StageDevice(*device) for device in devices]) == counts
+
+
+def test_no_more_than_three_stages_overlap_fully():
+    gains = [expected_gain(BLOCKS, [8 // stages] * stages, [StageDevice(1, 1e6)] * stages) for stages in (2, 4, 8)]
+    assert gains == [2, 3, 3]
+
+
+class Task(nn.Module):
+    def __init__(self, model):
+        super().__init__()
+        self.model = model
+
+    def forward(self, *inputs):
+        return self.model(*inputs).sum()
+
+
+def test_the_model_is_what_the_wrappers_hold_and_not_a_frozen_encoder():
+    model = Net()
+    task = Task(nn.DataParallel(model))
+    encoder = Net()
+    assert possible_models([*task.modules(), *encoder.modules()], list(model.parameters())) == [model]
+
+
+def test_a_worker_sees_its_own_gpu_among_those_that_are_visible():
+    me = RankInfo(launcher="heturun", rank=1, size=2, local_rank=1, local_size=2, host="w0")
+    assert own_gpu(me, {}, gpus=4) == "1"
+    assert own_gpu(me, {"CUDA_VISIBLE_DEVICES": "2,5"}, gpus=2) == "5"
+    assert own_gpu(me, {}, gpus=0) is None
+
+
+def test_only_the_partition_is_taken_from_heturuns_options():
+    assert partition_in({"HETURUN_ARGS": "--partition 3,5"}) == "3,5"
+    with pytest.raises(UserError, match=r"has --placement.*--trainer or heturun\.fit"):
+        partition_in({"HETURUN_ARGS": "--placement 2x2"})
+
+
+def test_values_keep_their_types_and_tensors_their_layouts():
+    tensors = [torch.randn(2, 3).t(), torch.ones(0, 2), torch.tensor(1j), torch.tensor([True])]
+    plain = [(1, 1.0, True), {(2, "a"): {3}}, OrderedDict(a=torch.bfloat16), torch.Size([2]), np.float32(0.1)]
+    parcel = Parcel(CPU)
+    text = json.dumps(encode([plain, tensors], parcel.add))
+    plain_again, tensors_again = decode(json.loads(text), parcel.take)
+    assert repr(plain_again) == repr(plain)
+    torch.testing.assert_close(tensors_again, tensors, rtol=0, atol=0, check_stride=True)
