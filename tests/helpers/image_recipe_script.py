@@ -41,11 +41,9 @@ def smoothed_loss(model, batch):
 
 def run(flags):
     import train_resnet
-    from tests.helpers.tiny_task import without_plots
 
     sys.argv = ["train_resnet.py", *map(str, flags)]
-    with without_plots():
-        train_resnet.main()
+    train_resnet.main()
 
 
 if __name__ == "__main__":

@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 from torch import Tensor
 
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.models.criterion import Classification
-from pipeline.report import summary
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, train
@@ -107,12 +105,6 @@ def tiny_settings(folder: Path, **values: Any) -> Settings:
         "lr_schedule": "cosine", "warmup_epochs": 0.5, "timeout": 60.0,
     }  # fmt: skip
     return Settings(**{**defaults, **values})
-
-
-def without_plots() -> AbstractContextManager[Any]:
-    """Make the summary write empty files in place of its plots, which take longer to draw than these runs train."""
-    names = ("draw_timeline", "draw_losses", "draw_accuracy_over_bytes")
-    return mock.patch.multiple(summary, **dict.fromkeys(names, lambda path, *_: path.touch()))
 
 
 def run_here(folder: Path, *, task: dict[str, Any] | None = None, **values: Any) -> Settings:

@@ -17,7 +17,7 @@ from pipeline.placement import grid
 from pipeline.train.emulated import make_emulated
 from pipeline.train.run import train
 from tests.conftest import ROOT
-from tests.helpers.tiny_task import tiny_settings, without_plots
+from tests.helpers.tiny_task import tiny_settings
 from tests.unit.hetero.test_emulated import FakeClock
 
 COSTS = (  # of 16 samples
@@ -52,9 +52,8 @@ def test_a_run_lasts_as_long_as_its_blocks_and_as_simulated(tmp_path, schedule):
     settings = settings_with(tmp_path, pipeline=schedule)
     clock = FakeClock()
     began_s = clock.time_s
-    with without_plots():
-        task = make_emulated(settings, stages=1, pipelines=1, clock=clock)
-        train(settings, task, join_world(None, timeout_s=60, directory=ROOT))
+    task = make_emulated(settings, stages=1, pipelines=1, clock=clock)
+    train(settings, task, join_world(None, timeout_s=60, directory=ROOT))
     expected_s = 4 * (0.026 / 2 + 0.003)
     assert clock.time_s - began_s == pytest.approx(expected_s, rel=0.02)
     assert predict(settings, grid(1, 1), profile=None).seconds == pytest.approx(expected_s)
