@@ -1,0 +1,64 @@
+"""--model-ema: when the average moves, and that every kind of synchroniser combines it."""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from pipeline.stage.build import make_stage
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.weight_average import WeightAverage
+from tests.conftest import thorough
+from tests.helpers.threaded_jobs import train_here
+from tests.helpers.tiny_task import BLOCKS, run_here, tiny_task
+
+BATCHNORM = {"batchnorm": True}
+
+
+def last_validation(folder):
+    events = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    return [event for event in events if event["event"] == "validation"][-1]
+
+
+def test_a_replica_that_skips_updates_moves_its_average_as_far_as_one_that_makes_them_all():
+    task = tiny_task(**BATCHNORM)
+    optimizer = make_optimizer("sgd", learning_rate=0.1)
+    stage = make_stage(task.model, (BLOCKS,), 0, optimizer, seed=0, criterion=task.criterion)
+
+    def average_after(updates):
+        average = WeightAverage(stage, rate=0.5, every=2, warmup=3, guard=nullcontext())
+        for update in updates:
+            for tensor in stage.model_state().values():
+                tensor.fill_(0 if update <= 4 else 8)
+            average.after_update(update)
+        return torch.cat([tensor.flatten() for tensor in average.tensors().values()]).unique().tolist()
+
+    assert average_after(range(10)) == average_after([3, 4, 9, 9]) == [6.0]
+
+
+@thorough(except_cases=["local_sgd"])
+@pytest.mark.parametrize("sync", ["local_sgd", "d_psgd", "sgp", "hetpipe", "dist_sync"])
+def test_all_replicas_validate_the_average_that_is_exported(tmp_path, sync):
+    export = str(tmp_path / "average.safetensors")
+    average = {"model_ema": True, "model_ema_steps": 1, "model_ema_decay": 0.97}
+    chosen = {"pipeline": "hetpipe"} if sync == "hetpipe" else {"sync": sync}
+    train_here(tmp_path / "train", pipelines=2, task=BATCHNORM, export=export, **average, **chosen)
+    run_here(tmp_path / "evaluate", task=BATCHNORM, evaluate=True, init=export)
+    validation = last_validation(tmp_path / "train")
+    assert validation["eval_ema_loss"] == pytest.approx(last_validation(tmp_path / "evaluate")["loss"], abs=1e-6)
+    assert abs(validation["eval_ema_loss"] - validation["loss"]) > 1e-4
+
+
+def test_a_checkpoint_also_gives_the_trained_weights_which_the_average_does_not_change(tmp_path, capsys):
+    plain = tmp_path / "plain.safetensors"
+    trained = tmp_path / "trained.safetensors"
+    checkpoint = str(tmp_path / "checkpoints")
+    run_here(tmp_path / "plain", task=BATCHNORM, export=str(plain))
+    run_here(tmp_path / "averaged", task=BATCHNORM, checkpoint=checkpoint, model_ema=True, model_ema_steps=2)
+    assert "that average will stay close to the early weights" in capsys.readouterr().out
+    run_here(tmp_path / "evaluate", task=BATCHNORM, evaluate=True, resume=checkpoint, export=str(trained))
+    torch.testing.assert_close(load_file(trained), load_file(plain), atol=0, rtol=0)
