@@ -93,7 +93,7 @@ def report_waits() -> None:
     from tests.simulated_gpu.jobs import arguments
 
     job = "--model resnet50 --image-size 32 --batch-size 2 --partition 12,4 --pipeline pipedream --preduce"
-    job += f" --dataset synthetic --samples 64 --max-steps {UPDATES}"
+    job += f" --dataset synthetic --max-steps {UPDATES}"
     job += " --disp-batches 1000 --validate-every 0 --heartbeat-timeout 60"
     for more in ("", "--overlap-sync"):
         with tempfile.TemporaryDirectory() as directory:

@@ -25,7 +25,7 @@ from pipeline.cluster.noise import SessionKeys
 from pipeline.core.log import get_logger
 
 MAX_PIECES = 512  # per sendmsg call; Linux allows 1024
-RECORD_BYTES = 256 << 10  # a record and its copies stay in the L2 cache
+RECORD_BYTES = 1 << 20  # smaller records cost more in system calls and thread switches than they gain in the cache
 
 View = memoryview
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from pipeline.cluster import cipher
 from pipeline.cluster.channel import split_address
 from pipeline.cluster.noise import SessionKeys
 from pipeline.errors import GroupBroken
@@ -78,15 +79,18 @@ def test_connections_inside_a_host_are_not_encrypted():
     assert PATTERN in average_through_relay()[2]
 
 
-@pytest.mark.parametrize("offset", [3, HEADER_BYTES + 5, HEADER_BYTES + RECORD_BYTES + 2, HEADER_BYTES + 600_000])
+@pytest.mark.parametrize(
+    "offset", [3, HEADER_BYTES + 5, HEADER_BYTES + RECORD_BYTES + 2, HEADER_BYTES + 2 * RECORD_BYTES + 99]
+)
 def test_flipped_byte_breaks_the_round_and_changes_no_weight(remote, offset):
     """The offsets are in the header, the first record, its tag and the last record."""
-    xs = {0: torch.ones(160_000), 1: torch.zeros(160_000)}
+    size = 5 * RECORD_BYTES // 8  # two and a half records
+    xs = {0: torch.ones(size), 1: torch.zeros(size)}
     with communicators(2) as made, relay(made[1].address, flip=HANDSHAKE_BYTES + HELLO_BYTES + offset) as (address, _):
         made[0].set_peers({0: made[0].address, 1: address}, {0: 0, 1: 0}, 0)
         means = averages(made, xs, 0)
     assert isinstance(means[1], GroupBroken) and not xs[1].any()
-    assert isinstance(means[0], GroupBroken) or torch.equal(means[0], torch.full((160_000,), 0.5))
+    assert isinstance(means[0], GroupBroken) or torch.equal(means[0], torch.full((size,), 0.5))
 
 
 def test_flipped_byte_in_the_hello_fails_the_connection():
@@ -109,7 +113,9 @@ def test_an_outsider_cannot_turn_encryption_off():
 @pytest.mark.parametrize(
     "sizes", [(), (0, 1), (RECORD_BYTES,), (7, RECORD_BYTES - 7, 0, 1), (5, 2 * RECORD_BYTES, 3), (100,) * 3000]
 )
-def test_pieces_arrive_whole(sizes):
+@pytest.mark.parametrize("in_place", sorted({False, cipher._WRITES_INTO}))
+def test_pieces_arrive_whole(sizes, in_place, monkeypatch):
+    monkeypatch.setattr(cipher, "_WRITES_INTO", in_place)
     pieces = [os.urandom(size) for size in sizes]
     received = [bytearray(4), bytearray(sum(sizes))]
     ours, theirs = socket.socketpair()
