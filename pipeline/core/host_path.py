@@ -15,8 +15,8 @@ class HostPath(NamedTuple):
         local_bytes_per_s: of a vector that it combines with other replicas of its host.
     """
 
-    remote_bytes_per_s: float = 0.55e9
-    local_bytes_per_s: float = 2e9
+    remote_bytes_per_s: float = 0.78e9
+    local_bytes_per_s: float = 2.1e9
 
     def seconds(self, nbytes: float, *, sent_bytes: float, members: int) -> float:
         """Return the time for a vector of `nbytes`, on a host whose `members` share the sending of `sent_bytes`."""
