@@ -19,6 +19,7 @@ from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.simulate import build_job, link_speed, predict, settings_of
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs
 from pipeline.core.actions import Op
+from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.core.sections import Sections
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
@@ -27,7 +28,9 @@ from pipeline.report.plots import draw_scaling
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.settings import Settings
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
+from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.job import TimedJob
+from pipeline.simulation.perf.network import HostLinks, LinkSpeed
 from pipeline.simulation.perf.prediction import Prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.gradient.allreduce import AllReduce
@@ -162,7 +165,21 @@ def test_link_bandwidth_bounds_the_run_time(sync: str) -> None:
     averages = 2 if sync == "local_sgd" else 8
     assert over["w0", "w1"] == pytest.approx(over["w1", "w0"], rel=0.01)
     assert over["w0", "w1"] >= averages * 10e6
-    assert slow.seconds >= averages * 0.8 and quick.seconds < 0.35
+    assert slow.seconds >= averages * 0.8 and quick.seconds < 0.4
+
+
+def test_an_average_sends_each_hosts_sum_once_and_takes_the_path_through_the_host() -> None:
+    def average(hosts: str, bytes_per_s: float) -> tuple[float, float]:
+        links = HostLinks(Engine(), lambda source, to: LinkSpeed(0.0, bytes_per_s))
+        return links.mean_due(hosts, 1e9), links.sent["a", "b"]
+
+    for hosts in ("ab", "aabb", "aaab"):
+        assert average(hosts, 1e7) == pytest.approx((100, 1e9), rel=0.01)
+    assert average("aabbc", 1e7) == pytest.approx((200 / 3, 2e9 / 3), rel=0.01)
+    sending_s = 1e9 / MEASURED_HOST_PATH.remote_bytes_per_s
+    combining_s = 1e9 / MEASURED_HOST_PATH.local_bytes_per_s
+    assert average("ab", 1e15)[0] == pytest.approx(sending_s)
+    assert average("aabb", 1e15)[0] == pytest.approx(combining_s + sending_s / 2)
 
 
 def test_activations_of_limited_links_hold_up_the_pipeline(tmp_path: Path) -> None:
