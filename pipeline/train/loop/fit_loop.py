@@ -153,7 +153,6 @@ class FitLoop(Worker):
         self.log.begin(self.batches, first_batch_index)
         if self.settings.task != FIT and first_batch_index is not None:
             self.log.info(steps_line(self.step_schedule))
-        describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self._begin()
         try:
             with replicas.rejoin_if_fenced():
@@ -373,6 +372,7 @@ class FitLoop(Worker):
 
     def _begin(self) -> None:
         """Tell the callbacks, and make the validation that was interrupted just before the resumed checkpoint."""
+        describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self.monitor.begin(self.batches)
         asked = TrainerControl(should_training_stop=self.monitor.is_out_of_patience)
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:
