@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from typing_extensions import override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
@@ -14,12 +17,15 @@ from pipeline.cluster.world import join_world, report_failures
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.models.criterion import Criterion
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
+from pipeline.train.run_hooks import RunHooks
 from pipeline.zoo import make_model
 from pipeline.zoo.user_model import UncutModel
 
@@ -76,7 +82,7 @@ def run_recipe(
 
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            train(decisions, make_task(settings, splits), world)
+            train(decisions, make_task(settings, splits), world, hooks=_KeepWeights())
         elif world.rank == 0:
             datasets.test_io(
                 splits.train,
@@ -84,6 +90,22 @@ def run_recipe(
                 workers=settings.workers or 0,
                 disp_batches=settings.disp_batches,
             )
+
+
+class _KeepWeights(RunHooks):
+    """Has a run on real data export into --out, if it would otherwise save its weights nowhere."""
+
+    @override
+    def after_load(self, trainer: FitLoop) -> None:
+        settings = trainer.settings
+        is_measurement = settings.dataset == "synthetic" or is_switched_on(os.environ, TRIAL)
+        is_saved = settings.saves_state or settings.export is not None or trainer.was_already_complete
+        if is_measurement or is_saved or settings.evaluate:
+            return
+        if trainer.world.identity.threads and max(trainer.world.placement.depths) > 1:
+            trainer.log.info("stages that are threads cannot export, so this run keeps no weights")
+        else:
+            trainer.checkpoints.exports_into_out = True
 
 
 def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterion, **model_options: Any) -> Task:

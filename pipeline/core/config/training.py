@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from pipeline.core.activation_compression import BYTES_PER_VALUE
-from pipeline.core.config.base import Config
+from pipeline.core.config.base import TASKS, Config
 from pipeline.core.extra_arguments import NO_ENCRYPTION, REQUIRE_ENCRYPTION, is_switched_on
 from pipeline.core.options.flags import NAMES, flag
 from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
@@ -64,7 +64,6 @@ class TrainingConfig(Config):
         nominal_batch_sizes: --batch-size for each pipeline, if the sum has since been divided anew, by a number of
             micro-batches per pipeline or in a relaunch. The samples and the learning rate of each update follow these.
         every_sample: whether the last batch of an epoch is trained however short it is, as in `heturun.fit`.
-        steps_set_length: whether `max_steps` is the length of the run and of its schedule, in place of `epochs`.
     """
 
     epochs: int = flag(100, "number of epochs", group="training", ge=1)
@@ -78,9 +77,13 @@ class TrainingConfig(Config):
     batch_sizes: tuple[int, ...] | None = None
     nominal_batch_sizes: tuple[int, ...] | None = None
     every_sample: bool = False
-    steps_set_length: bool = False
     accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
+    steps_set_length: bool = flag(
+        False,
+        "--max-steps is the length of the run and of its learning-rate schedule, in place of --epochs",
+        tasks=TASKS,
+    )
     loss: str | None = flag(
         None, "loss function (model, (input, label)) -> mean, in place of the cross-entropy", metavar="FILE.py:NAME"
     )
@@ -99,6 +102,8 @@ class TrainingConfig(Config):
             object.__setattr__(self, "batch_sizes", tuple(given))
             object.__setattr__(self, "batch_size", max(given, default=0))
         super().__post_init__()
+        if self.steps_set_length and self.max_steps is None and self.task in TASKS:
+            raise UserError("--steps-set-length needs --max-steps N, the length of the run")
         if self.loss is not None and not is_plugin(self.loss):
             raise UserError(f"--loss {self.loss}: expected FILE.py:NAME, a function (model, batch) -> loss")
         if self.loss is not None and self.top_k is not None:

@@ -79,8 +79,16 @@ class _DynamicMasks:
         self._special = special
         self._words = np.array(special.words)
         self._seed = seed
+        self._last: tuple[Keys, Batch] = ([], ())  # a stage that marks its inputs asks for the labels next
 
     def read(self, keys: Keys) -> Batch:
+        last_keys, batch = self._last
+        if keys != last_keys:
+            batch = self._masked(keys)
+            self._last = (keys, batch)
+        return batch
+
+    def _masked(self, keys: Keys) -> Batch:
         stored_ids, segments, attended = read_batch(self.split.inputs, keys)
         stored_labels, not_next = read_batch(self.split.targets, keys)
         was_masked = stored_labels.numpy() != IGNORE
@@ -88,8 +96,9 @@ class _DynamicMasks:
         is_word = (attended.numpy() > 0) & (words != self._special.cls) & (words != self._special.sep)
         priority, treatment, replacement = self._uniform(keys, words.shape[1])
 
-        rank = np.where(is_word, priority, np.inf).argsort(axis=1, kind="stable").argsort(axis=1)
-        is_masked = is_word & (rank < was_masked.sum(axis=1, keepdims=True))
+        priority[~is_word] = np.inf
+        count = was_masked.sum(axis=1, keepdims=True)  # below the length, since [CLS] has no label
+        is_masked = priority < np.take_along_axis(np.sort(priority, axis=1), count, axis=1)
         is_first_epoch = np.array([[epoch == 0] for epoch, _ in keys])
         random_words = self._words[(replacement * len(self._words)).astype(np.int64)]
         ids = np.where(is_masked & (treatment < MASK_SHARE), self._special.mask, words)
