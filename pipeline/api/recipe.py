@@ -14,10 +14,10 @@ from typing_extensions import override
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import join_world, report_failures
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
-from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.models.criterion import Criterion
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.settings import Settings

@@ -32,6 +32,9 @@ FEATURES = {
     ],
     "test_the_readme_trains_bert_base_on_wikipedia": ["train_bert.py"],
     "test_readme_command_of_another_system_runs[sdpipe/resnet50-preduce]": ["SDPipe"],
+    "test_the_readmes_bert_command_trains_validates_and_saves_by_steps": [
+        "--max-steps --steps-set-length --lr-schedule --eval-steps --checkpoint --checkpoint-every --resume",
+    ],
     "test_readme_command_of_another_system_runs[chocosgd/": ["ChocoSGD"],
     "test_readme_command_of_another_system_runs[mxnet/": ["MXNet"],
     "test_every_rank_runs_on_the_host_that_the_layout_names": ["List the hosts"],
