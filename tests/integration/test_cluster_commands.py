@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import shlex
 import subprocess
 import sys
@@ -17,17 +18,20 @@ from tests.helpers.heturun_jobs import HETURUN, clean_environment
 
 pytestmark = pytest.mark.timeout(900)
 SHORT = "--batch-size 2 --max-steps 2"
+LEFT_OUT = r" --checkpoint \S+ --checkpoint-every \S+ --resume| --eval-steps \d+"  # see test_pretraining_bert.py
 
 
 def run_readme_command(script, data, folder, *, partition):
     """Run the command as it is printed, but on this machine and briefly. Return its last metrics of each kind.
 
-    A given partition saves measuring the blocks, which would take longer than the training.
+    A given partition saves measuring the blocks, which would take longer than the training. So would
+    checkpoints, and validating BERT.
     """
     readme = (ROOT / "README.md").read_text().replace("\\\n", " ")
     (command,) = [
         line for line in readme.splitlines() if line.startswith(f"    heturun -c config/w0_w1.yml python3 {script}")
     ]
+    command = re.sub(LEFT_OUT, "", command)
     replacements = {"config/w0_w1.yml": "config/local.yml", "python3": sys.executable}
     words = [replacements.get(word, word.replace("DIR", str(data))) for word in shlex.split(command)[1:]]
     outputs = {"--out": "out", "--runs": "runs", "--metrics": "metrics.jsonl", "--export": "weights.safetensors"}
