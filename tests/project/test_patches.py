@@ -30,6 +30,8 @@ NO_PATCHES = {
     "api/hf_trainer/whole/state.py": "serve_lone_call",
     "cluster/rendezvous.py": "reach",
     "core/actions.py": "_value_",
+    "loading/augmented.py": "inputs targets",
+    "loading/damaged.py": "inputs targets",
     "models/memory_tracker.py": "atexit",
     "models/replay/blocks.py": "* __class__ _replay_source",
     "models/replay/released.py": "* _location _own_class _stage_device",
