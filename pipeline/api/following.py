@@ -79,6 +79,10 @@ class Follower:
         return self._marker is not None
 
     @property
+    def has_children(self) -> bool:
+        return bool(self._children)
+
+    @property
     def has_trained(self) -> bool:
         """Whether this process or one that it has started has begun to train."""
         return self._has_begun or any(child.marker.exists() for child in self._children)

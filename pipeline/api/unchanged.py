@@ -60,7 +60,8 @@ def adapting_trainers(name: str, arguments: Sequence[str], follower: Follower) -
     except (subprocess.CalledProcessError, RuntimeError) as error:
         if problem := missing_compiler(error):
             raise UserError(problem) from error
-        if isinstance(error, RuntimeError) or follower.has_trained or follower.is_child:
+        was_to_train = follower.has_children and not follower.has_trained and not follower.is_child
+        if isinstance(error, RuntimeError) or not was_to_train:
             raise
         raise UserError(f"--trainer: {name} has built no Trainer, and a process of it has failed: {error}") from error
     except ValueError as error:

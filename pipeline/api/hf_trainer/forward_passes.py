@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -28,9 +28,15 @@ class HasSideEffects(NotInStages):
 
 
 class ForwardPasses:
-    """Runs functions of the model in evaluation mode and without gradients. All stages call each method."""
+    """Runs functions of the model in evaluation mode and without gradients. All stages call each method.
+
+    Attributes:
+        with_side_effects: the purposes for which a function has had some. A later evaluation might miss them, since it
+            only adds to a library's object that the first has stored.
+    """
 
     def __init__(self, loop: LoopJob) -> None:
+        self.with_side_effects: set[Hashable] = set()
         self._loop = loop
         self._world = loop.world
         self._has_current_ties = False  # whether the copies of tied weights are known to equal their owners'

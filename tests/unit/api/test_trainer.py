@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import json
 import re
 import runpy
@@ -403,6 +404,20 @@ def test_what_a_subclass_records_in_an_evaluation_is_logged():
     trainer = make(heturun.adapt_trainer(Recording))
     trainer.train()
     assert trainer.evaluate([{"input_ids": [4, 5, 6], "labels": [0, 1, 2]}])["tokens"] == 3
+
+
+def test_a_later_evaluation_runs_the_loss_on_whole_batches_if_the_first_has_stored_values():
+    class Recording(heturun.Trainer):
+        def compute_loss(self, model, inputs, *more, **named):
+            if not model.training:
+                self.records.setdefault("sizes", io.StringIO()).write(str(len(inputs["input_ids"])))
+            return super().compute_loss(model, inputs, *more, **named)
+
+    trainer = make(Recording)
+    trainer.records = {}
+    for _ in range(2):
+        trainer.evaluate(trainer.train_dataset[:6])
+    assert trainer.records["sizes"].getvalue() == "66"
 
 
 def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
