@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from pipeline.api.hf_trainer.dpo import NOT_FOR_THE_MODEL
-from pipeline.api.hf_trainer.forward_passes import HasSideEffects, NotInStages
+from pipeline.api.hf_trainer.forward_passes import NotInStages, StoresObjects
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.loss_mean import Mean
 from pipeline.api.hf_trainer.microbatched import IN_16_BITS, IN_FLOAT32, Microbatched, MicrobatchSizes, Output
@@ -62,7 +62,7 @@ class EvaluationSteps:
         has_own_loss_of_rows = job.loss.is_custom and job.loss_kind.has_rows
         self._has_trl_batches = self._trl_class is not None and not has_own_loss_of_rows  # its loss sees them whole
         self._functions: dict[Hashable, Microbatched] = {}  # by their purpose and the form of their batches
-        self._refused = set(job.passes.with_side_effects)
+        self._refused = set(job.passes.storing_objects)
         self._has_tried_step = False  # for the batch at hand
 
         batch = job.loop.batch
@@ -301,8 +301,8 @@ class EvaluationSteps:
                 output = microbatched(run, batch, items)
         except NotInStages as refusal:
             self._refused.add(purpose)
-            if isinstance(refusal, HasSideEffects):
-                job.passes.with_side_effects.add(purpose)
+            if isinstance(refusal, StoresObjects):
+                job.passes.storing_objects.add(purpose)
             job.peers.inform_once(f"in an evaluation, every stage gets the outputs of whole batches, since {refusal}")
             return None
         if microbatched.differs_in_parts:

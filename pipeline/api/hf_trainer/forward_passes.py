@@ -27,16 +27,19 @@ class HasSideEffects(NotInStages):
     """The function has run, but has done more than return its result."""
 
 
+class StoresObjects(HasSideEffects):
+    """It has stored an object, such as a library's running mean, whose later changes may not be noticed."""
+
+
 class ForwardPasses:
     """Runs functions of the model in evaluation mode and without gradients. All stages call each method.
 
     Attributes:
-        with_side_effects: the purposes for which a function has had some. A later evaluation might miss them, since it
-            only adds to a library's object that the first has stored.
+        storing_objects: the purposes for which an evaluation's function has raised `StoresObjects`.
     """
 
     def __init__(self, loop: LoopJob) -> None:
-        self.with_side_effects: set[Hashable] = set()
+        self.storing_objects: set[Hashable] = set()
         self._loop = loop
         self._world = loop.world
         self._has_current_ties = False  # whether the copies of tied weights are known to equal their owners'
@@ -86,9 +89,11 @@ class ForwardPasses:
             worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
 
         local_effect = None if effects is None else effects.describe()
-        reports = self._gather([self._describe(recorder.error), local_effect])
-        problems: list[NotInStages] = [NotInStages(failure) for failure, _ in reports if failure]
-        problems += [HasSideEffects(effect) for _, effect in reports if effect]
+        stores_objects = effects is not None and local_effect is not None and effects.has_stored_an_object()
+        reports = self._gather([self._describe(recorder.error), local_effect, stores_objects])
+        problems: list[NotInStages] = [NotInStages(failure) for failure, _, _ in reports if failure]
+        kind = StoresObjects if any(stores for _, _, stores in reports) else HasSideEffects
+        problems += [kind(effect) for _, effect, _ in reports if effect]
         if problems:
             if effects is not None:
                 effects.undo()

@@ -18,6 +18,7 @@ from pipeline.models.modes import all_modules
 from pipeline.models.python_state import PythonState, Reachable
 
 MAX_COPIED_ELEMENTS = 1 << 20  # a larger tensor or array is data, and no running total
+_TRANSPARENT = (type(None), int, float, str, list, tuple, dict, set, torch.Tensor, np.ndarray, np.generic)
 
 
 class SideEffects:
@@ -40,7 +41,8 @@ class SideEffects:
         self._models = [model, *other_models]
         of_code = Reachable(None, code, skip=self._models)
         attributes = {name: vars(owner) for name, owner in owners.items()}
-        self._of_code = PythonState(of_code.holders | attributes)
+        self._holders = of_code.holders | attributes
+        self._of_code = PythonState(self._holders)
         self._tensors = [
             (name, tensor, tensor._version, tensor.detach().clone())
             for name, tensor in of_code.tensors.values()
@@ -82,6 +84,11 @@ class SideEffects:
         if self._generators.changes():
             return "it draws random numbers"
         return None
+
+    def has_stored_an_object(self) -> bool:
+        """Whether the code has put an object into a dict or an attribute, whose later changes may not be noticed."""
+        places = [(self._holders[name], key) for name, key in self._of_code.changes().values() if key is not None]
+        return any(not isinstance(dict.get(holder, key), _TRANSPARENT) for holder, key in places)
 
     def undo(self) -> None:
         """Restore the state."""
