@@ -202,7 +202,7 @@ def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
 
 def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     """Parse a command line and plan its processes; raise `UserError` if that is not possible."""
-    from heturun.launch.script_options import with_early_import
+    from heturun.launch.script_options import flag_values, with_early_import
 
     options = parser().parse_args(argv)
     own_arguments = argv[: len(argv) - len(options.command)]
@@ -220,7 +220,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     allocation = _allocation(options)
     script_options = _script_options(options, command)
     is_auto = script_options.placement == "auto"
-    options.guesses_layout = is_auto and options.replan and not script_options.profile
+    can_plan = bool(script_options.profile) or ("--emulate-blocks" in flag_values(command) and not options.replan)
+    options.guesses_layout = is_auto and not can_plan and not options.print
     options.guesses_layout |= is_auto and options.workers == 0
     if is_auto and not options.guesses_layout:
         if options.print == "slurm":
@@ -335,6 +336,11 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
     if options.guesses_layout:
         layout = _whole_cluster(cluster, one_pipeline=True)
         notes = list[str]()
+        if not options.replan and layout.size > 1:
+            notes.append(
+                f"--placement auto: one pipeline through all {layout.size} devices; a small model may be faster as "
+                "several pipelines, which it considers with --profile FILE"
+            )
     elif allocation is None:
         layout, notes = resolve_layout(cluster, command, script_options, here=here, directory=Path(directory))
     else:

@@ -22,7 +22,7 @@ from tests.helpers import framework_program  # noqa: E402
 LAUNCH = ("-w", "2", "--trainer", sys.executable)
 HABITS = ("asks_for_its_world", "records_metrics", "averages_weights", "has_own_plumbing", "calls_the_model_twice")
 JOBS = {  # name -> its flags and scenarios
-    "stages": ("--placement 2x1", HABITS),
+    "stages": ("--placement auto", HABITS),
     "pipelines": ("--placement 1x2", ("asks_for_its_world", "averages_weights")),
     "trl": ("--placement 2x1", ("orpo", "kto")),
 }

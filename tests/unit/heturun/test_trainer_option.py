@@ -45,6 +45,12 @@ def test_the_program_runs_behind_the_entry_and_gets_only_its_own_flags(typed, st
     assert plan.placement.depths == (2,)
 
 
+def test_placement_auto_without_a_profile_is_one_pipeline_through_all_workers():
+    _, plan = planned(["-w", "3", "--trainer", "python3", "sft.py", "--placement", "auto"])
+    assert plan.placement.depths == (3,)
+    assert "one pipeline through all 3 devices" in " ".join(plan.notes)
+
+
 def test_without_the_option_a_stock_program_is_started_as_typed():
     assert plan_of("python3 sft.py --timeout 3").command == ("python3", "sft.py", "--timeout", "3")
 
