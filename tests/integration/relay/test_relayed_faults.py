@@ -125,7 +125,7 @@ def test_threads_and_descriptors_stay_level_over_20_relaunches(tmp_path):
             services = job.services()
             threads.append(status_sum(services, "Threads"))
             descriptors.append(sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in services))
-            os.kill(job.workers("w1")[0], signal.SIGKILL)
+            os.kill(job.workers("w0")[0], signal.SIGKILL)  # a joined host would be left out
             job.launcher.wait_for(rf"(?s)relaunch {relaunch}: .*made step")
     # A leak of one per relaunch would add 15; a snapshot that is being copied adds a few.
     assert min(threads[-5:]) <= min(threads[:5]) + 4, threads
