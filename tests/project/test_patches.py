@@ -35,6 +35,7 @@ NO_PATCHES = {
     "models/memory_tracker.py": "atexit",
     "models/replay/blocks.py": "* __class__ _replay_source",
     "models/replay/released.py": "* _location _own_class _stage_device",
+    "placement.py": "cpu gpu rcpu rgpu",
     "split/modes.py": "*",
     "split/remote.py": "* _handle",
     "split/server.py": "next_id",
