@@ -409,6 +409,11 @@ ONE_DEVICE = Patch(
     "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes",
     "The program is one process with one device, which holds and runs only a part of the model.",
 )
+NO_REENTRY = Patch(
+    "torch",
+    "CheckpointFunction.apply",
+    "A reentrant checkpoint hides a layer's graph, so the model could not be cut after any layer that has one.",
+)
 OWN_GPU = Patch(
     "os",
     "os.putenv",

@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_map_only
+from torch.utils.checkpoint import CheckpointFunction, checkpoint, set_checkpoint_early_stop
 
 from pipeline.api.mapped_loading import moves
 from pipeline.core import patches
@@ -156,6 +157,8 @@ class Program:
 
     def _split(self, model: nn.Module, call: Call) -> None:
         self.model = model
+        reentrant = partial(_without_reentry, CheckpointFunction.apply)
+        self._patches.enter_context(patches.NO_REENTRY.applied(CheckpointFunction, apply=staticmethod(reentrant)))
         link = self._connect()
         link.device = moves.take_for_split(model)
         if link.stage != link.last:
@@ -231,6 +234,14 @@ class _Data:
             Remote.operations.assign(tensor, value)
         else:
             DATA.__set__(tensor, value)
+
+
+def _without_reentry(apply: Callable[..., Any], function: Callable[..., Any], keeps_rng: bool, *args: Any) -> Any:
+    """A reentrant checkpoint as one that is not, which gives the same gradients and can be cut after."""
+    if not any(isinstance(argument, Tensor) and argument.requires_grad for argument in args):
+        return apply(function, keeps_rng, *args)  # no gradient reaches its weights
+    with set_checkpoint_early_stop(False):
+        return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=keeps_rng)
 
 
 def _forward_on_one_device(parallel: nn.DataParallel[Any], /, *args: Any, **kwargs: Any) -> Any:

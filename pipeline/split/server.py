@@ -124,6 +124,7 @@ class Server:
     # --- start-up
 
     def _free_the_rest(self) -> None:
+        torch.clear_autocast_cache()  # it refers to the other models' weights
         self._attributes = Attributes(self._model)
         _free_all_but(named_tensors(self._model, self._attributes), self._attributes)
 
@@ -144,6 +145,7 @@ class Server:
         """Keep this stage's share; return the checksums of the tensors with these names that are in it."""
         division = self._division = Division(self._cut, counts, self._link.stage)
         del self._cut
+        torch.clear_autocast_cache()  # it refers to the weights
         tensors = named_tensors(self._model, self._attributes)
         self._named = [tensors.get(name) for name in names]
         self._positions = {id(tensor): position for position, tensor in enumerate(self._named) if tensor is not None}

@@ -173,6 +173,7 @@ def _divide(servers: Servers, division: Division, counts: Sequence[int], tensors
     """Give the serving stages this program's values where theirs differ, and make their own tensors remote."""
     listed = list(tensors.values())
     gc.collect()  # the trials' graphs and copies
+    torch.clear_autocast_cache()  # their casts, which the program's own autocast would keep and use
     aliases = _aliases(listed, division)
     for stage in servers.stages:
         checksums, _ = servers.ask(stage, "divide", counts, list(tensors))

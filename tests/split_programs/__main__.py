@@ -8,8 +8,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-import peft  # noqa: F401  (every forked process would import it)
-import torch._dynamo  # noqa: F401  (the first optimiser imports it)
+import peft.tuners.lora.bnb  # noqa: F401  (every forked process would import these)
+import torch._dynamo  # noqa: F401
 import transformers.models.llama.modeling_llama  # noqa: F401
 
 from tests.split_programs.habits import HABITS

@@ -96,6 +96,7 @@ def _fork(program, folder: Path, run: Callable, seed: int = 0) -> int:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         if program.gpu:
             Machine(gpus=1).install()
+            torch.cuda._initialized = True  # or a checkpoint would recompute with other dropout masks
         torch.manual_seed(seed)
         random.seed(seed)
         try:
