@@ -25,6 +25,7 @@ from pipeline.core.extra_arguments import COLUMNS, NO_ENCRYPTION, REQUIRE_ENCRYP
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
+from pipeline.core.version import VERSION
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def parser() -> Parser:
     )
     add = result.add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the command to run, with its own options")
+    add("--version", action="version", version=f"heturun {VERSION}", help="print heturun's version and exit")
     add(
         "-w",
         "--workers",
