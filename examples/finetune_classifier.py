@@ -8,7 +8,9 @@ import argparse
 import codecs
 import csv
 import io
+import os
 import random
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +34,11 @@ def main() -> None:
         samples = read_samples(read_text(args.csv, args.encoding), args.text_column, args.label_column)
     except (OSError, LookupError, ValueError) as error:
         parser.exit(2, f"--csv {args.csv}: {error}\n")
-    classes = sorted({label for _, label in samples})
+    class_sizes = Counter(label for _, label in samples)
+    classes = sorted(class_sizes)
+    if os.environ.get("RANK", "0") == "0":
+        listed = ", ".join(f"{label!r} ({class_sizes[label]})" for label in classes)
+        print(f"{len(classes)} classes, with their numbers of rows: {listed}", flush=True)
     class_ids = {label: number for number, label in enumerate(classes)}
 
     tokenizer = AutoTokenizer.from_pretrained(args.pretrained)
@@ -95,6 +101,7 @@ def read_samples(content: str, text_column: str, label_column: str) -> list[tupl
             raise ValueError(f"no column {column!r} in the header ({', '.join(header):.200}); name one with {flag}")
 
     samples = []
+    spellings: dict[str, str] = {}  # the first spelling of each class
     for number, cells in enumerate(rows, 2):
         if not any(cells):
             continue
@@ -104,10 +111,22 @@ def read_samples(content: str, text_column: str, label_column: str) -> list[tupl
         for column in (text_column, label_column):
             if not row.get(column.lower()):
                 raise ValueError(f"row {number} has no {column}; fill it in, or delete the row")
-        samples.append((row[text_column.lower()], row[label_column.lower()]))
+        label = row[label_column.lower()]
+        first = spellings.setdefault(plain_label(label), label)
+        if label != first:
+            raise ValueError(
+                f"row {number} has the label {label!r}, and an earlier row {first!r}; spell them alike, or give two "
+                "classes clearly different names"
+            )
+        samples.append((row[text_column.lower()], label))
     if len({label for _, label in samples}) < 2:
         raise ValueError(f"the column {label_column!r} has fewer than two classes; give rows of at least two")
     return samples
+
+
+def plain_label(label: str) -> str:
+    """Return a label without what varies in typing: capitals, repeated spaces and a final full stop or comma."""
+    return " ".join(label.casefold().rstrip(".,;").split())
 
 
 def read_table(content: str) -> list[list[str]]:

@@ -41,6 +41,9 @@ def test_a_file_reads_like_a_clean_one(tmp_path, name):
         (b"text,label\na,b\nc,", "row 3 has no label"),
         (b'text,label\n"a,b\nc,d', "row 2: unexpected end of data"),
         (b"text,label\na,b\nc,b", "fewer than two classes"),
+        (b"text,label\na,water\nb,gas\nc,Water", "row 4 has the label 'Water', and an earlier row 'water'"),
+        (b"text,label\na,water\nb,water.", "row 3 has the label 'water.'"),
+        (b"text,label\na,hot water\nb,hot  water", "row 3 has the label 'hot  water'"),
     ],
 )
 def test_a_file_that_would_be_misread_gets_one_line(tmp_path, monkeypatch, capsys, content, message):
@@ -53,3 +56,16 @@ def test_a_file_that_would_be_misread_gets_one_line(tmp_path, monkeypatch, capsy
     (line,) = capsys.readouterr().err.splitlines()
     assert ended.value.code == 2
     assert message in line
+
+
+def test_the_classes_are_printed_before_the_model_loads(tmp_path, monkeypatch, capsys):
+    def stop(name):
+        raise InterruptedError
+
+    path = tmp_path / "rows.csv"
+    path.write_text("text,label\na,C++\nb,C\nc,C#\nd,C")
+    monkeypatch.setattr(sys, "argv", ["finetune_classifier.py", "--csv", str(path)])
+    monkeypatch.setattr(example.AutoTokenizer, "from_pretrained", stop)
+    with pytest.raises(InterruptedError):
+        example.main()
+    assert capsys.readouterr().out == "3 classes, with their numbers of rows: 'C' (2), 'C#' (1), 'C++' (1)\n"
