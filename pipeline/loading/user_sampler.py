@@ -187,8 +187,8 @@ class SamplerOrder:
             ) from None
         if self._length not in (None, len(indices)):
             raise UserError(
-                f"{self._name} yields {len(indices)} indices in epoch {epoch}, not {self._length}; give every epoch "
-                "the same length"
+                f"{self._name} yields {len(indices)} indices in epoch {epoch + 1}, not {self._length}; give every "
+                "epoch the same length"
             )
         if len(outside := indices[(indices < 0) | (indices >= self._samples)]):
             raise UserError(
