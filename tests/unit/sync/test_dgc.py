@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Size, Tensor
 
+from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
@@ -108,6 +109,19 @@ def test_matches_the_reference_despite_optimizer_momentum(options: dict[str, Any
 def test_warm_up_sparsity_follows_the_paper() -> None:
     dropped = [100 * (1 - density_after(epoch, 0.001, warm_up=4)) for epoch in range(6)]
     assert dropped == pytest.approx([75, 93.75, 98.4375, 99.609375, 99.9, 99.9])
+
+
+def test_warmup_parts_are_the_fractions_sent_in_each_phase() -> None:
+    flags = "--sync dgc --compressor top-k:0.1 --compress-warmup 4 --compress-warmup-parts 0.8,0.4"
+    syncs = [make_synchroniser(parse_resnet(flags.split())) for _ in range(2)]
+    for sync in syncs:
+        sync.begin(torch.zeros(SIZE), (Part("weight", Size((40,)), 0),))
+    replicas = Replicas([torch.zeros(SIZE)] * 2)
+    sent = []
+    for step in range(1, 6):
+        replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(2)], step)
+        sent.append(int((syncs[0].state()[COLLECTED][:40] == 0).sum()))  # what is sent leaves the accumulator
+    assert sent == [32, 32, 16, 16, 4]
 
 
 def test_single_replica_equals_sgd_with_momentum() -> None:
