@@ -70,10 +70,6 @@ class GroupScheduler:
         """The number of groups of each size so far, without final averages."""
         return self._job.sizes
 
-    @property
-    def singletons(self) -> int:
-        return self._job.sizes[1]
-
     def handle(self, event: Event, now: float) -> list[Command]:
         """Return the groups that this event completes, and when to send the next `Tick`.
 

@@ -112,10 +112,6 @@ class OutgoingConnection:
             raise ConnectionAbortedError("the connection was closed")
 
     @property
-    def in_use(self) -> bool:
-        return self._wire is not None and self._using.locked()
-
-    @property
     def is_disconnected(self) -> bool:
         """Whether the peer has closed the connection; valid only if the peer never sends on it."""
         return self._wire is not None and frames.is_disconnected(self._wire.sock)

@@ -7,7 +7,7 @@ state[parameter]    momentum_buffer                  SGD with momentum; Muon's m
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -45,16 +45,6 @@ def reset(states: Iterable[tuple[Tensor, OptimizerDict]]) -> None:
             state[STEP].zero_()
         elif STEP in state:
             state[STEP] = 0
-
-
-def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
-    """Fill each empty state among the (parameter, state) pairs with zeros, under the keys of a non-empty one."""
-    other, example = next((pair for pair in states if pair[1]), (None, {}))
-    for parameter, state in states:
-        if other is not None and not state:
-            for key, value in example.items():
-                like = parameter.detach() if is_momentum(key, value, other) else value
-                state[key] = torch.zeros_like(like) if isinstance(like, Tensor) else 0
 
 
 def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:

@@ -324,5 +324,5 @@ def test_hidden_wait_avoids_singleton_groups_when_phases_drift() -> None:
                 wakes += [c.time for c in commands if isinstance(c, WakeAt)]
             heapq.heappush(events, (now + 0.005 * (1 + (draw(step) % 201 - 100) / 1000), pipeline))
         total = sum(size * times for size, times in scheduler.sizes.items())
-        alone[wait] = scheduler.singletons / total
+        alone[wait] = scheduler.sizes[1] / total
     assert alone["hidden"] < 0.01 < alone["reference"]

@@ -386,7 +386,7 @@ def test_a_loss_at_any_moment_of_connecting_and_sending_ends_the_average() -> No
 
 def wait_until_sending(p2p: TcpCommunicator) -> None:
     deadline = monotonic() + PATIENCE_S
-    while not any(link.in_use for link in p2p._links.values()):
+    while not any(link._wire is not None and link._using.locked() for link in p2p._links.values()):
         assert monotonic() < deadline
         threading.Event().wait(0.001)
 
