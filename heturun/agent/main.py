@@ -288,9 +288,11 @@ def advertised_address(address: str | None, interface: str | None, connected: st
     """
     if interface is not None:
         return interface_address(interface)
-    found = resolve(address) if address is not None else None
-    if found is not None and (address == LOOPBACK or not found.is_loopback):  # a host's own name may map to 127.0.1.1
-        return str(found)
+    resolved = resolve(address) if address is not None else None
+    if resolved is not None and (
+        address == LOOPBACK or not resolved.is_loopback
+    ):  # a host's own name may map to 127.0.1.1
+        return str(resolved)
     return connected
 
 
@@ -390,7 +392,7 @@ def main(argv: list[str] | None = None) -> int:
         return 1  # the launcher has exited or is stopping the job
     if own_start is not None:
         wanted = [process["rank"] for process in start["processes"]]
-        start = {**own_start, "processes": [each for each in own_start["processes"] if each["rank"] in wanted]}
+        start = {**own_start, "processes": [entry for entry in own_start["processes"] if entry["rank"] in wanted]}
     try:
         _run(agent, start, options, parent_pid)
     except ValueError as error:

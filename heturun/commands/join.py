@@ -138,8 +138,8 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
     if unknown and command:
         raise UserError(f"heturun join does not take {unknown[0]}; give it to the launcher, or in the command after --")
     if unknown or not command:
-        found = f"unexpected argument {unknown[0]}" if unknown else "nothing to run"
-        raise UserError(f"{found}; put the command after --, e.g. -- python3 train_resnet.py")
+        problem = f"unexpected argument {unknown[0]}" if unknown else "nothing to run"
+        raise UserError(f"{problem}; put the command after --, e.g. -- python3 train_resnet.py")
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)
@@ -151,10 +151,10 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     """Return what this host runs, with the variables that a launcher would set, and what it offers."""
     command = worker_command(options, [word for word in given if word != "--replan"])
     command, moved = without_layout_flags(with_early_import(command))
-    own = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}
+    moved_arguments = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}
     cluster = this_machine(workers=1, servers=0)
     own_bin = os.path.dirname(sys.executable)
-    env = common_environment(os.environ, cluster=cluster, given=own, timeout_s=None, own_bin=own_bin)
+    env = common_environment(os.environ, cluster=cluster, given=moved_arguments, timeout_s=None, own_bin=own_bin)
     if shutil.which(given[0], path=env["PATH"]) is None:
         raise UserError(f"cannot start {given[0]!r}: no such program; give it as you would to the launcher")
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)

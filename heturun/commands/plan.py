@@ -90,8 +90,8 @@ def planned_command(
     script = require_training_script(command, to="plan")
     at = script.position
     flags = script_flags(script, command)
-    given = ScriptOptions.parse(flags, {})
-    if keeps_sync and given.synchroniser == ALLREDUCE and not given.kvstore:
+    script_options = ScriptOptions.parse(flags, {})
+    if keeps_sync and script_options.synchroniser == ALLREDUCE and not script_options.kvstore:
         flags += ["--sync", ALLREDUCE]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     report, arguments = load(PLANNER)(

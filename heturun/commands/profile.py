@@ -42,8 +42,8 @@ def main(argv: Sequence[str]) -> int:
 
 def _default_workers(launcher: Sequence[str], command: Sequence[str]) -> list[str]:
     """Return the default -w option if neither -c nor -w is given: the layout's worker count, or one."""
-    given, _ = run.parser().parse_known_args([*launcher, "--"])
-    if given.config is not None or given.workers is not None:
+    launcher_options, _ = run.parser().parse_known_args([*launcher, "--"])
+    if launcher_options.config is not None or launcher_options.workers is not None:
         return []
     from heturun.launch.process_plan import layout_of
     from heturun.launch.script_options import ScriptOptions

@@ -27,9 +27,15 @@ def main(argv: Sequence[str]) -> int:
     missing = next((place for place in options.places if not place.exists()), None)
     if missing is not None:
         raise UserError(f"{missing}: no such file or directory; give the output of heturun compare or of a run")
-    found = {each: read_comparison(each) for place in options.places for each in find_comparisons(place) or [place]}
-    standalone = [place for place, comparison in found.items() if comparison is None]
-    comparisons = {str(place): comparison for place, comparison in found.items() if comparison is not None}
+    comparison_by_place = {
+        directory: read_comparison(directory)
+        for place in options.places
+        for directory in find_comparisons(place) or [place]
+    }
+    standalone = [place for place, comparison in comparison_by_place.items() if comparison is None]
+    comparisons = {
+        str(place): comparison for place, comparison in comparison_by_place.items() if comparison is not None
+    }
     if standalone:
         comparisons["Runs" if comparisons else ""] = load_standalone_runs(standalone)
     if len(comparisons) == 1:

@@ -43,6 +43,6 @@ def main(argv: Sequence[str]) -> int:
 
 def _numbers(text: str) -> tuple[float, ...]:
     try:
-        return tuple(float(each) for each in text.split(",") if text)
+        return tuple(float(word) for word in text.split(",") if text)
     except ValueError:
         raise UserError(f"--stepsizes {text}: expected numbers, as 0.5,0.2,0.1") from None

@@ -61,7 +61,9 @@ def findings(
     lost = [_not_reached(visit) for visit in reports if visit.facts is None]
     if not reached_hosts:
         return lost
-    reached = ", ".join(f"{each.host}{' (this machine)' if each.visit.here else ''}" for each in reached_hosts)
+    reached = ", ".join(
+        f"{reached_host.host}{' (this machine)' if reached_host.visit.here else ''}" for reached_host in reached_hosts
+    )
     return [
         *lost,
         Finding("hosts", f"reached {reached}"),
@@ -99,7 +101,7 @@ def _same(
     """Return a check that `value` is the same on all hosts."""
 
     def check(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
-        values = [(each.host, value(each.facts)) for each in reached_hosts]
+        values = [(reached.host, value(reached.facts)) for reached in reached_hosts]
         return [Finding(about, shared(values), remedy if len({value for _, value in values}) > 1 else "")]
 
     return check
@@ -111,8 +113,12 @@ def _each(
     """Return a per-host check, which gives one line per failing host, or one line for all if none fails."""
 
     def check(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
-        wrong = [Finding(about, f"{each.host}: {value(each)}", why) for each in reached_hosts if (why := remedy(each))]
-        return wrong or [Finding(about, shared([(each.host, value(each)) for each in reached_hosts]))]
+        wrong = [
+            Finding(about, f"{reached.host}: {value(reached)}", why)
+            for reached in reached_hosts
+            if (why := remedy(reached))
+        ]
+        return wrong or [Finding(about, shared([(reached.host, value(reached)) for reached in reached_hosts]))]
 
     return check
 
@@ -153,8 +159,8 @@ def _gpus(each: ReachedHost) -> str:
 
 def _gpus_remedy(each: ReachedHost) -> str:
     wanted = each.visit.node.gpus
-    found = len(each.facts.gpus)
-    if wanted is not None and found < wanted:
+    gpu_count = len(each.facts.gpus)
+    if wanted is not None and gpu_count < wanted:
         return f"the cluster file has `gpus: {wanted}`; correct it, or look at nvidia-smi and CUDA_VISIBLE_DEVICES"
     return ""
 
@@ -252,7 +258,7 @@ CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding
 
 
 def _directory(reached_hosts: Sequence[ReachedHost], directory: str) -> Finding:
-    lacking = [each.host for each in reached_hosts if not each.facts.directory]
+    lacking = [reached.host for reached in reached_hosts if not reached.facts.directory]
     if lacking:
         return Finding("directory", f"{', '.join(lacking)}: no {directory}", "create it there, or share the directory")
     return Finding("directory", f"{directory} is on all hosts" if len(reached_hosts) > 1 else directory)

@@ -149,13 +149,13 @@ def _networks() -> dict[str, list[str]]:
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     families = (socket.AF_INET, socket.AF_INET6)
-    found = {
+    all_addresses = {
         name: [entry.address for entry in entries if entry.family in families]
         for name, entries in psutil.net_if_addrs().items()
         if name in up
     }
-    kept = {
+    routable = {
         name: [address for address in addresses if not address.startswith(("127.", "::1", "fe80:"))]
-        for name, addresses in found.items()
+        for name, addresses in all_addresses.items()
     }
-    return {name: addresses for name, addresses in kept.items() if addresses}
+    return {name: addresses for name, addresses in routable.items() if addresses}

@@ -107,13 +107,13 @@ def _speed(sock: socket.socket) -> float:
 
 
 def _read(sock: socket.socket, count: int) -> bytes:
-    found = b""
-    while len(found) < count:
-        more = sock.recv(count - len(found))
+    received = b""
+    while len(received) < count:
+        more = sock.recv(count - len(received))
         if not more:
             raise ConnectionError("connection closed by the peer")
-        found += more
-    return found
+        received += more
+    return received
 
 
 def rounds(names: Sequence[str]) -> list[list[tuple[str, str]]]:
@@ -123,9 +123,9 @@ def rounds(names: Sequence[str]) -> list[list[tuple[str, str]]]:
     [[('b', 'c')], [('a', 'c')], [('a', 'b')]]
     """
     ring: list[str | None] = [*names, *([None] if len(names) % 2 else [])]
-    found = []
+    all_rounds = []
     for _ in range(len(ring) - 1):
         pairs = [(ring[i], ring[-1 - i]) for i in range(len(ring) // 2)]
-        found.append([(a, b) if names.index(a) < names.index(b) else (b, a) for a, b in pairs if a and b])
+        all_rounds.append([(a, b) if names.index(a) < names.index(b) else (b, a) for a, b in pairs if a and b])
         ring = [ring[0], ring[-1], *ring[1:-1]]
-    return found
+    return all_rounds

@@ -152,13 +152,13 @@ def examine(
         config = Path(folder) / "ssh_config"
         if remote:
             ssh.write_config(config, remote, identity=identity)
-        own = _own_address(here[0], config, remote)
+        own_address = _own_address(here[0], config, remote)
 
         def visit(node: Node) -> HostReport:
             is_local = node in here
             try:
                 probes[node.host] = Probe(_argv(None if is_local else config, node), token)
-                return _report(probes[node.host], node, own if is_local else None, directory, within_s)
+                return _report(probes[node.host], node, own_address if is_local else None, directory, within_s)
             except (ProbeError, OSError) as error:
                 return HostReport(node=node, here=is_local, trouble=str(error))
 
@@ -180,7 +180,7 @@ def check_nccl(
 
     Hosts whose driver or torch is known not to fit their GPUs are left out: another check reports them.
     """
-    infos = {each.node.host: each.facts for each in reports if each.facts is not None and each.facts.gpus}
+    infos = {report.node.host: report.facts for report in reports if report.facts is not None and report.facts.gpus}
     infos = {host: info for host, info in infos.items() if info.torch is not None and not info.wheel_problem()}
 
     def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> str:
@@ -287,7 +287,9 @@ def _measure_links(
     reports: Sequence[HostReport], probes: Mapping[str, Probe], parallel_map: Callable[..., Any]
 ) -> list[LinkResult]:
     """Measure every link in both directions."""
-    known = {each.node.host: each for each in reports if each.facts is not None and each.facts.address is not None}
+    known = {
+        report.node.host: report for report in reports if report.facts is not None and report.facts.address is not None
+    }
 
     def measure(source: str, to: str) -> LinkResult:
         """Have `to` connect to `source`, which also tests the firewall of `source`."""

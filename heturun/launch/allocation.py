@@ -180,7 +180,7 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
 def gpus_needed(layout: Placement, host: str) -> int:
     """Return how many GPUs `host` must have for the indices that the layout uses there."""
     devices = [worker.device for worker in layout.workers()]
-    return max((each.index + 1 for each in devices if (each.host, each.kind) == (host, "gpu")), default=0)
+    return max((device.index + 1 for device in devices if (device.host, device.kind) == (host, "gpu")), default=0)
 
 
 def with_room_for(layout: Placement, cluster: Cluster) -> Cluster:

@@ -57,7 +57,7 @@ def parse_gpus(value: object, key: str) -> tuple[GpuSpec, ...]:
         UserError: it is neither.
     """
     if isinstance(value, list) and len(value) <= MAX_GPUS:
-        return tuple(_gpu(each, f"{key}[{number}]") for number, each in enumerate(value))
+        return tuple(_gpu(entry, f"{key}[{number}]") for number, entry in enumerate(value))
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_GPUS:
         raise UserError(
             f"{key}: expected a whole number from 0 to {MAX_GPUS}, or a list of GPUs, found {quoted(value)}; correct it"
@@ -69,9 +69,9 @@ def _gpu(value: object, key: str) -> GpuSpec:
     if not isinstance(value, dict) or not all(name in GpuSpec._fields for name in value):
         raise UserError(f"{key}: expected {', '.join(GpuSpec._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
     for name in ("memory_gb", "speed"):
-        given = value.get(name, 1)
-        if isinstance(given, bool) or not isinstance(given, int | float) or not 0 < given < float("inf"):
-            raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(given)}; write e.g. {EXAMPLE}")
+        number = value.get(name, 1)
+        if isinstance(number, bool) or not isinstance(number, int | float) or not 0 < number < float("inf"):
+            raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(number)}; write e.g. {EXAMPLE}")
     return GpuSpec(**{**value, "name": str(value.get("name", ""))})
 
 
@@ -184,10 +184,12 @@ def _node(entry: object, where: str) -> Node:
     _check_keys(entry, tuple(_CHECKS), f"{where}: key")
     if "host" not in entry:
         raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
-    found = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
-    if "tunnel" in found and found.setdefault("interface", found["tunnel"]) != found["tunnel"]:
-        raise UserError(f"{where}.interface: {found['interface']} is not the tunnel {found['tunnel']}; leave it out")
-    return Node(**{"cards" if key == "gpus" else key: value for key, value in found.items()})
+    checked = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
+    if "tunnel" in checked and checked.setdefault("interface", checked["tunnel"]) != checked["tunnel"]:
+        raise UserError(
+            f"{where}.interface: {checked['interface']} is not the tunnel {checked['tunnel']}; leave it out"
+        )
+    return Node(**{"cards" if key == "gpus" else key: value for key, value in checked.items()})
 
 
 def _check_hosts(cluster: Cluster) -> None:

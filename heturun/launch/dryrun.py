@@ -95,7 +95,7 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
         index = shape_gpu_index(option, local_rank, workers=workers, gpus=workers if gpus is None else gpus)
         return f"cpu{local_rank}" if index is None else f"gpu{index}"
 
-    return replace(plan, processes=tuple(replace(each, device=label(each)) for each in plan.processes))
+    return replace(plan, processes=tuple(replace(planned, device=label(planned)) for planned in plan.processes))
 
 
 def _local_gpus(plan: ProcessPlan, option: str) -> int:

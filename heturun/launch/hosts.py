@@ -24,8 +24,8 @@ def is_here(host: str, address: str | None = None) -> bool:
     """Return whether a cluster host is this machine, judged by `address` if given, else by its name."""
     if address is None and host in local_names():
         return True
-    found = resolve(address or host)
-    return found is not None and (found.is_loopback or can_bind(found))
+    resolved = resolve(address or host)
+    return resolved is not None and (resolved.is_loopback or can_bind(resolved))
 
 
 def is_local_without_dns(host: str, address: str | None = None) -> bool:
@@ -78,6 +78,6 @@ def common_subnet(own: str, others: Iterable[str]) -> str | None:
         for entry in addresses:
             if entry.address.partition("%")[0] == own and entry.netmask and ":" not in own:
                 network = ipaddress.ip_network(f"{own}/{entry.netmask}", strict=False)
-                found = [resolve(other) for other in others]
-                return str(network) if all(address is not None and address in network for address in found) else None
+                resolved = [resolve(other) for other in others]
+                return str(network) if all(address is not None and address in network for address in resolved) else None
     return None

@@ -123,7 +123,7 @@ class Pod:
                     continue
                 self._peers.pop(event.channel, None)
                 if event.kind == "hello" and event.number in others:  # it may replace a pod whose loss is unnoticed
-                    self._peers = {each: pod for each, pod in self._peers.items() if pod != event.number}
+                    self._peers = {peer: pod for peer, pod in self._peers.items() if pod != event.number}
                     self._peers[event.channel] = event.number
         finally:
             pending.close()  # replacements of lost pods must wait for the replacement of this one

@@ -115,7 +115,7 @@ class ProcessPlan:
     def who(self, rank: int) -> Process | Helper:
         """Return the worker or helper with this rank."""
         candidates: list[Process | Helper] = [*self.processes, *self.helpers]
-        return next(each for each in candidates if each.rank == rank)
+        return next(candidate for candidate in candidates if candidate.rank == rank)
 
     def node(self, host: str) -> Node:
         """Return the cluster's entry for `host`, or a default one: the launching host need not be in the cluster."""
@@ -180,7 +180,7 @@ def plan_job(
     else:
         limits = cluster.limits
         if options.device == "cpu":  # the layout's GPUs need not exist
-            limits = {host: each._replace(gpus=None) for host, each in limits.items()}
+            limits = {host: host_limits._replace(gpus=None) for host, host_limits in limits.items()}
         check(placement, limits)
         processes = _with_layout(cluster, placement)
         notes += _idle_note(cluster, placement, processes)
@@ -406,7 +406,7 @@ def _without_layout(cluster: Cluster) -> tuple[Process, ...]:
 def _process(
     node: Node, *, rank: int, stage: int, pipeline: int, local_rank: int, device: str, env: Mapping[str, str]
 ) -> Process:
-    own = {
+    rank_variables = {
         "RANK": str(rank),
         "LOCAL_RANK": str(local_rank),
         "HETURUN_HOST": node.host,
@@ -422,7 +422,7 @@ def _process(
         host=node.host,
         device=device,
         local_rank=local_rank,
-        env={**own, **interface, **env},
+        env={**rank_variables, **interface, **env},
     )
 
 

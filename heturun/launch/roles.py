@@ -85,8 +85,8 @@ class Helper:
     @property
     def env(self) -> dict[str, str]:
         """The environment variables specific to this helper."""
-        own = {"RANK": str(self.rank), "WORLD_SIZE": str(self.workers)}
-        return {**own, "HETURUN_HOST": self.host, "HETURUN_HELPER": self.name}
+        rank_variables = {"RANK": str(self.rank), "WORLD_SIZE": str(self.workers)}
+        return {**rank_variables, "HETURUN_HOST": self.host, "HETURUN_HELPER": self.name}
 
     @property
     def where(self) -> str:
@@ -107,10 +107,10 @@ def helpers_of(cluster: Cluster, here: str, *, workers: int, served: bool = Fals
 
     `served`: the job's synchroniser uses parameter servers.
     """
-    found: list[Helper] = []
+    helpers: list[Helper] = []
     for name, role in ROLES.items():
         hosts = role.places(cluster, here) if served or not role.keeps_weights else ()
         for number, host in enumerate(hosts):
             helper_name = name if len(hosts) == 1 else f"{name}{number}"
-            found.append(Helper(name=helper_name, role=role, rank=workers + len(found), host=host, workers=workers))
-    return tuple(found)
+            helpers.append(Helper(name=helper_name, role=role, rank=workers + len(helpers), host=host, workers=workers))
+    return tuple(helpers)

@@ -158,8 +158,8 @@ def without_layout_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
     script = find_training_script(command, Path())
     if script is None or not script.uses_trainer:
         return list(command), []
-    taken, kept = load(SPLIT_FLAGS)(command[script.position + 1 :], script.own_flags())
-    return [*command[: script.position + 1], *kept], taken
+    taken, remaining = load(SPLIT_FLAGS)(command[script.position + 1 :], script.own_flags())
+    return [*command[: script.position + 1], *remaining], taken
 
 
 def with_added_flags(launcher: Sequence[str], command: Sequence[str], flags: Sequence[str]) -> list[str]:
@@ -171,11 +171,11 @@ def with_added_flags(launcher: Sequence[str], command: Sequence[str], flags: Seq
 
 def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
     """Return all flags of a script that is read but not run: its literal keyword arguments come first."""
-    given = command[script.position + 1 :]
+    script_arguments = command[script.position + 1 :]
     if FIT not in script.tasks:
-        return list(given)
+        return list(script_arguments)
     if script.uses_trainer:
-        values = flag_values(given)
+        values = flag_values(script_arguments)
         sizes = []
         for name, flag in TRAINER_BATCH.items():
             value = values.get(f"--{name}") or values.get(option(name))
@@ -183,7 +183,7 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
                 sizes += [flag, value]
         return [*sizes, *arguments_in(os.environ, USER_ARGS), *without_layout_flags(command)[1]]
     call = script.api_call()
-    flags = [*arguments_in(os.environ, USER_ARGS), *(given if call.reads_command_line else ())]
+    flags = [*arguments_in(os.environ, USER_ARGS), *(script_arguments if call.reads_command_line else ())]
     named = {word.partition("=")[0] for word in flags}
     for name in call.unknown:
         if name in SHAPES_THE_RUN and option(name) not in named:

@@ -494,15 +494,15 @@ class Relauncher:
     # --- reports
 
     def _summary(self) -> list[str]:
-        kept = [] if self._keeper.newest is None else self._members.how_to_continue()
+        advice = [] if self._keeper.newest is None else self._members.how_to_continue()
         times = self._attempt.relaunches
         if not times:
-            return kept
+            return advice
         reasons = self._reasons[-LISTED:]
         if times > len(reasons):
             reasons.insert(0, "...")
         how_often = "once" if times == 1 else f"{times} times"
-        return [f"heturun: the job was relaunched {how_often}: {'; '.join(reasons)}", *kept]
+        return [f"heturun: the job was relaunched {how_often}: {'; '.join(reasons)}", *advice]
 
     def _view(self, seconds: float) -> JobView:
         """Return what `heturun top` shows. Thread-safe."""
@@ -539,8 +539,12 @@ class Relauncher:
 def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int:
     """Run the job of `plan` with --replan and the other `options` of the launcher; return its exit status."""
     faults = fault_policy(options.min_replicas, 0, options.timeout)  # a relaunch takes the place of a restart
-    given = {"wait_s": options.wait_for_hosts, "patience_s": options.replan_after, "max_restarts": options.max_restarts}
-    rules = ReplanRules()._replace(**{name: value for name, value in given.items() if value is not None})
+    overrides = {
+        "wait_s": options.wait_for_hosts,
+        "patience_s": options.replan_after,
+        "max_restarts": options.max_restarts,
+    }
+    rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
     console = Console((), options.log_dir)
     members = Members(
         plan,

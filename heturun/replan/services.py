@@ -98,7 +98,7 @@ class ServiceStarter:
                 root=root,
                 run=run,
             )
-            given = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}
+            request = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}
             with self._changed:
                 if self._closed:
                     return "the job has ended"
@@ -111,7 +111,7 @@ class ServiceStarter:
                     start_new_session=True,
                 )
                 self._running.append(process)
-            output, _ = process.communicate(f"{json.dumps({**given, 'key': self._key.hex()})}\n".encode())
+            output, _ = process.communicate(f"{json.dumps({**request, 'key': self._key.hex()})}\n".encode())
             self._running.remove(process)
         last = output.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
         remedy = None if ";" in last else hint_for(last, node)

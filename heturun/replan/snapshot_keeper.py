@@ -86,7 +86,7 @@ class SnapshotKeeper:
         """Delete what is obsolete, and make the next snapshot safe."""
         inventories = self._inventories()
         for snapshot in plan.obsolete(inventories) - self._not_yet_passed(inventories):
-            self._ask_all([host for host, held in inventories.items() if snapshot in held], DELETE, snapshot)
+            self._ask_all([host for host, inventory in inventories.items() if snapshot in inventory], DELETE, snapshot)
         self._copy(inventories, plan.COPIES)
         self._complete_resumed(inventories)
 
@@ -102,7 +102,10 @@ class SnapshotKeeper:
         if resumable is None:
             return set()
         inherited = [
-            snapshot for held in inventories.values() for snapshot in held if snapshot.attempt < self._adopted_at
+            snapshot
+            for inventory in inventories.values()
+            for snapshot in inventory
+            if snapshot.attempt < self._adopted_at
         ]
         return {resumable, max([resumable, *inherited], key=lambda snapshot: snapshot.step)}
 
@@ -124,9 +127,11 @@ class SnapshotKeeper:
         snapshot = self._resumed
         if snapshot is None or snapshot != self.newest:
             return
-        held = {Copy(snapshot, part, host) for host in inventories for part in inventories[host].get(snapshot, ())}
-        _in_parallel(partial(self._make, inventories), list(held - self._completed))
-        self._completed |= held
+        existing_copies = {
+            Copy(snapshot, part, host) for host in inventories for part in inventories[host].get(snapshot, ())
+        }
+        _in_parallel(partial(self._make, inventories), list(existing_copies - self._completed))
+        self._completed |= existing_copies
 
     def lacking_frozen(self, first_host: str) -> dict[str, float]:
         """Return the share of the job's frozen weights that each host is known neither to store nor to build.
@@ -163,7 +168,7 @@ class SnapshotKeeper:
             newest = self._to_resume(inventories)
         if newest is None and not has_checkpoint and self._may_return():
             return False
-        known = {snapshot for held in inventories.values() for snapshot in held}
+        known = {snapshot for inventory in inventories.values() for snapshot in inventory}
         lost = max(known, default=None)
         if lost is not None and lost not in plan.complete(inventories):
             instead = "no other is complete" if newest is None else f"using that of step {newest.step}"

@@ -29,13 +29,13 @@ class JobEndpoint(NamedTuple):
 
 def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
     """Return the endpoints in this user's job directories, sorted by pid. Killed jobs may be among them."""
-    found = {}
+    jobs_by_pid = {}
     for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
         for directory in Path(place).glob("heturun-*"):
             job = _read(directory)
             if job is not None:
-                found[job.pid] = job
-    return [found[pid] for pid in sorted(found)]
+                jobs_by_pid[job.pid] = job
+    return [jobs_by_pid[pid] for pid in sorted(jobs_by_pid)]
 
 
 def _read(directory: Path) -> JobEndpoint | None:

@@ -111,8 +111,10 @@ def select_rows(view: JobView, max_rows: int | None = None) -> tuple[list[TableR
 
 
 def _stages(pipeline: PipelineView, workers: Iterable[WorkerView]) -> list[TableRow]:
-    own = [worker for worker in workers if worker.pipeline == pipeline.number]
-    return [TableRow(pipeline, str(worker.stage), worker, first=not place) for place, worker in enumerate(own)]
+    pipeline_workers = [worker for worker in workers if worker.pipeline == pipeline.number]
+    return [
+        TableRow(pipeline, str(worker.stage), worker, first=not place) for place, worker in enumerate(pipeline_workers)
+    ]
 
 
 def _as_one(rows: Sequence[TableRow]) -> TableRow:

@@ -14,5 +14,5 @@ def resolve(host: str) -> Address | None:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (socket.gaierror, UnicodeError):
         return None
-    found = [ipaddress.ip_address(str(entry[4][0]).partition("%")[0]) for entry in entries]
-    return next((address for address in found if not address.is_loopback), found[0] if found else None)
+    addresses = [ipaddress.ip_address(str(entry[4][0]).partition("%")[0]) for entry in entries]
+    return next((address for address in addresses if not address.is_loopback), addresses[0] if addresses else None)

@@ -20,11 +20,11 @@ def share(cores: int, quota: float, workers: int) -> int:
 
 def threads_per_worker(workers: int) -> int:
     """Return the number of threads for each of `workers` processes on this host."""
-    own = len(available_cores())
+    own_cores = len(available_cores())
     # srun may bind each task to cores of its own; the job then has more on this host than this process sees
-    tasks = max(1, slurm_env.local_step_tasks(os.environ)) if own != os.cpu_count() else 1
-    cores = min(own * tasks, slurm_env.allocated_cpus(os.environ) or own * tasks)
-    return min(own, share(cores, cgroup_cpu_quota(), workers))
+    tasks = max(1, slurm_env.local_step_tasks(os.environ)) if own_cores != os.cpu_count() else 1
+    cores = min(own_cores * tasks, slurm_env.allocated_cpus(os.environ) or own_cores * tasks)
+    return min(own_cores, share(cores, cgroup_cpu_quota(), workers))
 
 
 def available_cores() -> tuple[int, ...]:

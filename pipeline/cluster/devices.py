@@ -151,7 +151,7 @@ def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
         reason = f"only {gpus} GPU(s); --device cuda shares them" if gpus else "no GPU"
         return _reported(me, info=f"{on_cpus}, which has {reason}")
     used = min(gpus, workers)
-    names = ", ".join(dict.fromkeys(torch.cuda.get_device_name(each) for each in range(used)))
+    names = ", ".join(dict.fromkeys(torch.cuda.get_device_name(gpu_index) for gpu_index in range(used)))
     sharing = "; they share GPUs, so tensors travel through host memory, not NCCL" if workers > gpus else ""
     line = f"--device {option}: {workers} worker(s) on {used} GPU(s) of {me.host} ({names}){sharing}"
     return DeviceChoice(torch.device("cuda", index), shared=workers > gpus, info=line if me.local_rank == 0 else "")
@@ -165,7 +165,7 @@ def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -
     if problem and option != "auto":
         raise UserError(_unusable(me, problem))
     if problem or not gpus:
-        first = next(each.rank for each in workers if (each.device.host, each.device.kind) == (device.host, "gpu"))
+        first = next(peer.rank for peer in workers if (peer.device.host, peer.device.kind) == (device.host, "gpu"))
         reason = f"the GPUs of {me.host} cannot be used" if problem else f"no CUDA on {me.host}"
         warning = f"warning: {reason}: workers that layout {placement.name} puts on its GPUs run on CPUs"
         reports = me.rank == first or bool(problem and gpus)  # where torch starts, only some GPUs may lack kernels

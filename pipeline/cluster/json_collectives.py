@@ -56,9 +56,9 @@ def gather_values_at(
     if payloads.errors:
         return payloads.gathered(group)
     root = dist.get_global_rank(group, receiver)
-    found = payloads.empty() if dist.get_rank(group) == receiver else None
-    dist.gather(payloads.mine, found, dst=root, group=group)
-    return None if found is None else payloads.decoded(found)
+    buffers = payloads.empty() if dist.get_rank(group) == receiver else None
+    dist.gather(payloads.mine, buffers, dst=root, group=group)
+    return None if buffers is None else payloads.decoded(buffers)
 
 
 def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int, device: torch.device = _CPU) -> Any:
@@ -92,9 +92,9 @@ class _Payloads:
         return [torch.empty(self._longest, dtype=torch.uint8, device=self._device) for _ in self._lengths]
 
     def gathered(self, group: dist.ProcessGroup) -> list[Any]:
-        found = self.empty()
-        dist.all_gather(found, self.mine, group=group)
-        return self.decoded(found)
+        buffers = self.empty()
+        dist.all_gather(buffers, self.mine, group=group)
+        return self.decoded(buffers)
 
     def decoded(self, found: Sequence[Tensor]) -> list[Any]:
         pairs = zip(found, self._lengths, strict=True)

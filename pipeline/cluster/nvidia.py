@@ -75,11 +75,11 @@ def query_gpus(environ: Mapping[str, str]) -> list[GpuInfo]:
     fields = "uuid,name,memory.free,memory.total,driver_version"
     rows = _nvidia_smi(f"{fields},compute_cap") or [[*row, ""] for row in _nvidia_smi(fields)]
     visible = visible_devices(environ)
-    found = []
+    gpus = []
     for index, (uuid, name, free, total, driver, capability) in enumerate(row for row in rows if len(row) == 6):
         if visible is None or any(entry == str(index) or uuid.startswith(entry) for entry in visible):
-            found.append(GpuInfo(name, f"{free} of {total} free", driver, parse_version(capability)))
-    return found
+            gpus.append(GpuInfo(name, f"{free} of {total} free", driver, parse_version(capability)))
+    return gpus
 
 
 def _nvidia_smi(fields: str) -> list[list[str]]:

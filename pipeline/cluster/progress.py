@@ -173,8 +173,8 @@ def naming_stalled_phases() -> Iterator[None]:
             if phase:
                 ranks.setdefault(shorten(phase), []).append(str(rank))
         stalled = "".join(
-            f"; rank{'s' * (len(each) > 1)} {', '.join(each)} stopped making progress while {phase}"
-            for phase, each in ranks.items()
+            f"; rank{'s' * (len(stalled_ranks) > 1)} {', '.join(stalled_ranks)} stopped making progress while {phase}"
+            for phase, stalled_ranks in ranks.items()
         )
         if stalled not in str(error):
             error.args = (f"{error}{stalled}",)

@@ -83,9 +83,9 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
     tasks = slurm_env.step_tasks(environment)
     own_gpu = slurm_env.has_own_gpu(environment)
     if under_mpi(environment) and not _open_mpi_under_pmi2(environment):
-        found = _from_mpi(environment, hostname)
-        if found.size > 1 or tasks <= 1:
-            return replace(found, own_gpu=own_gpu and found.size == tasks)
+        identity = _from_mpi(environment, hostname)
+        if identity.size > 1 or tasks <= 1:
+            return replace(identity, own_gpu=own_gpu and identity.size == tasks)
     if tasks > 1:
         return replace(_from_slurm(environment, hostname, tasks), own_gpu=own_gpu)
     return RankInfo(launcher="nobody", rank=0, size=1, local_rank=0, local_size=1, host=hostname)
@@ -223,5 +223,5 @@ def _number(environment: Mapping[str, str], name: str, *, default: int | None = 
     try:
         return int(text or "")
     except ValueError:
-        given = "is not set" if text is None else f"is {text!r}"
-        raise UserError(f"{name} {given}; expected a whole number from the launcher") from None
+        problem = "is not set" if text is None else f"is {text!r}"
+        raise UserError(f"{name} {problem}; expected a whole number from the launcher") from None

@@ -88,7 +88,7 @@ def networks() -> Networks:
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    found: dict[str, list[str]] = {name: [] for name in psutil.net_if_addrs() if name in up}
+    addresses_by_interface: dict[str, list[str]] = {name: [] for name in psutil.net_if_addrs() if name in up}
     for name, entries in psutil.net_if_addrs().items():
         if name not in up:
             continue
@@ -96,8 +96,8 @@ def networks() -> Networks:
             if entry.family in (socket.AF_INET, socket.AF_INET6):
                 address = ipaddress.ip_address(entry.address.partition("%")[0])
                 if not address.is_link_local:
-                    found[name].append(f"{address}/{_prefix(entry.netmask, address.max_prefixlen)}")
-    return Networks({name: tuple(entries) for name, entries in found.items() if entries})
+                    addresses_by_interface[name].append(f"{address}/{_prefix(entry.netmask, address.max_prefixlen)}")
+    return Networks({name: tuple(entries) for name, entries in addresses_by_interface.items() if entries})
 
 
 def _prefix(netmask: str | None, longest: int) -> int:
@@ -117,10 +117,10 @@ def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: 
     Raises:
         UserError: HETURUN_INTERFACE does not exist, HETURUN_ADDRESS does not resolve, or there is no network.
     """
-    given = environment.get("HETURUN_ADDRESS")
+    requested = environment.get("HETURUN_ADDRESS")
     interface = environment.get("HETURUN_INTERFACE")
-    if given:
-        return _resolve(given, here)
+    if requested:
+        return _resolve(requested, here)
     if interface:
         return _address_of_interface(interface, here)
     if one_host:
@@ -141,10 +141,10 @@ def _resolve(given: str, here: Networks) -> str:
     except ValueError:
         pass  # a host name
     try:
-        found = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
+        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
     except OSError as error:
         raise UserError(f"address {given}: {error}; give an IP address such as 10.0.0.1 in the cluster file") from error
-    outside = [address for address in found if not ipaddress.ip_address(address).is_loopback]
+    outside = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
     return next(iter(outside), None) or next(map(_bare, here.reachable()), _LOCAL_ADDRESS)
 
 
@@ -160,10 +160,10 @@ def _route(towards: str) -> str | None:
         family, kind, protocol, _, place = socket.getaddrinfo(towards, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:
             probe.connect(place)  # connecting a UDP socket sends nothing
-            found = str(probe.getsockname()[0])
+            source_address = str(probe.getsockname()[0])
     except OSError:
         return None
-    return None if ipaddress.ip_address(found.partition("%")[0]).is_loopback else found
+    return None if ipaddress.ip_address(source_address.partition("%")[0]).is_loopback else source_address
 
 
 def _bare(entry: str) -> str:
@@ -341,14 +341,14 @@ def listening_address(agreed: str, address: str, here: Networks, *, one_host: bo
         agreed: MASTER_ADDR. It may resolve locally to the loopback (Debian's 127.0.1.1), or belong to a proxy.
         address: this process's advertised address, the fallback in those cases.
     """
-    found: list[str] = []
+    resolved: list[str] = []
     with suppress(OSError):  # it may still resolve on the other hosts
-        found = [str(entry[4][0]) for entry in socket.getaddrinfo(agreed, None, type=socket.SOCK_STREAM)]
-    loopback = {each: ipaddress.ip_address(each.partition("%")[0]).is_loopback for each in found}
-    mine = [each for each in found if loopback[each] or here.owner(each) is not None]
-    for each in mine:
-        if loopback[each] == one_host:
-            return each
+        resolved = [str(entry[4][0]) for entry in socket.getaddrinfo(agreed, None, type=socket.SOCK_STREAM)]
+    loopback = {candidate: ipaddress.ip_address(candidate.partition("%")[0]).is_loopback for candidate in resolved}
+    mine = [candidate for candidate in resolved if loopback[candidate] or here.owner(candidate) is not None]
+    for candidate in mine:
+        if loopback[candidate] == one_host:
+            return candidate
     return mine[0] if one_host and mine else address
 
 
@@ -506,14 +506,14 @@ def without_stderr_lines(fragment: bytes) -> Iterator[None]:
         yield
         return
     try:
-        with tempfile.TemporaryFile() as held, open(os.dup(_STDERR), "wb", buffering=0) as original:
-            os.dup2(held.fileno(), _STDERR)
+        with tempfile.TemporaryFile() as captured, open(os.dup(_STDERR), "wb", buffering=0) as original:
+            os.dup2(captured.fileno(), _STDERR)
             try:
                 yield
             finally:
                 os.dup2(original.fileno(), _STDERR)
-                held.seek(0)
+                captured.seek(0)
                 with suppress(OSError):  # nobody reads standard error any more
-                    original.write(b"".join(line for line in held if fragment not in line))
+                    original.write(b"".join(line for line in captured if fragment not in line))
     finally:
         _redirected.release()

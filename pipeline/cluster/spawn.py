@@ -24,10 +24,10 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     """
     here = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
-    kept = {name: value for name, value in os.environ.items() if name != "HETURUN_CONTROL"}
+    inherited = {name: value for name, value in os.environ.items() if name != "HETURUN_CONTROL"}
     process = subprocess.Popen(
         [sys.executable, "-m", module, "--address", address, "--until-eof"],
-        env={**kept, **helper_environment(), "HETURUN_KEY": key.hex(), "PYTHONPATH": path},
+        env={**inherited, **helper_environment(), "HETURUN_KEY": key.hex(), "PYTHONPATH": path},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )

@@ -43,9 +43,9 @@ class StageLink:
         options = AllgatherOptions()
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
-        found = torch.empty(self.size, len(numbers), dtype=torch.int64, device="cpu")
-        self._wait(self._groups[0].allgather([list(found)], [found.new_tensor(numbers)], options))
-        return found.tolist()
+        rows = torch.empty(self.size, len(numbers), dtype=torch.int64, device="cpu")
+        self._wait(self._groups[0].allgather([list(rows)], [rows.new_tensor(numbers)], options))
+        return rows.tolist()
 
     def broadcast(self, data: Tensor | int, source: int) -> Tensor:
         """Return the flat uint8 tensor of worker `source`; the others give its length."""

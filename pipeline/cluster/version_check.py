@@ -21,13 +21,13 @@ DIGITS = 12
 def version_string(root: Path | None = None) -> str:
     """Return the version and source hash, e.g. "0.2.0 (sources 3fa29c1b77aa)". `root` contains the packages."""
     root = Path(__file__).resolve().parents[2] if root is None else root
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
         if path.is_relative_to(root / TEMPLATES):  # only a wheel has these, and it must match its checkout
             continue
         data = path.read_bytes().replace(b"\r\n", b"\n")  # as Git on Windows checks it out
-        found.update(f"{path.relative_to(root).as_posix()} {len(data)}\n".encode() + data)
-    return f"{VERSION} (sources {found.hexdigest()[:DIGITS]})"
+        digest.update(f"{path.relative_to(root).as_posix()} {len(data)}\n".encode() + data)
+    return f"{VERSION} (sources {digest.hexdigest()[:DIGITS]})"
 
 
 def version_info() -> ControlMessage:

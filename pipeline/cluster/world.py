@@ -259,7 +259,7 @@ class World:
     @property
     def places(self) -> list[Place]:
         """Every worker of the job, by rank."""
-        return [Place(each.pipeline, each.stage, self._hosts[each.rank]) for each in self._workers]
+        return [Place(worker.pipeline, worker.stage, self._hosts[worker.rank]) for worker in self._workers]
 
     @property
     def row(self) -> list[Place]:
@@ -457,8 +457,8 @@ class World:
 
     def pipeline_group(self) -> dist.ProcessGroup | None:
         """Return the process group of this pipeline's stages, after `connect`; None for one stage or for threads."""
-        found: dist.ProcessGroup | None = self._pipeline_group
-        return found
+        group: dist.ProcessGroup | None = self._pipeline_group
+        return group
 
     @property
     def rows_of_ranks(self) -> dict[int, list[int]]:
@@ -523,8 +523,8 @@ class World:
 
     @staticmethod
     def _visit(store: Any, key: str) -> int:
-        found = read_value(store, key) if store.check([key]) else 0
-        return found if isinstance(found, int) else 0
+        stored = read_value(store, key) if store.check([key]) else 0
+        return stored if isinstance(stored, int) else 0
 
     # --- the rest
 

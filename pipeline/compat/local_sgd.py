@@ -268,9 +268,9 @@ class LocalSGD(torch.optim.Optimizer):
             self._group.copy_from_leader(tensors, what)
         else:
             (self._node_group if sync_kind == "host" else self._group).average(tensors, what)
-        for own, copy in momenta:
-            if own is not None:
-                own.copy_(copy)
+        for momentum, copy in momenta:
+            if momentum is not None:
+                momentum.copy_(copy)
         if self._outer and sync_kind != "host":
             if self.step_counter > self.initial_steps:
                 self._step_outer(self._outer)
@@ -294,14 +294,14 @@ class LocalSGD(torch.optim.Optimizer):
             here = {
                 name for p in self._shared() for name, value in state.get(p, {}).items() if is_momentum(name, value, p)
             }
-            found = self._group.gather(sorted(here), self._device())
-            self._momentum_names = tuple(sorted({name for names in found for name in names}))
+            names_by_rank = self._group.gather(sorted(here), self._device())
+            self._momentum_names = tuple(sorted({name for names in names_by_rank for name in names}))
         pairs = []
         for parameter, name in product(self._shared(), self._momentum_names):
-            own = state.get(parameter, {}).get(name)
-            own = own if is_momentum(name, own, parameter) else None
-            copy = torch.zeros_like(parameter) if own is None else own.clone()
-            pairs.append((own, copy.to(torch.promote_types(parameter.dtype, torch.float32))))
+            momentum = state.get(parameter, {}).get(name)
+            momentum = momentum if is_momentum(name, momentum, parameter) else None
+            copy = torch.zeros_like(parameter) if momentum is None else momentum.clone()
+            pairs.append((momentum, copy.to(torch.promote_types(parameter.dtype, torch.float32))))
         return pairs
 
     def _shared(self) -> list[Tensor]:

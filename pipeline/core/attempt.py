@@ -70,7 +70,9 @@ class Attempt:
             _expect(isinstance(getattr(self, name), bool), name, getattr(self, name), "true or false")
         is_time = type(self.trained_s) in (int, float) and 0 <= self.trained_s <= MAX_TIMEOUT_S
         _expect(is_time, "trained_s", self.trained_s, "seconds")
-        lengths = {len(each) for each in (self.depths, self.partitions, self.microbatches) if each}
+        lengths = {
+            len(per_pipeline) for per_pipeline in (self.depths, self.partitions, self.microbatches) if per_pipeline
+        }
         _expect(len(lengths) <= 1, "numbers of pipelines", sorted(lengths), "the same in all lists")
         for counts, depth in zip(self.partitions, self.depths or (1,) * len(self.partitions), strict=False):
             _expect(bool(counts) and len(counts) % depth == 0, "partitions", counts, "a count for each stage")
@@ -89,10 +91,14 @@ class Attempt:
         names = {each.name for each in fields(cls)}
         is_known = isinstance(values, dict) and {"number", "job"} <= values.keys() <= names
         _expect(is_known, "attempt", values, f"an object of {', '.join(sorted(names))}")
-        given: dict[str, Any] = {name: tuple(each) if isinstance(each, list) else each for name, each in values.items()}
-        if isinstance(given.get("partitions"), tuple):
-            given["partitions"] = tuple(tuple(each) if isinstance(each, list) else each for each in given["partitions"])
-        return cls(**given)
+        arguments: dict[str, Any] = {
+            name: tuple(each) if isinstance(each, list) else each for name, each in values.items()
+        }
+        if isinstance(arguments.get("partitions"), tuple):
+            arguments["partitions"] = tuple(
+                tuple(each) if isinstance(each, list) else each for each in arguments["partitions"]
+            )
+        return cls(**arguments)
 
 
 def current_attempt(environment: Mapping[str, str]) -> Attempt | None:

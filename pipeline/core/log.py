@@ -58,7 +58,7 @@ class Logger:
             return
         logger = logging.getLogger(self._name)
         configured = _configured_ancestors(logger)
-        threshold = next((each.level for each in configured if each.level), logging.INFO)
+        threshold = next((candidate.level for candidate in configured if candidate.level), logging.INFO)
         if level < threshold or level <= logger.manager.disable or logger.disabled:
             return
         caller = sys._getframe(2)  # `findCaller` counts frames differently before Python 3.11
@@ -66,7 +66,7 @@ class Logger:
         line = caller.f_lineno
         function = caller.f_code.co_name
         record = logger.makeRecord(logger.name, level, path, line, message, args, None, function, extra)
-        if any(each.handlers for each in configured):
+        if any(candidate.handlers for candidate in configured):
             logger.handle(record)
         elif logger.filter(record):
             _print(record)

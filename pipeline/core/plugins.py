@@ -146,20 +146,24 @@ def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str,
     if not callable(function):
         raise UserError(f"{option} {given} is {function!r:.60}; write a function")
     parameters = _parameters(function)
-    if any(each.kind is each.VAR_KEYWORD for each in parameters):
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return partial(function, **offered)
-    named = [each for each in parameters if each.kind is not each.VAR_POSITIONAL]
-    for each in named:
-        if each.default is each.empty and each.name not in offered:
-            raise UserError(f"{option} {given} asks for {each.name}; the available arguments are {', '.join(offered)}")
-    return partial(function, **{each.name: offered[each.name] for each in named if each.name in offered})
+    named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL]
+    for parameter in named:
+        if parameter.default is parameter.empty and parameter.name not in offered:
+            raise UserError(
+                f"{option} {given} asks for {parameter.name}; the available arguments are {', '.join(offered)}"
+            )
+    return partial(
+        function, **{parameter.name: offered[parameter.name] for parameter in named if parameter.name in offered}
+    )
 
 
 def _parameters(function: Any) -> list[inspect.Parameter]:
     """Return a callable's parameters, skipping the placeholder `__init__` that a class inherits from a Protocol."""
     if inspect.isclass(function) and getattr(function.__init__, "__module__", None) == "typing":
         inits = (vars(base)["__init__"] for base in function.__mro__ if "__init__" in vars(base))
-        init = next(each for each in inits if getattr(each, "__module__", None) != "typing")
+        init = next(candidate for candidate in inits if getattr(candidate, "__module__", None) != "typing")
         return [] if init is object.__init__ else list(inspect.signature(init).parameters.values())[1:]
     return list(inspect.signature(function).parameters.values())
 

@@ -42,7 +42,7 @@ class FilteredNames(Collection[str], Generic[E]):
 
     @override
     def __contains__(self, name: object) -> bool:
-        return any(name == each for each in self)
+        return any(name == registered for registered in self)
 
     @override
     def __len__(self) -> int:

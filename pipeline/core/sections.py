@@ -42,10 +42,12 @@ class Sections(tuple[Section, ...]):
         by_pipeline = (
             [worker_of(stage) for stage, count in enumerate(counts) for _ in range(count)] for counts in partitions
         )
-        found = dict[tuple[int, ...], list[int]]()
+        blocks_by_workers = dict[tuple[int, ...], list[int]]()
         for block, workers in enumerate(zip(*by_pipeline, strict=True)):
-            found.setdefault(workers, []).append(block)
-        return Sections(Section(n, tuple(blocks), workers) for n, (workers, blocks) in enumerate(found.items()))
+            blocks_by_workers.setdefault(workers, []).append(block)
+        return Sections(
+            Section(n, tuple(blocks), workers) for n, (workers, blocks) in enumerate(blocks_by_workers.items())
+        )
 
     def held_by(self, pipeline: int, worker: int) -> tuple[Section, ...]:
         """Return the sections of one worker, in order."""

@@ -74,8 +74,11 @@ class Recorder:
 
         Before the first step is closed, return those of the current step.
         """
-        kept = list(self._done) or [self._current]
-        return [Span(*self._rank, *timed) for timed in chain.from_iterable(kept if steps is None else kept[-steps:])]
+        recorded_steps = list(self._done) or [self._current]
+        return [
+            Span(*self._rank, *timed)
+            for timed in chain.from_iterable(recorded_steps if steps is None else recorded_steps[-steps:])
+        ]
 
 
 def kind(action: Any) -> str:
@@ -94,9 +97,9 @@ def stage_of(action: Any) -> int | None:
 
 
 def _parts(action: Any) -> tuple[str, str, str]:
-    found = _TEXT.match(str(action))
-    assert found is not None, "the pattern matches any text"
-    return found[1], found[2], found[3]
+    match = _TEXT.match(str(action))
+    assert match is not None, "the pattern matches any text"
+    return match[1], match[2], match[3]
 
 
 def stages_held(spans: Iterable[Span]) -> dict[tuple[int, int], list[int]]:
@@ -105,11 +108,11 @@ def stages_held(spans: Iterable[Span]) -> dict[tuple[int, int], list[int]]:
     >>> stages_held([Span(0, 1, "1F0", 0, 1), Span(0, 1, "3F0", 1, 2), Span(0, 0, "F0", 0, 1)])
     {(0, 0): [0], (0, 1): [1, 3]}
     """
-    found: dict[tuple[int, int], set[int]] = {}
+    stages_by_place: dict[tuple[int, int], set[int]] = {}
     for span in spans:
         stage = stage_of(span.action)
-        found.setdefault(span[:2], set()).update(() if stage is None else (stage,))
-    return {place: sorted(found[place] or {place[1]}) for place in sorted(found)}
+        stages_by_place.setdefault(span[:2], set()).update(() if stage is None else (stage,))
+    return {place: sorted(stages_by_place[place] or {place[1]}) for place in sorted(stages_by_place)}
 
 
 def format_stages(stages: Sequence[int]) -> str:
@@ -146,9 +149,12 @@ CHROME_TRACE_FORMAT = 1  # viewers take keys that they do not know as metadata
 def chrome_trace(spans: Sequence[Span]) -> dict[str, Any]:
     """Convert spans to Chrome trace events: one process per pipeline, one thread per worker, times in microseconds."""
     first = min((span.start for span in spans), default=0.0)
-    held = stages_held(spans)
-    names = [_name("process_name", pipeline, 0, f"pipeline {pipeline}") for pipeline in sorted({p for p, _ in held})]
-    names += [_name("thread_name", *place, format_stages(stages)) for place, stages in held.items()]
+    stages_by_place = stages_held(spans)
+    names = [
+        _name("process_name", pipeline, 0, f"pipeline {pipeline}")
+        for pipeline in sorted({p for p, _ in stages_by_place})
+    ]
+    names += [_name("thread_name", *place, format_stages(stages)) for place, stages in stages_by_place.items()]
     events = names + [_event(span, first) for span in spans]
     return {"format": CHROME_TRACE_FORMAT, "traceEvents": events, "displayTimeUnit": "ms"}
 

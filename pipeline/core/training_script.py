@@ -176,8 +176,8 @@ def declared_flags(path: Path) -> set[str]:
     nodes = list(ast.walk(_parse(path) or ast.Module([], [])))
     calls = (node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("add_argument"))
     classes = (node for node in nodes if isinstance(node, ast.ClassDef) and node.decorator_list)
-    fields = (each.target for node in classes for each in node.body if isinstance(each, ast.AnnAssign))
-    names = (each.value for call in calls for each in call.args if isinstance(each, ast.Constant))
+    fields = (child.target for node in classes for child in node.body if isinstance(child, ast.AnnAssign))
+    names = (child.value for call in calls for child in call.args if isinstance(child, ast.Constant))
     return {*map(str, names), *(option(ast.unparse(field)) for field in fields)}
 
 
@@ -206,10 +206,10 @@ def read_api_call(path: Path) -> ApiCall:
     call = next((node for node in calls if _resolved(node.func, imports) in API_CALLS), None)
     if call is None:
         return ApiCall({}, ["**"], has_own_flags=True, reads_command_line=True)
-    given = {each.arg or "**": each.value for each in call.keywords}
+    argument_nodes = {keyword.arg or "**": keyword.value for keyword in call.keywords}
     keywords = {}
     unknown = []
-    for name, node in given.items():
+    for name, node in argument_nodes.items():
         try:
             value = ast.literal_eval(constants.get(node.id, node) if isinstance(node, ast.Name) else node)
         except (ValueError, TypeError):
@@ -220,7 +220,9 @@ def read_api_call(path: Path) -> ApiCall:
         elif name not in NOT_OPTIONS and value is not None and value is not False:
             text = ",".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
             keywords[name] = [option(name)] if value is True else [option(name), text]
-    return ApiCall(keywords, unknown, "argv" in given, not isinstance(given.get("argv"), ast.List | ast.Tuple))
+    return ApiCall(
+        keywords, unknown, "argv" in argument_nodes, not isinstance(argument_nodes.get("argv"), ast.List | ast.Tuple)
+    )
 
 
 def _constants(tree: ast.Module) -> dict[str, ast.expr]:

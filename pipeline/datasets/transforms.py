@@ -133,7 +133,7 @@ class BatchNormaliser:
 
     def __init__(self, mean: Sequence[float], std: Sequence[float], *, scale: float, device: torch.device) -> None:
         self._mean, self._std = (
-            torch.tensor(each, dtype=torch.float32).view(3, 1, 1).to(device) for each in (mean, std)
+            torch.tensor(per_channel, dtype=torch.float32).view(3, 1, 1).to(device) for per_channel in (mean, std)
         )
         self._scale = scale
         self._device = device

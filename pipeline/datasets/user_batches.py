@@ -136,9 +136,11 @@ def _as_dataset(data: Any, name: str) -> Any:
     """Return a data set as it is, and a tuple of tensors or a dict of columns as the data set of their rows."""
     if isinstance(data, Mapping):
         return _Columns(data, name)
-    if isinstance(data, tuple) and data and all(isinstance(each, Tensor) and each.dim() for each in data):
-        if len({len(each) for each in data}) > 1:
-            raise UserError(f"{name} has tensors of {[len(each) for each in data]} rows; give each one row per sample")
+    if isinstance(data, tuple) and data and all(isinstance(tensor, Tensor) and tensor.dim() for tensor in data):
+        if len({len(tensor) for tensor in data}) > 1:
+            raise UserError(
+                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; give each one row per sample"
+            )
         return TensorDataset(*data)
     if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
         raise UserError(
@@ -154,8 +156,8 @@ class _Columns:
     """The rows of a dict of equally long columns, such as a tokenizer returns."""
 
     def __init__(self, columns: Mapping[str, Any], name: str) -> None:
-        plain = all(isinstance(each, list) or getattr(each, "ndim", 0) for each in columns.values())
-        if "train" in columns or not plain or len({len(each) for each in columns.values()}) != 1:
+        plain = all(isinstance(column, list) or getattr(column, "ndim", 0) for column in columns.values())
+        if "train" in columns or not plain or len({len(column) for column in columns.values()}) != 1:
             raise UserError(
                 f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; give one data set, such as "
                 f"{name}['train'], or a dict of equally long columns"
@@ -265,7 +267,11 @@ def prepare_data(
     model_with_loss = model if loss is None else None
     collator = Collator(collate, model_with_loss, label_names, processing_class=processing_class, is_final=is_final)
     train = BatchSource(data, collator, seed=seed)
-    others = {name: train.like(each, name) for name, each in (held_out or {}).items() if each is not None}
+    others = {
+        name: train.like(held_out_set, name)
+        for name, held_out_set in (held_out or {}).items()
+        if held_out_set is not None
+    }
     for name, source in {"data": train, **others}.items():
         if not len(source):
             raise UserError(f"{name} has no samples; give a data set that has some")
@@ -292,8 +298,8 @@ def prepare_data(
     log_if_guessed(count)
     first, keys = _first_batch(train, samples, count)
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
-    kept = [(key, train.sample(key)) for key in keys] if train.stream else []
-    batches = batches.with_samples(partial(_real_batch, train, count, kept), train.singles)
+    stream_samples = [(key, train.sample(key)) for key in keys] if train.stream else []
+    batches = batches.with_samples(partial(_real_batch, train, count, stream_samples), train.singles)
     flat = batches.flatten(first)  # raises if the data do not match the example
     if train.text_columns:
         if is_final and loss is None:
@@ -334,10 +340,12 @@ def prepare_own_batches(
     candidates = parts if example is None else [collator.finish(example)]
     count = choose_count(model, candidates[0], loss=loss, count=count, conditions=conditions)
     log_if_guessed(count)
-    countable = next((each for each in candidates if count is not None and checked_count(count, each)), None)
+    countable = next(
+        (candidate for candidate in candidates if count is not None and checked_count(count, candidate)), None
+    )
     batches = BatchFormat(candidates[0] if countable is None else countable)
-    kept = None if countable is None else tuple(map(torch.clone, batches.example))
-    return UserData(BatchSource(list(candidates), collator), {}, batches, count, kept)
+    cloned_example = None if countable is None else tuple(map(torch.clone, batches.example))
+    return UserData(BatchSource(list(candidates), collator), {}, batches, count, cloned_example)
 
 
 def _early_keys(source: BatchSource, samples: int) -> Iterator[Keys]:
@@ -392,9 +400,9 @@ class _MicrobatchReader:
         if self._data.count is None or get_worker_info() is not None:
             return self._read(keys)[which]
         with generator_lock():
-            kept = self._kept.take((*keys, which))
-            if kept is not None:
-                return kept
+            cached = self._kept.take((*keys, which))
+            if cached is not None:
+                return cached
             halves = self._read(keys)
             self._kept.keep((*keys, 1 - which), halves[1 - which])
             return halves[which]

@@ -232,9 +232,9 @@ class PairReader:
             return self.read(key)[which]
         epoch, index = epoch_and_index(key)
         with generator_lock():
-            kept = self._kept.take((epoch, index, which))
-            if kept is not None:
-                return kept
+            cached = self._kept.take((epoch, index, which))
+            if cached is not None:
+                return cached
             sample = self.read(key)
             self._kept.keep((epoch, index, 1 - which), sample[1 - which])
             return sample[which]
@@ -288,7 +288,7 @@ def _several(part: Any) -> tuple[Any, ...]:
 
 
 def _tensors(part: Any) -> Batch:
-    return tuple(torch.as_tensor(each) for each in _several(part))
+    return tuple(torch.as_tensor(value) for value in _several(part))
 
 
 def _declared_classes(data: Any) -> int | None:

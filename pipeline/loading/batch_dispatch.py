@@ -79,8 +79,8 @@ class BatchDispatcher:
     def _request(self, k: int) -> int:
         reply = self._requests.pop(k, None) or self._client.batch_index(self._segment, k)
         try:
-            given = reply.result()
-            batch_index = END if given is None else given
+            dispatched = reply.result()
+            batch_index = END if dispatched is None else dispatched
         except Fenced:  # drain the pipeline; the fence is handled at the end of the segment
             batch_index = END
         except (CoordinatorLost, TooFewReplicas):

@@ -204,7 +204,7 @@ def _with_tensors(batch: Any) -> Any:
         items = {key: _with_tensors(value) for key, value in batch.items()}
         return batch if all(items[key] is batch[key] for key in items) else _mapping_like(batch, items)
     if isinstance(batch, tuple | list):
-        values = [_with_tensors(each) for each in batch]
+        values = [_with_tensors(element) for element in batch]
         if all(new is old for new, old in zip(values, batch, strict=True)):
             return batch
         return values if isinstance(batch, list) else _sequence_like(batch, values)
@@ -241,9 +241,9 @@ def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "
     if first is None:
         return None
     if isinstance(first, Mapping):
-        return {key: stack_samples([each[key] for each in samples], indices, f"{where}[{key!r}]") for key in first}
+        return {key: stack_samples([row[key] for row in samples], indices, f"{where}[{key!r}]") for key in first}
     if isinstance(first, tuple | list) and not is_numbers(first):
-        parts = [stack_samples([each[n] for each in samples], indices, f"{where}[{n}]") for n in range(len(first))]
+        parts = [stack_samples([row[n] for row in samples], indices, f"{where}[{n}]") for n in range(len(first))]
         return _sequence_like(first, parts)
     tensors = [_as_tensor(sample, f"sample {index}{where}") for index, sample in zip(indices, samples, strict=True)]
     check_same_shapes(tensors, indices, where)
@@ -261,7 +261,7 @@ def _outline(value: Any) -> str:
 def is_numbers(value: Any) -> bool:
     """Whether this is a list of numbers, or of such lists, as Hugging Face's data sets return a tensor."""
     return isinstance(value, list) and all(
-        isinstance(each, Number) or is_numbers(each) for each in value[:1] + value[-1:]
+        isinstance(element, Number) or is_numbers(element) for element in value[:1] + value[-1:]
     )
 
 

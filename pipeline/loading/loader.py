@@ -370,7 +370,9 @@ def _pinned(batch: Batch | _ReadError) -> Batch | _ReadError:
     """Pin the tensors that torch can pin: dense ones on the CPU."""
     if isinstance(batch, _ReadError):
         return batch
-    return tuple(each.pin_memory() if each.is_cpu and each.layout is torch.strided else each for each in batch)
+    return tuple(
+        tensor.pin_memory() if tensor.is_cpu and tensor.layout is torch.strided else tensor for tensor in batch
+    )
 
 
 def _unchanged(batch: Any) -> Any:

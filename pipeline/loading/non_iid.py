@@ -59,15 +59,15 @@ def shares(labels: Tensor, count: int, *, how: str, seed: int) -> list[Tensor]:
     _, kinds, sizes = np.unique(labels.numpy(), return_inverse=True, return_counts=True)
     rng = np.random.default_rng(draw(seed))
     free = np.ones(len(labels), dtype=bool)
-    found = []
+    worker_shares = []
     for _ in range(count):
         weights = (rng.dirichlet([alpha] * len(sizes)) + FEWEST) / sizes
         # exponential race: weighted sampling
         arrival = np.where(free, rng.exponential(size=len(labels)) / weights[kinds], np.inf)
         chosen = np.argsort(arrival, kind="stable")[:size]
         free[chosen] = False
-        found.append(torch.from_numpy(chosen))
-    return found
+        worker_shares.append(torch.from_numpy(chosen))
+    return worker_shares
 
 
 class InterleavedOrder:

@@ -290,7 +290,7 @@ def _checksum(value: Any) -> int:
     """Return a CRC-32 of the tensors, arrays, images, numbers and texts in a sample."""
     if isinstance(value, Mapping | tuple | list):
         parts = value.values() if isinstance(value, Mapping) else value
-        return zlib.crc32(repr([each if isinstance(each, int) else _checksum(each) for each in parts]).encode())
+        return zlib.crc32(repr([part if isinstance(part, int) else _checksum(part) for part in parts]).encode())
     if isinstance(value, Tensor) and value.layout == torch.strided:
         value = value.detach().cpu()
         value = (value.float() if value.is_floating_point() else value).numpy()

@@ -180,7 +180,7 @@ class SamplerOrder:
             getattr(self._sampler, "set_epoch", lambda epoch: None)(epoch)
             drawn = list(self._sampler)
         try:
-            indices = np.array([each.__index__() for each in drawn], dtype=np.int64)
+            indices = np.array([index.__index__() for index in drawn], dtype=np.int64)
         except (AttributeError, TypeError):
             raise UserError(
                 f"{self._name} yields {drawn[0]!r:.40}; expected indices; give a batch sampler to a DataLoader"

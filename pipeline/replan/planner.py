@@ -134,9 +134,9 @@ def _best(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipel
             if number and best is not None and (number > 2 or like.microbatches[0] > PER_DEVICE * len(offers)):
                 break
             model = _Model(workload, offers, like, room=room, min_pipelines=min_pipelines)
-            found = fastest(model.times, candidates(model.times))
-            if found is not None and (speed := merit(model.times, found) * model.samples) > to_beat:
-                best = model.forecast(found)
+            fastest_plan = fastest(model.times, candidates(model.times))
+            if fastest_plan is not None and (speed := merit(model.times, fastest_plan) * model.samples) > to_beat:
+                best = model.forecast(fastest_plan)
                 to_beat = speed * CHANGE_GAIN
     return best
 
@@ -176,12 +176,12 @@ def _in_place(workload: Workload, offers: Sequence[Offer], current: Layout, best
         model = _Model(workload, devices, like, room=room)
         now = _Model(workload, devices, current).forecast(running)
         recut = fastest(model.times, filter(None, model.recut(running)))
-        found = max(now, model.forecast(recut) if recut else now, key=lambda each: each.samples_per_s)
-        return found, found.samples_per_s / sum(map(model.times.problem.speed_of, used))
+        in_place = max(now, model.forecast(recut) if recut else now, key=lambda each: each.samples_per_s)
+        return in_place, in_place.samples_per_s / sum(map(model.times.problem.speed_of, used))
 
-    found, efficiency = moved(offers)
+    in_place, efficiency = moved(offers)
     _, usual = moved([offer._replace(slowdown=None) for offer in offers])
-    return found if efficiency >= IN_PLACE * usual else best
+    return in_place if efficiency >= IN_PLACE * usual else best
 
 
 def _running(offers: Sequence[Offer], layout: Layout) -> Pipelines | None:
@@ -271,18 +271,20 @@ class _Model:
     def recut(self, running: Pipelines) -> Iterator[Pipelines | None]:
         """Yield the running devices with their partitions, with the best common one, and with the best of each."""
         yield running
-        if len({len(each.devices) for each in running}) == 1:
-            yield rectangle(self.times, tuple(zip(*(each.devices for each in running), strict=True)))
+        if len({len(pipeline.devices) for pipeline in running}) == 1:
+            yield rectangle(self.times, tuple(zip(*(pipeline.devices for pipeline in running), strict=True)))
         if self.times.strategy.packs:
             packer = Packer(self.times)
-            found = tuple(filter(None, (packer.partitioned(each.devices, replicas=len(running)) for each in running)))
-            yield found if len(found) == len(running) else None
+            repartitioned = tuple(
+                filter(None, (packer.partitioned(pipeline.devices, replicas=len(running)) for pipeline in running))
+            )
+            yield repartitioned if len(repartitioned) == len(running) else None
 
     def _as_run(self, pipelines: Pipelines) -> Pipelines:
         """Under partial reduce, a pipeline that is left alone trains the global batch in each update."""
         if self.times.total is not None:
             return pipelines
-        return tuple(each._replace(microbatches=self.times.typical_share(len(pipelines))) for each in pipelines)
+        return tuple(pipeline._replace(microbatches=self.times.typical_share(len(pipelines))) for pipeline in pipelines)
 
     def load(self, pipelines: Pipelines) -> float:
         return self.times.load(self._as_run(pipelines))
@@ -290,9 +292,9 @@ class _Model:
     def forecast(self, pipelines: Pipelines) -> Forecast:
         times = self.times
         pipelines = self._as_run(pipelines)
-        shares = tuple(each.microbatches // (self._alone if len(pipelines) == 1 else 1) for each in pipelines)
-        layout = self._like._replace(partitions=tuple(each.counts for each in pipelines), microbatches=shares)
-        offers = tuple(device for each in pipelines for device in each.devices)
+        shares = tuple(pipeline.microbatches // (self._alone if len(pipelines) == 1 else 1) for pipeline in pipelines)
+        layout = self._like._replace(partitions=tuple(pipeline.counts for pipeline in pipelines), microbatches=shares)
+        offers = tuple(device for pipeline in pipelines for device in pipeline.devices)
         name = f"replanned {depths_text(layout.depths)}{f'x{len(shares)}' * (len(set(layout.depths)) == 1)}"
         return Forecast(
             layout=layout,
@@ -300,17 +302,17 @@ class _Model:
             offers=offers,
             samples_per_s=times.speed(pipelines) * self.samples,
             busy_s=tuple(
-                work.seconds(each.microbatches) * self._workload.accumulate
-                for each in pipelines
-                for work in times.work(each.devices, each.counts)
+                work.seconds(pipeline.microbatches) * self._workload.accumulate
+                for pipeline in pipelines
+                for work in times.work(pipeline.devices, pipeline.counts)
             ),
-            slowdowns=tuple(self._slowdowns[each] for each in offers),
+            slowdowns=tuple(self._slowdowns[pipeline] for pipeline in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
         )
 
 
 def _rounded(value: float, known: list[float], ratio: float) -> float:
     """Return the first of `known` within this ratio of `value`; if there is none, add `value` to them."""
-    near = next((each for each in known if max(each, value) <= ratio * min(each, value)), value)
+    near = next((candidate for candidate in known if max(candidate, value) <= ratio * min(candidate, value)), value)
     known += [] if near in known else [near]
     return near

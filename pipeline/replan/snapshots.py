@@ -220,8 +220,8 @@ class Snapshots:
     def _distribute(self, settings: Settings) -> SnapshotId | None:
         """Make a snapshot of the checkpoint that the main rank would resume, unless all ranks can read it."""
         collectives = self._collectives
-        given = settings.resume_directory
-        latest = None if given is None else find_latest(given)
+        resume_directory = settings.resume_directory
+        latest = None if resume_directory is None else find_latest(resume_directory)
         if self._alike(latest and head_of(latest)) is not None and self.is_shared:
             return None
         outcome: Any = None  # the snapshot's name, or a `UserError`

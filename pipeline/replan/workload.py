@@ -61,12 +61,12 @@ class DeviceReport(NamedTuple):
     @staticmethod
     def from_json(text: str) -> DeviceReport:
         """The inverse of `to_json`; raises `ValueError` for other text."""
-        given = JsonFields(parse_json(text), "device report", DeviceReport._fields)
+        report = JsonFields(parse_json(text), "device report", DeviceReport._fields)
         return DeviceReport(
-            memory_bytes=_positive(given, "memory_bytes"),
-            speed=_positive(given, "speed"),
-            is_gpu=given["is_gpu"] is True,
-            free_bytes=_positive(given, "free_bytes") if "free_bytes" in given else None,
+            memory_bytes=_positive(report, "memory_bytes"),
+            speed=_positive(report, "speed"),
+            is_gpu=report["is_gpu"] is True,
+            free_bytes=_positive(report, "free_bytes") if "free_bytes" in report else None,
         )
 
 
@@ -112,7 +112,7 @@ class Workload:
     relay_host: str | None = None
 
     def to_json(self) -> str:
-        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
         del values["relay_host"]
         parts = {"profile": profile_values(self.profile), "layout": self.layout._asdict()}
         return json.dumps(values | parts | {"strategy": asdict(self.strategy)})
@@ -120,37 +120,37 @@ class Workload:
     @staticmethod
     def from_json(text: str) -> Workload:
         """The inverse of `to_json`; raises `ValueError` for other text."""
-        given = JsonFields(parse_json(text), "workload", [each.name for each in fields(Workload)])
-        with _as_value_error(given):
-            profile = parse_profile_values(given["profile"])
-            compression = given.text("activation_compression") if "activation_compression" in given else None
+        stored = JsonFields(parse_json(text), "workload", [field.name for field in fields(Workload)])
+        with _as_value_error(stored):
+            profile = parse_profile_values(stored["profile"])
+            compression = stored.text("activation_compression") if "activation_compression" in stored else None
             profile.costs[0].sent_bytes(compression)
-            found = Workload(
+            workload = Workload(
                 profile=profile,
-                speed=given.number("speed", most=LARGEST_COUNT),
-                layout=_read_layout(given["layout"], blocks=len(profile.costs)),
-                memory_bytes=given.numbers("memory_bytes", most=LARGEST_COUNT),
-                fits="fits" not in given or given["fits"] is True,
-                strategy=_read_strategy(given["strategy"]),
-                other_schedule=given["other_schedule"] and _schedule(given, "other_schedule"),
-                overhead=given.number("overhead", most=1),
-                scratch=StepScratch(*given.numbers("scratch", most=LARGEST_COUNT)),
-                input_bytes=given.count("input_bytes"),
-                recompute=given["recompute"] is True,
+                speed=stored.number("speed", most=LARGEST_COUNT),
+                layout=_read_layout(stored["layout"], blocks=len(profile.costs)),
+                memory_bytes=stored.numbers("memory_bytes", most=LARGEST_COUNT),
+                fits="fits" not in stored or stored["fits"] is True,
+                strategy=_read_strategy(stored["strategy"]),
+                other_schedule=stored["other_schedule"] and _schedule(stored, "other_schedule"),
+                overhead=stored.number("overhead", most=1),
+                scratch=StepScratch(*stored.numbers("scratch", most=LARGEST_COUNT)),
+                input_bytes=stored.count("input_bytes"),
+                recompute=stored["recompute"] is True,
                 activation_compression=compression,
-                moments=given.number("moments", most=LARGEST_COUNT),
-                bandwidth=given.number("bandwidth", most=LARGEST_COUNT),
-                samples=_count(given, "samples"),
-                first_pipelines=_count(given, "first_pipelines"),
-                least_samples=_count(given, "least_samples"),
-                accumulate=_count(given, "accumulate"),
-                min_replicas=_count(given, "min_replicas"),
+                moments=stored.number("moments", most=LARGEST_COUNT),
+                bandwidth=stored.number("bandwidth", most=LARGEST_COUNT),
+                samples=_count(stored, "samples"),
+                first_pipelines=_count(stored, "first_pipelines"),
+                least_samples=_count(stored, "least_samples"),
+                accumulate=_count(stored, "accumulate"),
+                min_replicas=_count(stored, "min_replicas"),
             )
-        if len(found.memory_bytes) != sum(found.layout.depths) or not all(found.memory_bytes):
-            raise given.error("expected the memory of every worker")
+        if len(workload.memory_bytes) != sum(workload.layout.depths) or not all(workload.memory_bytes):
+            raise stored.error("expected the memory of every worker")
         if not profile.conditions.batch:
-            raise given.error("the costs are those of no samples")
-        return found
+            raise stored.error("the costs are those of no samples")
+        return workload
 
 
 @contextmanager
@@ -179,35 +179,35 @@ def _schedule(given: JsonFields, key: str) -> str:
 
 
 def _read_layout(raw: Any, *, blocks: int) -> Layout:
-    given = JsonFields(raw, "layout", Layout._fields)
+    layout = JsonFields(raw, "layout", Layout._fields)
     partitions = tuple(
-        JsonFields({"counts": each}, "layout", ["counts"]).counts("counts") for each in given["partitions"]
+        JsonFields({"counts": each}, "layout", ["counts"]).counts("counts") for each in layout["partitions"]
     )
-    shares = given.counts("microbatches")
-    each = _count(given, "stages_per_worker")
+    shares = layout.counts("microbatches")
+    each = _count(layout, "stages_per_worker")
     if not 0 < len(partitions) == len(shares) <= MAX_WORKERS or not 0 < min(shares) <= sum(shares) <= MAX_MICROBATCHES:
-        raise given.error("expected a partition and a number of micro-batches for every pipeline")
+        raise layout.error("expected a partition and a number of micro-batches for every pipeline")
     if any(sum(counts) != blocks or 0 in counts or len(counts) % each for counts in partitions):
-        raise given.error(f"expected partitions of {blocks} blocks, with {each} stage(s) per worker")
-    return Layout(partitions, shares, _schedule(given, "schedule"), each)
+        raise layout.error(f"expected partitions of {blocks} blocks, with {each} stage(s) per worker")
+    return Layout(partitions, shares, _schedule(layout, "schedule"), each)
 
 
 def _read_strategy(raw: Any) -> Strategy:
-    given = JsonFields(raw, "strategy", [each.name for each in fields(Strategy)])
+    strategy = JsonFields(raw, "strategy", [field.name for field in fields(Strategy)])
     return Strategy(
-        _schedule(given, "schedule"),
-        _count(given, "microbatches"),
-        given.text("synchroniser"),
-        shared=given["shared"] is True,
-        footprint=Footprint(*given.numbers("footprint", most=LARGEST_COUNT)),
-        local_steps=_count(given, "local_steps"),
-        compressed=given["compressed"] is True,
-        overlap=given.count("overlap"),
-        in_background="in_background" in given and given["in_background"] is True,
-        combines_hosts="combines_hosts" in given and given["combines_hosts"] is True,
-        extra_in_flight=given.optional_count("extra_in_flight") or 0,
-        fragments=_count(given, "fragments"),
-        gathered=given.number("gathered", most=LARGEST_COUNT),
-        allows_shares=given["allows_shares"] is True,
-        allows_unequal=given["allows_unequal"] is True,
+        _schedule(strategy, "schedule"),
+        _count(strategy, "microbatches"),
+        strategy.text("synchroniser"),
+        shared=strategy["shared"] is True,
+        footprint=Footprint(*strategy.numbers("footprint", most=LARGEST_COUNT)),
+        local_steps=_count(strategy, "local_steps"),
+        compressed=strategy["compressed"] is True,
+        overlap=strategy.count("overlap"),
+        in_background="in_background" in strategy and strategy["in_background"] is True,
+        combines_hosts="combines_hosts" in strategy and strategy["combines_hosts"] is True,
+        extra_in_flight=strategy.optional_count("extra_in_flight") or 0,
+        fragments=_count(strategy, "fragments"),
+        gathered=strategy.number("gathered", most=LARGEST_COUNT),
+        allows_shares=strategy["allows_shares"] is True,
+        allows_unequal=strategy["allows_unequal"] is True,
     )

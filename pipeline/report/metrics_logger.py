@@ -225,8 +225,11 @@ class MetricsLogger:
             return
         updates = max(1, update - self.sent.update)
         self.sent = Traffic(self.sent.bytes + more.bytes, self.sent.payload_bytes + more.payload_bytes, update)
-        each = {"bytes_per_update": more.bytes / updates, "payload_bytes_per_update": more.payload_bytes / updates}
-        self._write("sent", {"epoch": epoch, **self.sent._asdict(), **each})
+        per_update = {
+            "bytes_per_update": more.bytes / updates,
+            "payload_bytes_per_update": more.payload_bytes / updates,
+        }
+        self._write("sent", {"epoch": epoch, **self.sent._asdict(), **per_update})
 
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
         """Log a validation; `sums` covers the whole validation set."""

@@ -42,12 +42,12 @@ def _length_ms(spans: Sequence[Span]) -> float:
 
 
 def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
-    held = stages_held(spans)
-    ranks = list(held)
+    stages_by_rank = stages_held(spans)
+    ranks = list(stages_by_rank)
     first = min(span.start for span in spans)
     ms_per_pixel = length_ms / (14 * _DPI * 0.88)
     for box, boxes in _boxes(spans):
-        for row, (rank, stages) in enumerate(held.items()):
+        for row, (rank, stages) in enumerate(stages_by_rank.items()):
             here = [span for span in boxes if span[:2] == rank]
             bars = [(1e3 * (span.start - first), 1e3 * (span.end - span.start)) for span in here]
             colours = [_paler(box, stages, stage_of(span.action)) for span in here]
@@ -55,7 +55,7 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
         axes.broken_barh([], (0, 0), facecolors=box.colour, label=box.label)
         if box != OTHER:
             _number_boxes(axes, boxes, ranks, first, ms_per_pixel, ink=_ink(box.colour))
-    names = [f"pipeline {pipeline}\n{format_stages(stages)}" for (pipeline, _), stages in held.items()]
+    names = [f"pipeline {pipeline}\n{format_stages(stages)}" for (pipeline, _), stages in stages_by_rank.items()]
     axes.set_yticks(range(len(ranks)), names)
     axes.set_ylim(len(ranks) - 0.5, -0.5)
     axes.set_xlim(0, length_ms)
@@ -183,10 +183,10 @@ def smooth(values: Sequence[float], *, window: int | None = None) -> list[float]
 
 def _boxes(spans: Sequence[Span]) -> list[tuple[Box, list[Span]]]:
     """Group the spans by box style, the grey ones first so that they are drawn underneath."""
-    found: dict[Box, list[Span]] = {box: [] for box in (OTHER, *BOXES.values())}
+    spans_by_box: dict[Box, list[Span]] = {box: [] for box in (OTHER, *BOXES.values())}
     for span in spans:
-        found[BOXES.get(kind(span.action), OTHER)].append(span)
-    return [(box, boxes) for box, boxes in found.items() if boxes]
+        spans_by_box[BOXES.get(kind(span.action), OTHER)].append(span)
+    return [(box, boxes) for box, boxes in spans_by_box.items() if boxes]
 
 
 def _paler(box: Box, stages: Sequence[int], stage: int | None) -> str:

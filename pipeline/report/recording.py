@@ -66,11 +66,11 @@ def read_recordings(folder: str | Path) -> list[Recording]:
     paths = sorted(Path(folder).glob(NAMES))
     if not paths:
         raise UserError(f"{folder}: no trace found; give a directory that a run with --trace has written")
-    found = [recording for path in paths if (recording := _read(path)).report.spans]
-    if not found:
+    recordings = [recording for path in paths if (recording := _read(path)).report.spans]
+    if not recordings:
         raise UserError(f"{folder}: the traced run did not complete a training step")
-    kept = of_last_run(align_clocks(found))
-    return sorted(kept, key=lambda each: (each.report.pipeline, each.report.stage))
+    last_run = of_last_run(align_clocks(recordings))
+    return sorted(last_run, key=lambda each: (each.report.pipeline, each.report.stage))
 
 
 def _read(path: Path) -> Recording:
@@ -120,16 +120,16 @@ def longest_segment(reports: Sequence[RankReport]) -> list[Span]:
     """Return all ranks' spans in the best-recorded segment, or all spans if no sync points were recorded."""
     starts = [[span.start for span in report.spans] for report in reports]
     whole = ((-math.inf, math.inf),)
-    own = [report.stretches or whole for report in reports]
-    if len(set(map(len, own))) > 1:  # some ranks missed segments
-        own = own[:1] * len(own)
+    stretches_by_rank = [report.stretches or whole for report in reports]
+    if len(set(map(len, stretches_by_rank))) > 1:  # some ranks missed segments
+        stretches_by_rank = stretches_by_rank[:1] * len(stretches_by_rank)
 
     def of(number: int) -> list[tuple[int, int]]:
         return [
-            (bisect_left(each, intervals[number][0]), bisect_left(each, intervals[number][1]))
-            for each, intervals in zip(starts, own, strict=True)
+            (bisect_left(span_starts, intervals[number][0]), bisect_left(span_starts, intervals[number][1]))
+            for span_starts, intervals in zip(starts, stretches_by_rank, strict=True)
         ]
 
-    best = max(range(len(own[0])), key=lambda number: min(end - begin for begin, end in of(number)))
+    best = max(range(len(stretches_by_rank[0])), key=lambda number: min(end - begin for begin, end in of(number)))
     cuts = zip(reports, of(best), strict=True)
     return [span for report, (begin, end) in cuts for span in report.spans[begin:end]]

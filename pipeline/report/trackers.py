@@ -88,11 +88,11 @@ class MLflow:
         client = self._client = self._mlflow.MlflowClient()
         if self._id is None:
             title = os.environ.get("MLFLOW_EXPERIMENT_NAME", PROJECT)
-            found = client.get_experiment_by_name(title)
-            experiment = client.create_experiment(title) if found is None else found.experiment_id
+            existing = client.get_experiment_by_name(title)
+            experiment = client.create_experiment(title) if existing is None else existing.experiment_id
             begun = client.search_runs([experiment], f"tags.`{RUN_TAG}` = '{run}'")
-            own = begun[0] if begun else client.create_run(experiment, tags={RUN_TAG: run}, run_name=name or run)
-            self._id = own.info.run_id
+            mlflow_run = begun[0] if begun else client.create_run(experiment, tags={RUN_TAG: run}, run_name=name or run)
+            self._id = mlflow_run.info.run_id
         client.update_run(self._id, status="RUNNING")
         known = client.get_run(self._id).data.params  # MLflow refuses to change a parameter
         new = [self._mlflow.entities.Param(key, str(value)) for key, value in config.items() if key not in known]
@@ -101,7 +101,9 @@ class MLflow:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         now = int(1000 * time())
         metric = self._mlflow.entities.Metric
-        named = {"".join(c if c.isalnum() or c in "_-. /" else "_" for c in key): each for key, each in values.items()}
+        named = {
+            "".join(c if c.isalnum() or c in "_-. /" else "_" for c in key): number for key, number in values.items()
+        }
         self._client.log_batch(self._id, metrics=[metric(key, value, now, step) for key, value in named.items()])
 
     def close(self) -> None:

@@ -312,14 +312,14 @@ class TrainingLog:
         rows = self._unread.take()
         sums_read = rows.sums()
         self._epoch_sums = add_sums(self._epoch_sums, sums_read)
-        own = list(zip(self._updates, rows.each(), strict=True))
-        self._own += own
+        new_rows = list(zip(self._updates, rows.each(), strict=True))
+        self._own += new_rows
         self._updates.clear()
-        if own:
+        if new_rows:
             self.own_loss = self._means(sums_read)["loss"]
         if not check:
             return
-        for update, sums in own:
+        for update, sums in new_rows:
             if sums.get("samples") == 0:  # all labels were ignored: there is no loss, and nothing has diverged
                 continue
             warning = self._watch.see(update, self._means(sums)["loss"])
@@ -329,9 +329,9 @@ class TrainingLog:
     def _exchange(self) -> None:
         """Add the newly known rows of all pipelines to the window."""
         self._read()
-        own = self._own
+        own_rows = self._own
         self._own = []
-        for update, sums in self._listeners.share(own):
+        for update, sums in self._listeners.share(own_rows):
             self._window.append((update, sums))
             self.log.losses.add(update, sums)
 

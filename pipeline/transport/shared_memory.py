@@ -188,9 +188,9 @@ def log_fallback(reason: SharedMemoryUnavailable | str) -> None:
 
 def _matches(status: os.stat_result, handle: Handle) -> bool:
     """Whether a file is a nameless one of this user, with the handle's inode and size."""
-    found = (status.st_ino, status.st_size, status.st_uid, status.st_nlink)
+    actual = (status.st_ino, status.st_size, status.st_uid, status.st_nlink)
     expected = (handle.inode, handle.nbytes + _TOKEN_BYTES, os.geteuid(), 0)
-    return stat.S_ISREG(status.st_mode) and handle.nbytes >= 0 and found == expected
+    return stat.S_ISREG(status.st_mode) and handle.nbytes >= 0 and actual == expected
 
 
 def _check_room(nbytes: int, *, reserved: bool) -> None:

@@ -258,10 +258,10 @@ class TorchTransport(BaseTransport):
         """Release acknowledged sends, and wait until at most `most` are pending."""
         pending = outbox.pending
         while pending and (pending[0][0] <= outbox.taken or len(pending) > most):
-            number, work, kept = pending.popleft()
+            number, work, retained = pending.popleft()
             self._wait_sent(work, outbox, number)
-            if isinstance(kept, _Envelope) and kept.layouts is outbox.layouts:  # they may have changed since
-                outbox.envelopes.append(kept)
+            if isinstance(retained, _Envelope) and retained.layouts is outbox.layouts:  # they may have changed since
+                outbox.envelopes.append(retained)
 
     def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:
         try:

@@ -87,12 +87,12 @@ class ModelConfig(Config):
 
     def _check_options(self) -> None:
         """Reject an option that only other models have."""
-        for each in flags_of(ModelConfig):
-            if getattr(self, each.field) == each.default:
+        for declared in flags_of(ModelConfig):
+            if getattr(self, declared.field) == declared.default:
                 continue
-            models = [name for name, model in MODELS.items() if each.field in model.options]
-            if models and each.field not in options_of(self.model):
+            models = [name for name, model in MODELS.items() if declared.field in model.options]
+            if models and declared.field not in options_of(self.model):
                 raise UserError(
-                    f"{option(each.field)} with --model {self.model}, which has no such option; it applies to "
+                    f"{option(declared.field)} with --model {self.model}, which has no such option; it applies to "
                     f"{', '.join(models)}"
                 )

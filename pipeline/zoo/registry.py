@@ -250,4 +250,4 @@ def options_of(name: str) -> tuple[str, ...]:
     if name.startswith(TORCHVISION):
         return ()
     model = find_model(name)
-    return model.options if model else tuple({name: None for each in MODELS.values() for name in each.options})
+    return model.options if model else tuple({name: None for entry in MODELS.values() for name in entry.options})

@@ -78,11 +78,11 @@ def load_torchvision(given: str, options: Mapping[str, Any], seed: int) -> nn.Mo
 
 
 def _load(given: str, options: Mapping[str, Any]) -> Callable[[], Any]:
-    found = load_object(given, option="--model")
+    loaded = load_object(given, option="--model")
     return (
-        (lambda: found)
-        if isinstance(found, nn.Module)
-        else bind_plugin(found, given, option="--model", offered=options)
+        (lambda: loaded)
+        if isinstance(loaded, nn.Module)
+        else bind_plugin(loaded, given, option="--model", offered=options)
     )
 
 
@@ -98,8 +98,8 @@ def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str
     """
     load = partial(_load, given, options)
     function = ModelFunction(load, partial(_blocks, given), seed=seed)
-    made, found = function.call()
-    blocks = tuple(replace(block, build=partial(function.build, index)) for index, block in enumerate(found))
+    made, user_blocks = function.call()
+    blocks = tuple(replace(block, build=partial(function.build, index)) for index, block in enumerate(user_blocks))
     if isinstance(made, LayeredModel):
         return made if made.instance is not None else replace(made, blocks=blocks, instance=function.instance)
     if example is None:
@@ -236,7 +236,7 @@ class ModelFunction:
                 with _real_tensors():
                     return self._build(index)
             module = self._build(index)
-            if torch.get_default_device().type == "meta" or not any(each.is_meta for each in tensors_of(module)):
+            if torch.get_default_device().type == "meta" or not any(tensor.is_meta for tensor in tensors_of(module)):
                 return module
             # The user's code has cached a module built on the meta device; running the file again clears the cache.
             self._function = None

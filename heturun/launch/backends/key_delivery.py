@@ -87,9 +87,9 @@ def main(argv: list[str] | None = None) -> int:
     options = parser.parse_args(argv)
     key = sys.stdin.readline().strip()
     nothing = os.open(os.devnull, os.O_RDONLY)
-    kept = deliver(key, ["ssh", "-T", "-F", options.ssh_config], options.folder, options.to)
+    descriptors = deliver(key, ["ssh", "-T", "-F", options.ssh_config], options.folder, options.to)
     os.dup2(nothing, sys.stdin.fileno())
-    for descriptor in kept:
+    for descriptor in descriptors:
         os.set_inheritable(descriptor, True)
     os.execvp(options.command[0], options.command)
 

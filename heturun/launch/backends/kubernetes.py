@@ -283,13 +283,13 @@ def _resources(plan: ProcessPlan, pods: Sequence[Sequence[Process]], options: Po
 
 
 def _grace_s(plan: ProcessPlan) -> float:
-    given = plan.options.grace or plan.env.get(GRACE_VARIABLE) or str(DEFAULT_GRACE_S)
+    text = plan.options.grace or plan.env.get(GRACE_VARIABLE) or str(DEFAULT_GRACE_S)
     try:
-        if 0 <= float(given) < math.inf:
-            return float(given)
+        if 0 <= float(text) < math.inf:
+            return float(text)
     except ValueError:
         pass
-    raise UserError(f"--grace {given}: expected 0 or more seconds")
+    raise UserError(f"--grace {text}: expected 0 or more seconds")
 
 
 def _options_with_keywords(plan: ProcessPlan) -> ScriptOptions:
@@ -359,7 +359,7 @@ def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequenc
             notes.append(f"{option} {path} is on no volume and is lost with its pod; give --volume CLAIM:PATH")
     if len(gpus := {_gpus(plan, pod) for pod in pods}) > 1:
         notes.append(f"all pods are alike, so each reserves {max(gpus)} GPU(s), although some use only {min(gpus)}")
-    if plan.options.device != "cpu" and any(each.device in ("auto", "-") for each in plan.processes):
+    if plan.options.device != "cpu" and any(process.device in ("auto", "-") for process in plan.processes):
         notes.append("no GPU is reserved; for GPUs give --device cuda, or `gpus:` in a cluster file")
     if plan.cluster.servers > 1:
         notes.append("`servers` has no effect: pod 0 runs the coordinator and the only parameter server")

@@ -107,9 +107,9 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes
         ssh.write_config(config, over_ssh, identity=identity, lost_s=plan.lost_s)
     reached = {node.host: steps.get(node.host) or node.address or ssh.real_name(config, node) for node in remote}
     towards = {host: _launcher_address(plan, here, name) for host, name in reached.items()}
-    own = next(iter(towards.values()))
-    subnet = hosts.common_subnet(own, reached.values())
-    return Routes(here, {**dict.fromkeys(here, own), **towards}, config if over_ssh else None, subnet)
+    own_address = next(iter(towards.values()))
+    subnet = hosts.common_subnet(own_address, reached.values())
+    return Routes(here, {**dict.fromkeys(here, own_address), **towards}, config if over_ssh else None, subnet)
 
 
 @dataclass(frozen=True)
@@ -237,10 +237,10 @@ def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:
 
 def _launcher_address(plan: ProcessPlan, here: frozenset[str], name: str) -> str:
     """Return this machine's address as seen from `name`: that of its configured interface, else of the route."""
-    own = next((node for node in plan.nodes if node.host in here), None)
-    if own is not None and own.interface is not None:
+    own_node = next((node for node in plan.nodes if node.host in here), None)
+    if own_node is not None and own_node.interface is not None:
         try:
-            return interface_address(own.interface)
+            return interface_address(own_node.interface)
         except ValueError as error:
             raise UserError(str(error)) from error
     return hosts.address_towards(name)
@@ -359,9 +359,9 @@ class LaunchedProcess(Launched):
 
 def _session(leader: int) -> list[int]:
     """Return the pids in a session; empty on systems without Linux's /proc."""
-    found = []
+    pids = []
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # it has just ended
             fields = entry.read_bytes().rpartition(b")")[2].split()  # state, parent, group, session, ...
-            found += [int(entry.parent.name)] if int(fields[3]) == leader else []
-    return found
+            pids += [int(entry.parent.name)] if int(fields[3]) == leader else []
+    return pids

@@ -66,20 +66,25 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
     )
     warning = f"--signal=B:USR1@{_warning_s(plan, grace_s)}"
     directives = ["--job-name=heturun", *_resources(plan), "--requeue", "--open-mode=append", warning]
-    return "#!/bin/bash\n" + "".join(f"#SBATCH {each}\n" for each in directives) + body
+    return "#!/bin/bash\n" + "".join(f"#SBATCH {directive}\n" for directive in directives) + body
 
 
 def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
     """Return how long before the time limit Slurm is to warn, from heturun's --grace and the command's."""
-    given = plan.options.grace or ""
-    graces = [DEFAULT_GRACE_S if grace_s is None else grace_s, float(given) if re.fullmatch(r"\d+\.?\d*", given) else 0]
+    grace_text = plan.options.grace or ""
+    graces = [
+        DEFAULT_GRACE_S if grace_s is None else grace_s,
+        float(grace_text) if re.fullmatch(r"\d+\.?\d*", grace_text) else 0,
+    ]
     return min(math.ceil(max(graces)) + WARNING_MARGIN_S, MAX_WARNING_S)
 
 
 def _resources(plan: ProcessPlan) -> list[str]:
     """Return sbatch's options for the plan's hosts. Every node gets what the fullest one needs."""
     workers = [len(plan.on(node.host)) for node in plan.nodes]
-    gpus = [int(each.device.removeprefix("gpu")) + 1 for each in plan.processes if each.device.startswith("gpu")]
+    gpus = [
+        int(process.device.removeprefix("gpu")) + 1 for process in plan.processes if process.device.startswith("gpu")
+    ]
     if plan.placement is None and not gpus and plan.options.device == "cuda":
         gpus = workers
     uneven = plan.placement is None and len(set(workers)) > 1  # the number of tasks is then the number of replicas

@@ -67,10 +67,10 @@ def real_name(config: Path, node: Node) -> str:
         raise UserError(
             f"host {node.host} is another machine and there is no ssh here; install OpenSSH's client"
         ) from None
-    found = [line.partition(" ")[2] for line in result.stdout.splitlines() if line.startswith("hostname ")]
-    if result.returncode != 0 or not found:
+    host_names = [line.partition(" ")[2] for line in result.stdout.splitlines() if line.startswith("hostname ")]
+    if result.returncode != 0 or not host_names:
         raise UserError(f"host {node.host}: ssh says: {' '.join(result.stderr.split())}; correct ~/.ssh/config")
-    return found[0]
+    return host_names[0]
 
 
 def command(config: Path, node: Node, remote: str) -> list[str]:

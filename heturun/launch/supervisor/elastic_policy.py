@@ -332,7 +332,9 @@ class SupervisorState:
         if self.closed:
             return self, []
         states = [helper.again(now, self.rules.max_restarts) for helper in self.helpers]
-        return replace(self, helpers=tuple(state for state, _ in states)), [each for _, more in states for each in more]
+        return replace(self, helpers=tuple(state for state, _ in states)), [
+            command for _, more in states for command in more
+        ]
 
     @property
     def _excused(self) -> frozenset[int]:
@@ -421,7 +423,7 @@ class SupervisorState:
         if self.elastic is None:
             return self._startup_verdict(now)
         user_errors = (pipeline.outcome.user_error for pipeline in self.pipelines)
-        user_error = next((found for found in user_errors if found is not None), None)
+        user_error = next((error for error in user_errors if error is not None), None)
         if user_error is not None:
             return user_error
         if self.left >= self.wanted or now < self._settled_at:
@@ -502,7 +504,11 @@ class SupervisorState:
         """The ranks that should have started but never did."""
         expected = [pipeline for pipeline in self.pipelines if not pipeline.lost and pipeline.incarnation == 0]
         outcomes = [pipeline.outcome for pipeline in expected]
-        outcomes += [each.outcome for each in self.helpers if not each.helper.role.on_demand and each.incarnation == 0]
+        outcomes += [
+            helper_state.outcome
+            for helper_state in self.helpers
+            if not helper_state.helper.role.on_demand and helper_state.incarnation == 0
+        ]
         return tuple(sorted(rank for outcome in outcomes for rank in outcome.missing))
 
     def unstarted(self, ranks: Collection[int], incarnation: int) -> tuple[int, ...]:

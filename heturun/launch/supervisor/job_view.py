@@ -96,11 +96,14 @@ class JobView:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> JobView:
         """Rebuild a view from `to_values`, also after a JSON round trip."""
-        workers = (WorkerView(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
+        workers = (
+            WorkerView(**{**view_fields, "together": tuple(view_fields["together"])})
+            for view_fields in values["workers"]
+        )
         return cls(
             **{
                 **values,
-                "pipelines": tuple(PipelineView(**each) for each in values["pipelines"]),
+                "pipelines": tuple(PipelineView(**view_fields) for view_fields in values["pipelines"]),
                 "workers": tuple(workers),
                 "hosts": tuple(HostView(**host) for host in values["hosts"]),
                 "notes": tuple((float(age_s), str(line)) for age_s, line in values["notes"]),
@@ -158,13 +161,13 @@ def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerView]
 
 def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], silent: set[int]) -> PipelineView:
     """Summarise a pipeline. Losses are taken from the worker that has seen the most, since a rejoined one saw fewer."""
-    own = [row for row in rows if row["pipeline"] == number]
+    pipeline_rows = [row for row in rows if row["pipeline"] == number]
     witness = max(rows, key=lambda row: len(row["lost"]), default=None)
     away = witness is None or number not in witness["live"]
     lost = max(0 if witness is None else list(witness["lost"]).count(number), ranks.incarnation + ranks.lost)
     return PipelineView(
         number=number,
-        state=_state(ranks, own, away=away, silent=bool(silent & set(ranks.outcome.ranks))),
+        state=_state(ranks, pipeline_rows, away=away, silent=bool(silent & set(ranks.outcome.ranks))),
         lost=lost,
         joined=max(0, lost - (away or ranks.lost)),
         restarts=ranks.incarnation,

@@ -177,20 +177,24 @@ class RankStates:
 
     def _was_killed(self, rank: int) -> bool:
         """Return whether a started rank was killed or lost without having reported a failure of its own."""
-        own = any(c.reported and not c.secondary for c in self.failures if c.rank == rank)
+        has_own_error = any(c.reported and not c.secondary for c in self.failures if c.rank == rank)
         by_signal = self.exits.get(rank, 0) > SIGNALLED and rank not in self.killed
         ended = any(
             c.status is not None and not c.reported for c in self.failures if c.rank == rank
         )  # its launch command
         lost = rank in self.closed and rank not in self.exits
-        return rank in self.started and not own and (by_signal or ended or lost)
+        return rank in self.started and not has_own_error and (by_signal or ended or lost)
 
     def _status(self, rank: int) -> int | None:
         """Return the status that a rank announced, else its own exit status, else that of what killed it."""
-        own = [c for c in self.failures if c.rank == rank and c.status is not None]
-        if rank in self.exits and rank not in self.killed and not any(c.reported and not c.secondary for c in own):
+        rank_failures = [c for c in self.failures if c.rank == rank and c.status is not None]
+        if (
+            rank in self.exits
+            and rank not in self.killed
+            and not any(c.reported and not c.secondary for c in rank_failures)
+        ):
             return self.exits[rank]
-        ordered = sorted(own, key=lambda c: c.secondary)
+        ordered = sorted(rank_failures, key=lambda c: c.secondary)
         return ordered[0].status if ordered else self.exits.get(rank)
 
     def _may_exit(self, rank: int) -> bool:

@@ -85,7 +85,7 @@ class JobShape:
         chief = plan.cluster.chief.host
         layout = Attempt.from_json(plan.env[LAYOUT_VARIABLE] or "")
         assert plan.placement is not None
-        on = [each for each in SWITCHES if is_switched_on(plan.env, each)]
+        on = [switch for switch in SWITCHES if is_switched_on(plan.env, switch)]
         return JobShape(hosts=hosts, chief=chief, placement=plan.placement, layout=layout, seconds=seconds, switches=on)
 
     def to_values(self) -> dict[str, Any]:
@@ -154,7 +154,7 @@ class Assignment:
             host=name(values["host"]),
             key=name(values["key"], "[0-9a-f]{64}"),
             address=ip_address(values["address"]),
-            **{each: number(values[each]) for each in ("attempt", "incarnation", "port", "lost_s")},
+            **{key: number(values[key]) for key in ("attempt", "incarnation", "port", "lost_s")},
         )
 
     def start_message(self, config: HostConfig, directory: Path) -> ControlMessage:
@@ -168,9 +168,9 @@ class Assignment:
         is_coordinator = list(self.ranks) == [len(plan.processes)]
         if not self.ranks or not (is_coordinator or set(self.ranks) <= workers) or len(workers) > config.workers:
             raise UserError(f"{self.host} offers {config.workers} worker(s), and cannot run ranks {list(self.ranks)}")
-        own = {ATTEMPT: str(self.attempt), HOST_DIRECTORY: str(directory)}
+        attempt_variables = {ATTEMPT: str(self.attempt), HOST_DIRECTORY: str(directory)}
         message = start_message(plan, Routes(frozenset(), {}, None, None), {})(self.ranks, self.incarnation)
-        message |= {"env": {**message["env"], **own}, "address": self.address}
+        message |= {"env": {**message["env"], **attempt_variables}, "address": self.address}
         if is_coordinator:
             message["env"][JOURNAL_VARIABLE] = message["remove_at_end"] = str(directory / f"journal-{self.attempt}")
         return message

@@ -49,9 +49,9 @@ def probe(
         asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus, "relay": relay}
         asked["directory"] = None if state_directory is None else str(state_directory)
         path.write_text(json.dumps(asked))
-        own = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}
+        probe_variables = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}
         outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}
-        changed = {**outer, **plan.env, **plan.processes[0].env, **own}
+        changed = {**outer, **plan.env, **plan.processes[0].env, **probe_variables}
         env = with_threads({name: value for name, value in changed.items() if value is not None})
         status = _run(config, env, log)
         answer = json.loads(path.read_text())

@@ -144,9 +144,9 @@ class HostService:
 
     def handle_signals(self) -> None:
         """Leave after a snapshot on SIGTERM and SIGHUP, and at once on SIGINT. Call it on the main thread."""
-        for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if each == signal.SIGTERM or signal.getsignal(each) is not signal.SIG_IGN:
-                signal.signal(each, lambda received, _: self.signalled(received))
+        for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            if signal_number == signal.SIGTERM or signal.getsignal(signal_number) is not signal.SIG_IGN:
+                signal.signal(signal_number, lambda received, _: self.signalled(received))
 
     def signalled(self, received: int) -> None:
         self._events.put(received)
@@ -443,11 +443,13 @@ class HostService:
 
 def main() -> int:
     """Run the service that a launcher starts on a host of its cluster file; its arguments come on stdin."""
-    given = json.loads(sys.stdin.readline())
-    config = HostConfig(**given["config"])
+    request = json.loads(sys.stdin.readline())
+    config = HostConfig(**request["config"])
     try:
         os.chdir(config.directory)
-        service = HostService(config, ServiceOptions(**given["options"]), bytes.fromhex(given["key"]), lambda _: None)
+        service = HostService(
+            config, ServiceOptions(**request["options"]), bytes.fromhex(request["key"]), lambda _: None
+        )
     except FileNotFoundError:
         sys.exit(f"it has no directory {config.directory}; make the working directory the same on every host")
     except UserError as error:

@@ -63,11 +63,11 @@ class _Host:
         unconverted = set()
         if self._migration_failure:  # the launcher would take them for incomplete, and have them deleted
             unconverted = {snapshot for snapshot, _ in store.pickled_parts()}
-        held = {
+        parts_by_snapshot = {
             str(snapshot): sorted(parts) for snapshot, parts in store.inventory().items() if snapshot not in unconverted
         }
         marks = {name: store.is_marked(name) for name in (FINISHED, WAS_SAFE)}
-        return {"held": held, "migration_failure": self._migration_failure, **marks}
+        return {"held": parts_by_snapshot, "migration_failure": self._migration_failure, **marks}
 
     def _migrate(self) -> None:
         """Convert the parts that release 0.2.0 has left on this host, or record why that fails."""
@@ -126,12 +126,12 @@ class _Host:
         def run() -> None:
             try:
                 act()
-                own.set_result(None)
+                new_future.set_result(None)
             except Exception as error:  # raised below
-                own.set_exception(error)
+                new_future.set_exception(error)
 
-        own = Future[None]()
-        if (running := self._running.setdefault(name, own)) is own:
+        new_future = Future[None]()
+        if (running := self._running.setdefault(name, new_future)) is new_future:
             threading.Thread(target=run, name="snapshots", daemon=True).start()
         if not wait([running], BUSY_S).done:
             return {"busy": True}

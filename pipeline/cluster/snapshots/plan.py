@@ -59,7 +59,7 @@ class Copy(NamedTuple):
 
 def holders(inventories: Inventories, snapshot: SnapshotId, part: int) -> list[str]:
     """Return the hosts that hold a part."""
-    return sorted(host for host, held in inventories.items() if part in held.get(snapshot, ()))
+    return sorted(host for host, inventory in inventories.items() if part in inventory.get(snapshot, ()))
 
 
 def complete(inventories: Inventories, *, times: int = 1) -> list[SnapshotId]:
@@ -98,7 +98,7 @@ def copies(
     for snapshot in complete(inventories)[:2]:
         for part in range(snapshot.parts):
             have = [host for host in holders(inventories, snapshot, part) if host in staying]
-            free = [each for host in staying if host not in have and (each := Copy(snapshot, part, host)) not in failed]
+            free = [copy for host in staying if host not in have and (copy := Copy(snapshot, part, host)) not in failed]
             first = part % max(1, len(free))  # spreads the parts over the hosts
             planned += (free[first:] + free[:first])[: max(0, times - len(have))]
     return planned
@@ -112,10 +112,10 @@ def obsolete(inventories: Inventories) -> set[SnapshotId]:
     """
     known = _known(inventories)
     whole = complete(inventories)
-    kept = {*whole[:2], *safe(inventories)[:2]}
+    retained = {*whole[:2], *safe(inventories)[:2]}
     newer = [snapshot for snapshot in known if not whole or snapshot > whole[0]]
-    return set(known) - kept - set(newer[: KEPT - len(kept)])
+    return set(known) - retained - set(newer[: KEPT - len(retained)])
 
 
 def _known(inventories: Inventories) -> list[SnapshotId]:
-    return sorted({snapshot for held in inventories.values() for snapshot in held}, reverse=True)
+    return sorted({snapshot for inventory in inventories.values() for snapshot in inventory}, reverse=True)

@@ -91,11 +91,11 @@ class SnapshotStore:
 
     def snapshots(self) -> list[SnapshotId]:
         """Return the snapshots of which there is a folder."""
-        found = []
+        snapshot_ids = []
         for path in self.directory.glob("attempt-*"):
             with suppress(ValueError):
-                found.append(SnapshotId.parse(path.name))
-        return found
+                snapshot_ids.append(SnapshotId.parse(path.name))
+        return snapshot_ids
 
     def inventory(self) -> dict[SnapshotId, set[int]]:
         """Return the parts whose files are all here, at their full size; only `verify` reads them."""
@@ -118,7 +118,9 @@ class SnapshotStore:
         files = self.record(snapshot, part, version=version)
         directory = self.folder(snapshot)
         with suppress(OSError):
-            return bool(files) and all((directory / name).stat().st_size == each.size for name, each in files.items())
+            return bool(files) and all(
+                (directory / name).stat().st_size == file_record.size for name, file_record in files.items()
+            )
         return False
 
     def verify(self, snapshot: SnapshotId) -> None:
@@ -148,7 +150,11 @@ class SnapshotStore:
 
     def files(self, snapshot: SnapshotId) -> dict[str, FileChecksum]:
         """Return the checksums of all records that are here."""
-        return {name: each for part in range(snapshot.parts) for name, each in self.record(snapshot, part).items()}
+        return {
+            name: file_record
+            for part in range(snapshot.parts)
+            for name, file_record in self.record(snapshot, part).items()
+        }
 
     # --- attempts
 

@@ -125,7 +125,7 @@ def find_architecture(args: ParsedArgs) -> Architecture:
 def find_dataset(args: ParsedArgs) -> Data:
     """Return the table entry of --data; raise `UserError` if it is unknown or unsupported."""
     data = args["data"]
-    supported = ", ".join(name for name, each in DATA.items() if each.dataset)
+    supported = ", ".join(name for name, data_set in DATA.items() if data_set.dataset)
     if data not in DATA or not DATA[data].dataset:
         raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {supported}")
     return DATA[data]

@@ -182,9 +182,11 @@ def parse(argv: Sequence[str]) -> ParsedArgs:
     """Parse a command line, accepting `-` for `_` in flags. A usage error prints one line and exits with status 2."""
     parser = OneLineParser(prog="run.py", description="ChocoSGD's run.py, on heturun.", allow_abbrev=False)
     add_flags(parser, FLAGS)
-    given = vars(parser.parse_args(list(argv)))
-    overrides = {"n_mpi_process": 1, "n_sub_process": 1} if given.get("evaluate") else {}  # evaluation uses one process
-    return ParsedArgs({**default_values(FLAGS), **given, **overrides}, frozenset(given))
+    explicit = vars(parser.parse_args(list(argv)))
+    overrides = (
+        {"n_mpi_process": 1, "n_sub_process": 1} if explicit.get("evaluate") else {}
+    )  # evaluation uses one process
+    return ParsedArgs({**default_values(FLAGS), **explicit, **overrides}, frozenset(explicit))
 
 
 def format_value(value: float | str) -> str:

@@ -28,11 +28,11 @@ def read_hostfile(text: str, *, cores: int = 1) -> list[tuple[str, int]]:
     """
     entries = parse_hostfile(text)
     lines = Counter(entry.host for entry in entries)
-    found = []
+    host_slots = []
     for host, suffix, slots in entries:
         count = suffix if slots is None else slots
-        found.append((host, (cores if lines[host] == 1 else 1) if count is None else count))
-    return found
+        host_slots.append((host, (cores if lines[host] == 1 else 1) if count is None else count))
+    return host_slots
 
 
 def hosts_of(hosts: Sequence[tuple[str, int]], workers: int) -> list[str]:

@@ -110,9 +110,9 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
     multiplies = scheduler or milestones
     if divides and multiplies:
         raise UserError("--lr_schedule_scheme and --lr_scheduler both set the learning-rate decay; give one of them")
-    for name, given, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
-        if given not in (None, *known):
-            raise UserError(f"--lr_{name} {given}: expected {', '.join(known)}; give one of them")
+    for name, choice, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
+        if choice not in (None, *known):
+            raise UserError(f"--lr_{name} {choice}: expected {', '.join(known)}; give one of them")
     if decay is not None and decay <= 0:
         raise UserError(f"--lr_decay {decay:g}: expected a number above 0; give 10, or 0.1 with --lr_scheduler")
     if decay is not None and decay < 1 and divides:
@@ -207,7 +207,7 @@ def _pieces(args: ParsedArgs) -> list[Piece]:
 def _convex(args: ParsedArgs, begin: float, end: float) -> Piece:
     """Return a piece that decays as gamma / (mu (alpha + epoch))."""
     gamma, mu, alpha = (args[name] for name in CONVEX)
-    if not all(each is not None and each > 0 for each in (gamma, mu, alpha)):
+    if not all(number is not None and number > 0 for number in (gamma, mu, alpha)):
         raise UserError(
             "a convex decay is gamma / (mu (alpha + epoch)): give --lr_gamma, --lr_mu and --lr_alpha above 0"
         )

@@ -64,7 +64,11 @@ def synchroniser_of(args: ParsedArgs) -> str:
     name = "signum" if optimizer == "sign_sgd" and args["majority_vote"] else canonical_sync_name(optimizer)
     known = (
         *CHOCOSGD_NAMES,
-        *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in CHOCOSGD_NAMES.values()),
+        *(
+            sync_name
+            for sync_name, sync in SYNCHRONISERS.items()
+            if not sync.servers and sync_name not in CHOCOSGD_NAMES.values()
+        ),
     )
     known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
@@ -89,10 +93,10 @@ def sync_argv(args: ParsedArgs) -> Iterator[str]:
         yield from ("--local-steps", str(args["local_step"]))
     if args["n_sub_process"] > 1 and name != ALLREDUCE:
         yield from ("--team", str(args["n_sub_process"]))
-    given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
+    choco_flags = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
     recommended = (
         ()
-        if sync.recommended_flags and given[sync.recommended_flags[0]] & args.given and name not in VOTING
+        if sync.recommended_flags and choco_flags[sync.recommended_flags[0]] & args.given and name not in VOTING
         else sync.recommended_flags
     )
     if sync.gossips and "--topology" not in recommended and neighbourhoods(args):  # the call validates the topology
@@ -151,30 +155,30 @@ def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
 
 def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
     """Return the fraction kept in each warm-up phase; --compress_warmup_values gives the fractions dropped."""
-    given = args["compress_warmup_values"]
+    text = args["compress_warmup_values"]
     with suppress(ValueError):
-        parts = [1 - float(dropped) for dropped in given.split(",")]
+        parts = [1 - float(dropped) for dropped in text.split(",")]
         if all(0 < part <= 1 for part in parts):
             return parts
-    raise UserError(f"--compress_warmup_values {given}: expected the fractions to drop; give e.g. 0.75,0.9375")
+    raise UserError(f"--compress_warmup_values {text}: expected the fractions to drop; give e.g. 0.75,0.9375")
 
 
 def compressor_of(args: ParsedArgs) -> str | None:
     """Return heturun's --compressor, or None if the synchroniser takes none."""
     name = synchroniser_of(args)
-    given = args["comm_op"]
+    comm_op = args["comm_op"]
     if not SYNCHRONISERS[name].compresses:
         return None
     if args["optimizer"] in FIXED_COMPRESSOR:
         return FIXED_COMPRESSOR[args["optimizer"]]
-    if given not in COMPRESSORS:
+    if comm_op not in COMPRESSORS:
         known = ", ".join(COMPRESSORS)
-        raise UserError(f"--comm_op {given}: --optimizer {args['optimizer']} expects one of {known}; give e.g. sign")
-    kind = COMPRESSORS[given]
+        raise UserError(f"--comm_op {comm_op}: --optimizer {args['optimizer']} expects one of {known}; give e.g. sign")
+    kind = COMPRESSORS[comm_op]
     if kind == "qsgd":
         level = args["quantize_level"]
         if level is None or not 1 <= level <= 16:
-            raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {given}; give e.g. 8")
+            raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {comm_op}; give e.g. 8")
         return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # and a bit for the sign
     if kind == "sign":
         return kind

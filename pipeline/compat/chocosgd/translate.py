@@ -85,12 +85,12 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
             f"--num_workers {args['num_workers']}: {loader_workers} for each of {processes(args)} processes, "
             f"which share {cores} cores"
         )
-    each = max(1, batch // args["n_sub_process"])
-    batch = each * args["n_sub_process"]
+    device_batch = max(1, batch // args["n_sub_process"])
+    batch = device_batch * args["n_sub_process"]
     iterations = TrainSampler(size=samples, batch_size=batch, pipelines=args["n_mpi_process"]).batches_per_epoch
     argv += [
         "--batch-size",
-        str(each),
+        str(device_batch),
         "--workers",
         str(loader_workers),
         *epoch_based_argv(args, iterations=iterations),
@@ -118,13 +118,15 @@ def processes(args: ParsedArgs) -> int:
     Raises:
         UserError: the batch cannot be split evenly.
     """
-    each = args["n_sub_process"]
+    sub_processes = args["n_sub_process"]
     batch = args["batch_size"]
-    if each < 1:
-        raise UserError(f"--n_sub_process {each}: expected 1 or more; give 1")
-    if batch % each:
-        raise UserError(f"--n_sub_process {each}: they share --batch_size {batch}; give it a multiple of {each}")
-    return int(args["n_mpi_process"] * each)
+    if sub_processes < 1:
+        raise UserError(f"--n_sub_process {sub_processes}: expected 1 or more; give 1")
+    if batch % sub_processes:
+        raise UserError(
+            f"--n_sub_process {sub_processes}: they share --batch_size {batch}; give it a multiple of {sub_processes}"
+        )
+    return int(args["n_mpi_process"] * sub_processes)
 
 
 def run_directory(args: ParsedArgs, *, started: str) -> PurePath:

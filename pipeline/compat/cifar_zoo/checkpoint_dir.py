@@ -74,11 +74,11 @@ class ZooCheckpointDir:
         """Copy the checkpoint of a new best epoch to best/."""
         updates = self._best
         self._best = None
-        found = [path for path in checkpoints(self._folder) if head_of(path).step == updates] if updates else []
-        if found:
+        matching = [path for path in checkpoints(self._folder) if head_of(path).step == updates] if updates else []
+        if matching:
             temporary = self._folder / f".{BEST}.tmp"
             best = self._folder / BEST
             shutil.rmtree(temporary, ignore_errors=True)
-            shutil.copytree(found[-1], temporary / found[-1].name)
+            shutil.copytree(matching[-1], temporary / matching[-1].name)
             shutil.rmtree(best, ignore_errors=True)
             temporary.rename(best)

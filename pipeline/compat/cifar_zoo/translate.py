@@ -112,12 +112,12 @@ FILES: Mapping[str, str] = {"checkpoint.pth.tar": "", "model_best.pth.tar": BEST
 def parse(argv: Sequence[str], *, script: str = "cifar.py") -> ParsedArgs:
     """Parse a command line. A usage error prints one line and exits with status 2."""
     parser = make_parser(script)
-    given = vars(parser.parse_args(list(argv)))
-    if "arch" not in given:
+    explicit = vars(parser.parse_args(list(argv)))
+    if "arch" not in explicit:
         parser.error(f"no network given; give -a with one of {', '.join(ARCHITECTURES)}")
-    recipe = RECIPES[given["arch"]]
-    known = {name: value for name, value in recipe.items() if name in SHAPE or given.get("recipe")}
-    return ParsedArgs({**default_values(FLAGS), **known, **given}, frozenset(given))
+    recipe = RECIPES[explicit["arch"]]
+    known = {name: value for name, value in recipe.items() if name in SHAPE or explicit.get("recipe")}
+    return ParsedArgs({**default_values(FLAGS), **known, **explicit}, frozenset(explicit))
 
 
 def make_parser(script: str) -> OneLineParser:
@@ -202,10 +202,10 @@ def model_of(args: ParsedArgs) -> str:
     name = names.get(arch, arch)
     if arch == "resnext" and widening != FLAGS["widen_factor"].default:
         raise UserError(f"--widen-factor {widening}: only resnext widths of 256, 512 and 1024 are supported; give 4")
-    found = find_model(name)
+    registered = find_model(name)
     # heturun's resnet50 is the ImageNet architecture; so is resnet34, whose depth is not 6n + 2 anyway.
-    is_imagenet = arch == "resnet" and found is not None and not found.depths
-    if found is None or (is_imagenet and depth % 6 != 2):
+    is_imagenet = arch == "resnet" and registered is not None and not registered.depths
+    if registered is None or (is_imagenet and depth % 6 != 2):
         raise UserError(f"--depth {depth}: expected a valid {arch} depth, {DEPTHS[arch]}")
     if is_imagenet:
         raise UserError(

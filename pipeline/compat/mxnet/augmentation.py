@@ -42,11 +42,11 @@ def for_validation(args: MxArgs) -> dict[str, Any]:
 
 
 def _colour(args: MxArgs, name: str) -> tuple[float, ...]:
-    given = args[name]
+    text = args[name]
     try:
-        red, green, blue = map(float, given.split(","))
+        red, green, blue = map(float, text.split(","))
     except ValueError:
         raise UserError(
-            f"--{name.replace('_', '-')} {given}: expected a number for red, green and blue; give e.g. 1,1,1"
+            f"--{name.replace('_', '-')} {text}: expected a number for red, green and blue; give e.g. 1,1,1"
         ) from None
     return red, green, blue

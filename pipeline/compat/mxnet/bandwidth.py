@@ -205,9 +205,9 @@ def _sum_arrays(arrays_by_rank: Sequence[Arrays]) -> list[Tensor]:
 def lines(measured: Iterator[Measurement], *, every: int, rate: Callable[[float], float]) -> Iterator[str]:
     """Yield a log line with the mean time of each `every` iterations, skipping the warm-up; `rate` maps s to GB/s."""
     since = 0.0
-    for each in measured:
-        since += each.seconds if each.iteration else 0.0
-        if each.iteration and each.iteration % every == 0:
+    for timing in measured:
+        since += timing.seconds if timing.iteration else 0.0
+        if timing.iteration and timing.iteration % every == 0:
             mean = since / every
             since = 0.0
-            yield f"iter {each.iteration}, {mean:f} sec, {rate(mean):f} GB/sec per gpu, error {each.error:f}"
+            yield f"iter {timing.iteration}, {mean:f} sec, {rate(mean):f} GB/sec per gpu, error {timing.error:f}"

@@ -98,8 +98,8 @@ def script(
 def submission(scheduler: BatchScheduler, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
     """Return the command that submits a script, including the user's scheduler options."""
     arguments = [argument.format(hosts=hosts, jar=jar) for argument in scheduler.arguments]
-    given = {option.lstrip("-").partition("=")[0] for option in options if option.startswith("-")}
-    arguments += [word for pair in scheduler.defaults if pair[0].lstrip("-") not in given for word in pair]
+    option_names = {option.lstrip("-").partition("=")[0] for option in options if option.startswith("-")}
+    arguments += [word for pair in scheduler.defaults if pair[0].lstrip("-") not in option_names for word in pair]
     return [scheduler.program, *arguments, *options, *(["-shell_script"] if scheduler.hosts is None else []), file]
 
 

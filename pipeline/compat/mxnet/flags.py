@@ -182,6 +182,8 @@ def parse(argv: Sequence[str], *, script: str = IMAGENET) -> MxArgs:
     table = flags_of(script)
     parser = OneLineParser(prog=script, description="MXNet's image classification, on heturun.")
     add_flags(parser, table)
-    given = vars(parser.parse_args(list(argv)))
-    augmentation = IMAGENET_AUGMENTATION if given.get("use_imagenet_data_augmentation") else {}
-    return MxArgs({**default_values(FLAGS), **default_values(table), **augmentation, **given}, frozenset(given), script)
+    explicit = vars(parser.parse_args(list(argv)))
+    augmentation = IMAGENET_AUGMENTATION if explicit.get("use_imagenet_data_augmentation") else {}
+    return MxArgs(
+        {**default_values(FLAGS), **default_values(table), **augmentation, **explicit}, frozenset(explicit), script
+    )

@@ -87,6 +87,6 @@ def count_requested_gpus(command: Sequence[str]) -> int:
     >>> count_requested_gpus(["python3", "train_imagenet.py", "--gpus", "0,1,2,3"])
     4
     """
-    given = [argument.partition("=")[2] for argument in command if argument.startswith("--gpus=")]
-    given += [value for argument, value in pairwise(command) if argument == "--gpus"]
-    return len([argument for argument in given[-1].split(",") if argument.strip()]) if given else 0
+    gpu_lists = [argument.partition("=")[2] for argument in command if argument.startswith("--gpus=")]
+    gpu_lists += [value for argument, value in pairwise(command) if argument == "--gpus"]
+    return len([argument for argument in gpu_lists[-1].split(",") if argument.strip()]) if gpu_lists else 0

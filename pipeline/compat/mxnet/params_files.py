@@ -35,12 +35,12 @@ def description(args: MxArgs) -> dict[str, object]:
 def _may_replace(path: Path) -> bool:
     """Return whether `path` is absent or holds a description of ours, as opposed to MXNet's graph or anything else."""
     try:
-        found = parse_json(path.read_bytes())
+        content = parse_json(path.read_bytes())
     except FileNotFoundError:
         return True
     except (OSError, ValueError):
         return False
-    return isinstance(found, dict) and found.keys() == {DESCRIPTION_KEY}
+    return isinstance(content, dict) and content.keys() == {DESCRIPTION_KEY}
 
 
 def check_description(args: MxArgs) -> None:
@@ -51,10 +51,10 @@ def check_description(args: MxArgs) -> None:
     """
     path = Path(f"{args['model_prefix']}-symbol.json")
     try:
-        found = parse_json(path.read_bytes())
+        content = parse_json(path.read_bytes())
     except (OSError, ValueError) as error:
         raise UserError(f"{path}: cannot be read ({error}); --load-epoch needs it beside the weights") from None
-    stored = found.get(DESCRIPTION_KEY) if isinstance(found, dict) else None
+    stored = content.get(DESCRIPTION_KEY) if isinstance(content, dict) else None
     if stored is None:
         return
     for name, value in description(args).items():

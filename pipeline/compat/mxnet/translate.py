@@ -118,10 +118,10 @@ def translate(args: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) ->
 
 def parse_image_shape(args: MxArgs) -> ImageShape:
     """Parse --image-shape; images must be square."""
-    given = args["image_shape"]
-    numbers = [int(item) if item.strip().isdecimal() else 0 for item in given.split(",")]
+    text = args["image_shape"]
+    numbers = [int(item) if item.strip().isdecimal() else 0 for item in text.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
-        raise UserError(f"--image-shape {given}: expected channels, height and the same width; give e.g. 3,224,224")
+        raise UserError(f"--image-shape {text}: expected channels, height and the same width; give e.g. 3,224,224")
     return ImageShape(*numbers)
 
 
@@ -164,10 +164,10 @@ def weights_file(prefix: str, epoch: int) -> str:
 
 def num_requested_gpus(args: MxArgs) -> int:
     """Return the number of GPUs listed in --gpus."""
-    given = args["gpus"] or ""
-    items = [item for item in given.split(",") if item]
+    text = args["gpus"] or ""
+    items = [item for item in text.split(",") if item]
     if not all(item.strip().isdecimal() for item in items):
-        raise UserError(f"--gpus {given}: expected GPU indices; give e.g. 0,2, or nothing for the CPU")
+        raise UserError(f"--gpus {text}: expected GPU indices; give e.g. 0,2, or nothing for the CPU")
     return len(items)
 
 

@@ -60,8 +60,8 @@ def plan_launch(args: Mapping[str, Any], *, gpus: int, environment: Mapping[str,
     """
     by_environment = args["dist_url"] == "env://"
     nodes, node = (
-        int(environment.get(name, -1)) if by_environment and given == -1 else given
-        for name, given in (("WORLD_SIZE", args["world_size"]), ("RANK", args["rank"]))
+        int(environment.get(name, -1)) if by_environment and flag_value == -1 else flag_value
+        for name, flag_value in (("WORLD_SIZE", args["world_size"]), ("RANK", args["rank"]))
     )
     nodes = 1 if nodes == -1 else nodes
     if nodes == 1:

@@ -150,7 +150,7 @@ class VisionLogger:
             self._print(f"GPU {self._rank}, epoch {values['epoch']}, Average training time {mean:.3f}ms")
 
     def _on_validation(self, values: Mapping[str, Any]) -> None:
-        found = {name: 100 * values[name] for name in self._best}
-        self._best = {name: max(best, found[name]) for name, best in self._best.items()}
+        percentages = {name: 100 * values[name] for name in self._best}
+        self._best = {name: max(best, percentages[name]) for name, best in self._best.items()}
         if self._rank == 0:
-            self._print(self._format.tested.format(**found))
+            self._print(self._format.tested.format(**percentages))

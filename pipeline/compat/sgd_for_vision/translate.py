@@ -135,9 +135,9 @@ def translate(
         "local_sgd": local,
         "sync_buffers": local,  # evaluate with averaged BatchNorm statistics too
     }
-    kept = {name: value for name, value in values.items() if local or name not in LOCAL_SGD_FIELDS}
+    applicable = {name: value for name, value in values.items() if local or name not in LOCAL_SGD_FIELDS}
     try:
-        settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **kept)
+        settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **applicable)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
     return ZooJob(settings, directory, tuple(check_flags(FLAGS, args)))

@@ -146,10 +146,10 @@ class OptimizerConfig(TrainingConfig):
         if not all(0 <= beta < 1 for beta in self.adam_betas):
             text = ",".join(f"{beta:g}" for beta in self.adam_betas)
             raise UserError(f"--adam-betas {text}: expected two numbers from 0 to below 1, as in 0.9,0.999")
-        for each in flags_of(type(self)):
-            optimizers = each.requires_optimizer
-            if optimizers and self.optimizer not in optimizers and getattr(self, each.field) != each.default:
-                raise UserError(f"{option(each.field)} needs --optimizer {' or '.join(optimizers)}")
+        for declared in flags_of(type(self)):
+            optimizers = declared.requires_optimizer
+            if optimizers and self.optimizer not in optimizers and getattr(self, declared.field) != declared.default:
+                raise UserError(f"{option(declared.field)} needs --optimizer {' or '.join(optimizers)}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -222,11 +222,11 @@ class LearningRateConfig(OptimizerConfig):
                 f"--scale-lr {self.scale_lr} with --optimizer lbsgd, which scales the learning rate itself; "
                 "leave it out"
             )
-        given = [option(name) for name in WARMUP_LENGTHS if getattr(self, name) is not None]
-        if given and self.warmup_strategy == "lars":
-            raise UserError(f"{given[0]} with --warmup-strategy lars, which has no warm-up; leave it out")
-        if len(given) > 1:
-            raise UserError(f"{given[0]} and {given[1]} were both given; give one")
+        length_flags = [option(name) for name in WARMUP_LENGTHS if getattr(self, name) is not None]
+        if length_flags and self.warmup_strategy == "lars":
+            raise UserError(f"{length_flags[0]} with --warmup-strategy lars, which has no warm-up; leave it out")
+        if len(length_flags) > 1:
+            raise UserError(f"{length_flags[0]} and {length_flags[1]} were both given; give one")
         if (self.warmup_ratio or 0) > 1:
             raise UserError(f"--warmup-ratio {self.warmup_ratio:g}: expected 0 to 1; give steps as --warmup-steps")
 

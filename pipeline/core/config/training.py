@@ -97,10 +97,10 @@ class TrainingConfig(Config):
 
     @override
     def __post_init__(self) -> None:
-        given: object = self.batch_size
-        if isinstance(given, tuple | list):
-            object.__setattr__(self, "batch_sizes", tuple(given))
-            object.__setattr__(self, "batch_size", max(given, default=0))
+        requested: object = self.batch_size
+        if isinstance(requested, tuple | list):
+            object.__setattr__(self, "batch_sizes", tuple(requested))
+            object.__setattr__(self, "batch_size", max(requested, default=0))
         super().__post_init__()
         if self.steps_set_length and self.max_steps is None and self.task in TASKS:
             raise UserError("--steps-set-length needs --max-steps N, the length of the run")

@@ -39,10 +39,10 @@ def parse_table(text: str, *, column: str) -> NumberTable | None:
         number = text.count("\n", 0, failed.start()) + 1
         raise ValueError(f"line {number}: {failed[0]} is a spreadsheet's error; give a number")
     lines = content_lines(text)
-    found = _header(lines, column)
-    if found is None:
+    parsed_header = _header(lines, column)
+    if parsed_header is None:
         return None
-    delimiter, names = found
+    delimiter, names = parsed_header
     skipped = 0 if names[0] else 1  # pandas and R write row numbers there
     rows = {number: cells[skipped:] for number, line in lines if (cells := _cells(line, delimiter, number))}
     _check_decimal_marks(rows)

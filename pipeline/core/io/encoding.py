@@ -56,9 +56,9 @@ def finite(value: Any) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
-        return {key: finite(each) for key, each in value.items()}
+        return {key: finite(element) for key, element in value.items()}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return [finite(each) for each in value]
+        return [finite(element) for element in value]
     return value
 
 

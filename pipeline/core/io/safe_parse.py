@@ -29,11 +29,11 @@ def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> A
 
 
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    mapping = dict(pairs)
+    if len(mapping) < len(pairs):
         ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
         raise ValueError(f"key {quoted(key)} appears twice in one object")
-    return found
+    return mapping
 
 
 def parse_yaml(text: str, *, as_text: bool = False) -> Any:

@@ -133,7 +133,7 @@ def _check(events: Iterable[yaml.Event]) -> None:
             stack[-1].add(event)
         size = (1, 0)
         if isinstance(event, yaml.AliasEvent):
-            if any(each.anchor == event.anchor for each in stack):
+            if any(ancestor.anchor == event.anchor for ancestor in stack):
                 raise _RefusedYaml(event, f"alias {quoted(event.anchor)} contains itself")
             size = sizes.get(event.anchor, size)  # the loader reports an unknown one
         elif isinstance(event, yaml.ScalarEvent):

@@ -46,21 +46,21 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
     Raises:
         UserError: the text is malformed, or its epochs do not increase.
     """
-    found: list[Piece] = []
+    pieces: list[Piece] = []
     try:
-        for each in text.split("/"):
-            end, first, last, *shape = each.split(":")
-            found.append(Piece(float(end), float(first), float(last), *shape))
+        for piece_text in text.split("/"):
+            end, first, last, *shape = piece_text.split(":")
+            pieces.append(Piece(float(end), float(first), float(last), *shape))
     except (TypeError, ValueError):
-        found = []
-    ends = [0.0, *(piece.end for piece in found)]
+        pieces = []
+    ends = [0.0, *(piece.end for piece in pieces)]
     rising = all(before < end < float("inf") for before, end in pairwise(ends))
-    if not found or not rising or not all(map(_is_valid, found)):
+    if not pieces or not rising or not all(map(_is_valid, pieces)):
         raise UserError(
             f"--lr-pieces {text}: expected END:FROM:TO[:SHAPE]/... with rising epochs and one of {', '.join(SHAPES)}; "
             "give e.g. 23:0.15:3/46:3:0.15"
         )
-    return tuple(found)
+    return tuple(pieces)
 
 
 def _is_valid(piece: Piece) -> bool:

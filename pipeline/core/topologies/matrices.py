@@ -65,15 +65,17 @@ def without(graph: Graph, gone: Collection[int]) -> Graph:
 
     A connected graph thus stays connected, a ring stays a ring, and a tree stays a tree.
     """
-    sources = [set(each) for each in graph]
+    sources = [set(node_sources) for node_sources in graph]
     for node in sorted(gone):
-        neighbours = sorted((sources[node] | {other for other, each in enumerate(sources) if node in each}) - {node})
+        neighbours = sorted(
+            (sources[node] | {other for other, node_sources in enumerate(sources) if node in node_sources}) - {node}
+        )
         for one, other in pairwise(neighbours):
             sources[one].add(other)
             sources[other].add(one)
         sources[node] = set()
-        for each in sources:
-            each.discard(node)
+        for node_sources in sources:
+            node_sources.discard(node)
     left = [node for node in range(len(graph)) if node not in gone]
     place = {node: at for at, node in enumerate(left)}
     return tuple(frozenset(place[other] for other in sources[node]) for node in left)
@@ -86,13 +88,13 @@ def is_undirected(graph: Graph) -> bool:
 
 def reachable(graph: Graph, start: int = 0) -> frozenset[int]:
     """Return `start` and all nodes that it receives from, directly or indirectly."""
-    found = {start}
+    reached = {start}
     new = [start]
     while new:
-        further = graph[new.pop()] - found
-        found |= further
+        further = graph[new.pop()] - reached
+        reached |= further
         new += further
-    return frozenset(found)
+    return frozenset(reached)
 
 
 def traits(matrices: Sequence[Matrix]) -> frozenset[Trait]:
@@ -103,13 +105,13 @@ def traits(matrices: Sequence[Matrix]) -> frozenset[Trait]:
     static       there is only one matrix
     tree         the graph of every matrix is a tree
     """
-    found: dict[Trait, bool] = {
+    has_trait: dict[Trait, bool] = {
         "balanced": all(map(_is_balanced, matrices)),
         "symmetric": all(map(_is_symmetric, matrices)),
         "static": len(matrices) == 1,
         "tree": all(map(_is_tree, matrices)),
     }
-    return frozenset(trait for trait, has in found.items() if has)
+    return frozenset(trait for trait, has in has_trait.items() if has)
 
 
 def is_uniform(matrix: Matrix) -> bool:

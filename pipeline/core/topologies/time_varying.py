@@ -95,7 +95,7 @@ def _by_digits(nodes: Sequence[int], base: int) -> list[Pairs]:
 
 def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
     """Split nodes by the digits of their count, highest first, into pairs (block of a * base^e nodes, base^e)."""
-    found = []
+    blocks = []
     power = 1
     start = 0
     while power * base <= len(nodes):
@@ -103,10 +103,10 @@ def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
     while start < len(nodes):
         size = (len(nodes) - start) // power * power
         if size:
-            found.append((nodes[start : start + size], power))
+            blocks.append((nodes[start : start + size], power))
         start = start + size
         power = power // base
-    return found
+    return blocks
 
 
 def _averages(nodes: Sequence[int], base: int) -> list[Pairs]:
@@ -130,8 +130,8 @@ def _factors(number: int, most: int) -> list[int] | None:
     if number <= most:
         return [number] if number > 1 else []
     rests = {side: _factors(number // side, most) for side in range(most, 1, -1) if number % side == 0}
-    found = [[side, *rest] for side, rest in rests.items() if rest is not None]
-    return min(found, key=len, default=None)
+    factorisations = [[side, *rest] for side, rest in rests.items() if rest is not None]
+    return min(factorisations, key=len, default=None)
 
 
 def _add(steps: defaultdict[int, Pairs], start: int, more: Iterable[Pairs]) -> None:

@@ -46,17 +46,19 @@ def _load(name: str, files: str, directories: Sequence[str], options: Options) -
     train = files.format("train")
     valid = files.format("valid")
     remedy = f"give --data DIR with {train} and {valid} in it"
-    given = required_data_dir(options.data_dir, what=name, remedy=remedy)
-    found = next((given / directory for directory in directories if (given / directory / train).is_file()), None)
-    if found is None:
-        raise UserError(f"{name}: no {train} in {given}; {remedy}")
-    text = list(words(found / train))
+    data_dir = required_data_dir(options.data_dir, what=name, remedy=remedy)
+    corpus_dir = next(
+        (data_dir / directory for directory in directories if (data_dir / directory / train).is_file()), None
+    )
+    if corpus_dir is None:
+        raise UserError(f"{name}: no {train} in {data_dir}; {remedy}")
+    text = list(words(corpus_dir / train))
     vocabulary = build_vocabulary(text)
     val = None
-    if options.validation and (found / valid).is_file():
-        val = _split(numbered(words(found / valid), vocabulary), vocabulary, options, apart=options.pipelines)
+    if options.validation and (corpus_dir / valid).is_file():
+        val = _split(numbered(words(corpus_dir / valid), vocabulary), vocabulary, options, apart=options.pipelines)
     elif options.validation:
-        options.warn(f"{name}: no {valid} in {found}; training goes on without validation")
+        options.warn(f"{name}: no {valid} in {corpus_dir}; training goes on without validation")
     return Splits(_split(numbered(text, vocabulary), vocabulary, options, apart=1), val)
 
 

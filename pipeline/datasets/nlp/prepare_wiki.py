@@ -365,40 +365,40 @@ def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
 
 def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
     """Run the command and return its exit status."""
-    given = parser(prog).parse_args(arguments)
+    flags = parser(prog).parse_args(arguments)
     try:
         recipe = SampleConfig(
-            sequence_length=given.seq_length,
-            max_predictions=given.max_predictions,
-            masked_lm_prob=given.masked_lm_prob,
-            short_seq_prob=given.short_seq_prob,
+            sequence_length=flags.seq_length,
+            max_predictions=flags.max_predictions,
+            masked_lm_prob=flags.masked_lm_prob,
+            short_seq_prob=flags.short_seq_prob,
         )
-        shared_options = {field.name: getattr(given, field.name) for field in fields(Job) if field.name in vars(given)}
-        job = Job(recipe=recipe, lowercase=False if given.cased else None, **shared_options)
+        shared_options = {field.name: getattr(flags, field.name) for field in fields(Job) if field.name in vars(flags)}
+        job = Job(recipe=recipe, lowercase=False if flags.cased else None, **shared_options)
         written = prepare(
-            given.input,
-            given.output,
+            flags.input,
+            flags.output,
             job,
-            vocab=given.vocab,
-            train_vocab=given.train_vocab,
-            character_coverage=given.character_coverage,
-            processes=given.processes,
+            vocab=flags.vocab,
+            train_vocab=flags.train_vocab,
+            character_coverage=flags.character_coverage,
+            processes=flags.processes,
         )
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
     except OSError as error:
-        print(f"error: {_describe_os_error(error, given.output)}", file=sys.stderr)
+        print(f"error: {_describe_os_error(error, flags.output)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print("interrupted; the same command resumes", file=sys.stderr)
         return 130
     everything = total(written)
-    for line in losses(written, trained=given.train_vocab is not None) + _masking_warning(everything, recipe):
+    for line in losses(written, trained=flags.train_vocab is not None) + _masking_warning(everything, recipe):
         print(line, file=sys.stderr)
-    print(f"{everything.rows} samples in {len(written)} shards in {given.output}")
+    print(f"{everything.rows} samples in {len(written)} shards in {flags.output}")
     print(f"{everything.masked / everything.row_tokens:.1%} of the tokens are masked")
-    sample = _decoded_sample(given.output / job.file_names()[0], load_vocabulary(given.output))
+    sample = _decoded_sample(flags.output / job.file_names()[0], load_vocabulary(flags.output))
     print(f"a sample: {sample}".encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
     return 0
 

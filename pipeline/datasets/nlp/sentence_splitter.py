@@ -96,8 +96,8 @@ def _may_precede_title(line: str) -> bool:
 
 
 def _attribute(tag: str, name: str) -> str:
-    found = re.search(rf'{name}="([^"]*)"', tag)
-    return found.group(1) if found else ""
+    match = re.search(rf'{name}="([^"]*)"', tag)
+    return match.group(1) if match else ""
 
 
 # . ! and ? end a sentence before white space and a capital, a digit, a letter of a script without capitals or an
@@ -135,14 +135,14 @@ def sentences(paragraph: str) -> list[str]:
     """
     text = " ".join(_WIKITEXT_JOINS.sub(r"\1", paragraph).split())
     ends = _END_WITHOUT_CASE if text == text.lower() else _END_WITH_CASE
-    found = []
+    complete = []
     start = 0
     for end in ends.finditer(text):
         if _is_end(text, end):
-            found.append(text[start : end.start("gap")])
+            complete.append(text[start : end.start("gap")])
             start = end.end("gap")
     rest = text[start:]
-    return [*found, rest] if rest else found
+    return [*complete, rest] if rest else complete
 
 
 def _is_end(text: str, end: regex.Match[str]) -> bool:

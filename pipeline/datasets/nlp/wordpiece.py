@@ -220,9 +220,9 @@ def train_vocabulary(
     """
     words = _count_words(lines, lowercase=lowercase)
     alphabet = _frequent_characters(words, coverage=character_coverage, room=size // 2)
-    kept = {word: count for word, count in words.items() if alphabet.issuperset(word)}
-    continuations = sorted({f"##{character}" for word in kept for character in word[1:]})
-    least = len(SPECIAL) + len(continuations) + len({word[0] for word in kept})
+    spellable = {word: count for word, count in words.items() if alphabet.issuperset(word)}
+    continuations = sorted({f"##{character}" for word in spellable for character in word[1:]})
+    least = len(SPECIAL) + len(continuations) + len({word[0] for word in spellable})
     if size < least:
         raise UserError(f"a vocabulary of {size} does not hold the alphabet; give --train-vocab {least} or more")
     trainer = trainers.WordPieceTrainer(
@@ -230,7 +230,7 @@ def train_vocabulary(
     )
     tokenizer = Tokenizer(models.WordPiece(unk_token="[UNK]"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    tokenizer.train_from_iterator(_repeated(kept), trainer)
+    tokenizer.train_from_iterator(_repeated(spellable), trainer)
     ids = tokenizer.get_vocab()
     return sorted(ids, key=ids.__getitem__)
 
@@ -257,16 +257,16 @@ def _frequent_characters(words: Counter[str], *, coverage: float, room: int) -> 
         for character in word:
             counts[character] += count
     forms = Counter({*((word[0], "first") for word in words), *((c, "later") for word in words for c in word[1:])})
-    kept: set[str] = set()
+    characters: set[str] = set()
     covered = 0
     tokens = 0
     for character in sorted(counts, key=lambda character: (-counts[character], character)):
         tokens += forms[character, "first"] + forms[character, "later"]
-        if len(kept) >= ALPHABET and (covered >= coverage * counts.total() or tokens > room):
+        if len(characters) >= ALPHABET and (covered >= coverage * counts.total() or tokens > room):
             break
-        kept.add(character)
+        characters.add(character)
         covered += counts[character]
-    return kept
+    return characters
 
 
 def _repeated(words: dict[str, int]) -> Iterator[str]:

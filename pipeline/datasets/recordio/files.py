@@ -88,10 +88,10 @@ def unframe(data: bytes) -> bytes:
     Raises:
         ValueError: as `chunks`, or there is not exactly one record.
     """
-    found = list(chunks(lambda at, length: data[at : at + length], len(data)))
-    if sum(chunk.begins_a_record for chunk in found) != 1:
+    record_chunks = list(chunks(lambda at, length: data[at : at + length], len(data)))
+    if sum(chunk.begins_a_record for chunk in record_chunks) != 1:
         raise ValueError(f"{len(data)} bytes hold several records, or none")
-    return MAGIC_BYTES.join([data[chunk.start : chunk.stop] for chunk in found])
+    return MAGIC_BYTES.join([data[chunk.start : chunk.stop] for chunk in record_chunks])
 
 
 def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
@@ -150,15 +150,15 @@ class RecordFile:
         if indexed is not None and self._fits(indexed):
             return indexed
         try:
-            found = [chunk.at for chunk in chunks(self.read, self.size) if chunk.begins_a_record]
+            starts = [chunk.at for chunk in chunks(self.read, self.size) if chunk.begins_a_record]
         except ValueError as error:
             raise UserError(f"{self.path}: {error}; copy it again, or make it with im2rec.py") from error
-        if indexed is not None and len(indexed) > len(found):
+        if indexed is not None and len(indexed) > len(starts):
             raise UserError(
-                f"{self.path}: truncated: {len(found)} records, and the .idx beside it knows {len(indexed)}; "
+                f"{self.path}: truncated: {len(starts)} records, and the .idx beside it knows {len(indexed)}; "
                 "copy it again, or delete the .idx if it belongs to another file"
             )
-        return np.array(found, dtype=np.int64)
+        return np.array(starts, dtype=np.int64)
 
     def _indexed(self) -> NDArray[np.int64] | None:
         try:
@@ -316,12 +316,12 @@ def _find(path: Path) -> list[Path]:
     directory, pattern = (path, r".*\.rec") if path.is_dir() else (path.parent, path.name)
     try:
         matching = re.compile(pattern).fullmatch
-        found = sorted(file for file in directory.iterdir() if file.is_file() and matching(file.name))
+        files = sorted(file for file in directory.iterdir() if file.is_file() and matching(file.name))
     except (OSError, re.error):
-        found = []
-    if not found:
+        files = []
+    if not files:
         raise UserError(f"{path}: no such file; give a .rec, which im2rec.py makes of a folder of images")
-    return found
+    return files
 
 
 class RecordWriter:

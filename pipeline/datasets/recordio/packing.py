@@ -27,20 +27,20 @@ def list_images(root: Path, suffixes: Sequence[str], *, recursive: bool) -> tupl
 
     Without `recursive`, only `root` itself is listed, with label 0.
     """
-    found: list[ListEntry] = []
+    entries: list[ListEntry] = []
     directories: list[str] = []
     for place, below, files in os.walk(root, followlinks=True):
         below.sort()
         names = [file for file in sorted(files) if os.path.splitext(file)[1].lower() in suffixes]
         directory = os.path.relpath(place, root)
         for file in names:
-            found.append(
-                ListEntry(len(found), (float(len(directories)),), os.path.normpath(os.path.join(directory, file)))
+            entries.append(
+                ListEntry(len(entries), (float(len(directories)),), os.path.normpath(os.path.join(directory, file)))
             )
         directories += [directory] if names else []
         if not recursive:
             break
-    return found, directories
+    return entries, directories
 
 
 def shuffled(images: Sequence[ListEntry]) -> list[ListEntry]:

@@ -86,10 +86,10 @@ def _find_folder(variant: Variant, data_dir: Path | None) -> Path:
         f"give --data DIR with {variant.folder}/ in it, "
         f"unpacked from https://www.cs.toronto.edu/~kriz/{variant.archive}"
     )
-    given = required_data_dir(data_dir, what=variant.name, remedy=remedy)
-    if given.name == variant.folder:
-        return given
-    return existing_directory(given / variant.folder, what=variant.name, remedy=remedy)
+    root = required_data_dir(data_dir, what=variant.name, remedy=remedy)
+    if root.name == variant.folder:
+        return root
+    return existing_directory(root / variant.folder, what=variant.name, remedy=remedy)
 
 
 def _split(variant: Variant, directory: Path, files: tuple[str, ...], steps: tuple[Step, ...], seed: int) -> Split:

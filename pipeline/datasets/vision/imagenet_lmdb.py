@@ -147,12 +147,12 @@ def _opened(path: Path) -> lmdb.Environment:
         return _OPEN[identity]
     with _OPENING:
         if identity not in _OPEN:
-            found = lmdb.open(str(path), subdir=path.is_dir(), readonly=True, lock=False, readahead=False)
-            needed = (found.info()["last_pgno"] + 1) * found.stat()["psize"]
+            environment = lmdb.open(str(path), subdir=path.is_dir(), readonly=True, lock=False, readahead=False)
+            needed = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
             if file.st_size < needed:  # reading there would end the process by SIGBUS
-                found.close()
+                environment.close()
                 raise UserError(f"{path}: truncated after {file.st_size} of {needed} bytes; copy it again")
-            _OPEN[identity] = found
+            _OPEN[identity] = environment
         return _OPEN[identity]
 
 

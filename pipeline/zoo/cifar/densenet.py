@@ -113,8 +113,8 @@ class _RecomputedSqueeze(torch.autograd.Function):
             joined = torch.cat(features, 1)
             normal = functional.batch_norm(joined, None, None, weight, bias, training=True, eps=ctx.eps)
             squeezed = functional.conv2d(functional.relu(normal, inplace=True), kernel)
-        found = iter(torch.autograd.grad(squeezed, [leaf for leaf in leaves if leaf.requires_grad], gradient))
-        return None, *(next(found) if need else None for need in needed)
+        gradients = iter(torch.autograd.grad(squeezed, [leaf for leaf in leaves if leaf.requires_grad], gradient))
+        return None, *(next(gradients) if need else None for need in needed)
 
 
 class ConcatSequential(nn.Module):

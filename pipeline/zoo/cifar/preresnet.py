@@ -64,8 +64,8 @@ class PreActivated(nn.Module):
         outputs = convolutions[-1].out_channels
         self.branch = nn.Sequential(
             *(
-                sequence(norm=nn.BatchNorm2d(each.in_channels), relu=nn.ReLU(inplace=True), conv=each)
-                for each in convolutions
+                sequence(norm=nn.BatchNorm2d(conv.in_channels), relu=nn.ReLU(inplace=True), conv=conv)
+                for conv in convolutions
             )
         )
         changes = channels != outputs or stride != 1
