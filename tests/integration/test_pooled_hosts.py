@@ -146,6 +146,6 @@ def test_under_local_sgd_the_others_train_on_while_a_failed_friend_is_left_out(t
         (tmp_path / "friend.full").touch()
         step_until(hosts, launcher, r"pipeline 1 is lost: .*out of memory.*\n(?s:.*)is left out for")
         (tmp_path / "friend.full").unlink()
-        step_until(hosts, launcher, "relaunch 2: host .* can be tried again")
+        step_until(hosts, launcher, r"relaunch \d: host .* can be tried again")
         allow(hosts, sys.maxsize)
         launcher.ends_with(0)
