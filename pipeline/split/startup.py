@@ -204,8 +204,10 @@ def _aliases(tensors: Sequence[Tensor], division: Division) -> list[tuple[Tensor
     for tensor in tensors:
         if id(tensor) in state and tensor.numel() and is_shared(tensor):
             by_storage.setdefault(tensor.untyped_storage()._cdata, []).append(tensor)
+    if not by_storage:
+        return []
     aliases = []
-    for alias in live_objects(Tensor) if by_storage else ():
+    for alias in live_objects(Tensor):
         is_plain = type(alias) in (Tensor, nn.Parameter) and alias.layout is torch.strided and alias.is_leaf
         if not is_plain or id(alias) in known:
             continue
