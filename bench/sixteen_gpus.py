@@ -1,6 +1,6 @@
 """The main job on 16 emulated GPUs of two hosts: its share of the limit, and the error of `heturun simulate`.
 
-    python bench/sixteen_gpus.py                          about five minutes; needs root and Linux
+    python bench/sixteen_gpus.py                          about eight minutes; needs root and Linux
     python bench/sixteen_gpus.py --only readme --gbit 10 --timings resnet50.json
     python bench/sixteen_gpus.py --simulate-only          seconds, anywhere
 
@@ -86,10 +86,10 @@ def arguments(case: Case, profile: Path, steps: int) -> list[str]:
     return ["--emulate", str(profile), "--placement", f"{ROOT / 'device_list.py'}:{case.layout}", *common.split()]
 
 
-def simulated(case: Case, profile: Profile, directory: Path) -> Speed:
+def simulated(case: Case, profile: Profile, directory: Path, *, steps: int = SIMULATED_STEPS) -> Speed:
     path = directory / "full.json"
     save_profile(path, profile)
-    settings = settings_of(ROOT / "train_resnet.py", arguments(case, path, SIMULATED_STEPS))
+    settings = settings_of(ROOT / "train_resnet.py", arguments(case, path, steps))
     prediction = predict(settings, load_placement(case.layout, directory=ROOT), profile=None)
     return Speed(prediction.samples_per_s, max(worker.updates_per_round or 0.0 for worker in prediction.workers))
 
@@ -178,8 +178,13 @@ def updates_per_round(report: RankReport) -> float:
     return report.samples / BATCH / rounds if rounds else 0.0
 
 
+def limit_of(profile: Profile) -> float:
+    """Return the samples per second of all GPUs if they never communicated."""
+    return GPUS * BATCH / sum(cost.forward_s + cost.backward_s for cost in profile.costs)
+
+
 def cells(speed: Speed, profile: Profile) -> str:
-    limit = GPUS * BATCH / sum(cost.forward_s + cost.backward_s for cost in profile.costs)
+    limit = limit_of(profile)
     round_text = f"{speed.updates_per_round:.1f}" if speed.updates_per_round else ""
     return f"{speed.samples_per_s:.0f} | {speed.samples_per_s / limit:.1%} | {round_text}"
 
@@ -189,8 +194,9 @@ def main() -> None:
     parser.add_argument("--only", action="append", choices=[case.name for case in CASES], help="repeatable")
     parser.add_argument("--gbit", type=float, action="append", help="the hosts' link; repeatable (default: 10, 100)")
     parser.add_argument("--timings", type=Path, help="a profile of ResNet-50 that was measured on a GPU")
-    parser.add_argument("--stretch", type=float, default=5.0)
-    parser.add_argument("--shrink", type=float, default=64.0)
+    parser.add_argument("--stretch", type=float, default=8.0)
+    parser.add_argument("--shrink", type=float, default=128.0)
+    parser.add_argument("--steps", type=int, help="updates per pipeline of every measured run (default: 4 to 30)")
     parser.add_argument("--simulate-only", action="store_true")
     options = parser.parse_args()
     if not options.simulate_only and (reason := why_not()):
@@ -199,6 +205,7 @@ def main() -> None:
     if options.timings:
         profiles["resnet50"] = read_timings(options.timings)
     cases = [case for case in CASES if not options.only or case.name in options.only]
+    cases = [case._replace(steps=options.steps or case.steps) for case in cases]
 
     errors = []
     with ExitStack() as stack:

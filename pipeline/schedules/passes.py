@@ -213,14 +213,14 @@ def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link
 def _version_of_each_forward(order: Iterable[Action]) -> Iterator[int]:
     """Yield the number of updates that each forward's weights include."""
     updates = 0
-    kept = None
+    kept_version = None
     for action in order:
         if action.op is Op.UPDATE:
             updates += 1
         elif action.op is Op.KEEP_WEIGHTS:
-            kept = updates
+            kept_version = updates
         elif action.op.traits.begins_graph:
-            yield updates if kept is None else kept
+            yield updates if kept_version is None else kept_version
 
 
 # Passes for schedules that do not flush: 2BW's delayed weights, and a gradient norm that does not wait.
@@ -241,7 +241,9 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
     Raises:
         UserError: a forward runs so far ahead that its version does not exist yet.
     """
-    updates = kept = serves = 0  # `kept` and `serves` number the update of the kept version, and of the next forward
+    updates = 0
+    kept_version = 0
+    serves = 0  # the update that the next forward belongs to
     for action in order:
         if action.op is Op.UPDATE:
             updates += 1
@@ -255,12 +257,12 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
             needed = serves
             serves += ends_update(action.microbatch)
         else:
-            needed = kept
-        if needed > kept:
-            kept = needed
+            needed = kept_version
+        if needed > kept_version:
+            kept_version = needed
             yield Action(Op.KEEP_WEIGHTS, action.microbatch)
         yield action
-    if kept:
+    if kept_version:
         yield Action(Op.DROP_WEIGHTS, action.microbatch)
 
 
