@@ -7,7 +7,8 @@ cpu: replicas on two hosts with unlimited links average 100 MB, encrypted. The C
 with all its threads and the kernel's work on their behalf. They give the rates of the simulator's `HostPath`.
 
 waits: two pipelines train ResNet-50 on small images under partial reduce. Their last stage has the last four blocks and
-the head, which hold 73 MB, as in the cut 4,4,4,4. Counted are all its waits from the third update to the last.
+the head, which hold 73 MB, as in the cut 4,4,4,4. Counted are all its waits from the third update to the last. The
+one in `models/labels.py` checks the labels of a user's data set; built-in data sets skip it.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def report_waits() -> None:
     from tests.simulated_gpu.jobs import arguments
 
     job = "--model resnet50 --image-size 32 --batch-size 2 --partition 12,4 --pipeline pipedream --preduce"
-    job += f" --dataset synthetic --max-steps {UPDATES}"
+    job += f" --max-steps {UPDATES}"
     job += " --disp-batches 1000 --validate-every 0 --heartbeat-timeout 60"
     for more in ("", "--overlap-sync"):
         with tempfile.TemporaryDirectory() as directory:
