@@ -91,9 +91,11 @@ class ThreadRunner:
     def _run(self) -> None:
         while (job := self._queue.get()) is not None:
             work, done = job
+            del job
             try:
                 work()
             except BaseException as error:  # raised by the future
                 done.set_exception(error)
             else:
+                del work  # an idle thread must not keep the vectors of the last round alive
                 done.set_result(None)
