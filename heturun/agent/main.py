@@ -289,9 +289,8 @@ def advertised_address(address: str | None, interface: str | None, connected: st
     if interface is not None:
         return interface_address(interface)
     resolved = resolve(address) if address is not None else None
-    if resolved is not None and (
-        address == LOOPBACK or not resolved.is_loopback
-    ):  # a host's own name may map to 127.0.1.1
+    # A host's own name may map to 127.0.1.1.
+    if resolved is not None and (address == LOOPBACK or not resolved.is_loopback):
         return str(resolved)
     return connected
 

@@ -306,4 +306,8 @@ def _measure_links(
     def both(pair: tuple[str, str]) -> list[LinkResult]:
         return [measure(*pair), measure(*reversed(pair))]
 
-    return [link for pairs in rounds(list(known)) for results in parallel_map(both, pairs) for link in results]
+    links = []
+    for pairs in rounds(list(known)):
+        for both_ways in parallel_map(both, pairs):
+            links += both_ways
+    return links

@@ -155,13 +155,13 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
     gpus = [(node.host, index) for node in cluster.nodes for index in range(node.gpus or 0)]
     if layout.hosts != (LOCAL,):
         names = _node_names(layout, allocation)
-        moved = _moved(layout, lambda each: replace(each, host=names[each.host]))
+        moved = _moved(layout, lambda slot: replace(slot, host=names[slot.host]))
     elif layout.is_shape and device is None and len(gpus) >= layout.size:
         moved = layout.with_devices([Device(host, "gpu", index) for host, index in gpus])
     elif kinds == {"cpu"} or device == "cpu":
         moved = layout.with_devices(_cpu_slots(cluster, layout.size))
     elif kinds == {"gpu"} and all(worker.device.index < len(gpus) for worker in layout.workers()):
-        moved = _moved(layout, lambda each: replace(each, host=gpus[each.index][0], index=gpus[each.index][1]))
+        moved = _moved(layout, lambda gpu: replace(gpu, host=gpus[gpu.index][0], index=gpus[gpu.index][1]))
     else:
         moved = layout.on_cluster([cluster.chief.host])
     if device == "cpu":

@@ -315,9 +315,10 @@ def on_cluster(
     def name(host: str) -> str:
         if host in hosts:
             return host
-        matches = (list(here) if host in local_names else []) or [
-            other for other in hosts if other.partition(".")[0] == host.partition(".")[0]
-        ]
+        matches = list(here) if host in local_names else []
+        if not matches:
+            short_name = host.partition(".")[0]
+            matches = [other for other in hosts if other.partition(".")[0] == short_name]
         return matches[0] if len(matches) == 1 else host
 
     def move(device: Device) -> Device:

@@ -189,4 +189,8 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
         if name in SHAPES_THE_RUN and option(name) not in named:
             what, remedy = ("**options", "them as flags") if name == "**" else (f"{name}=", option(name))
             print(f"heturun: {script.path} computes {what}, so defaults are assumed; give {remedy}", file=sys.stderr)
-    return [*(word for name, words in call.keywords.items() if option(name) not in named for word in words), *flags]
+    keyword_flags: list[str] = []
+    for name, words in call.keywords.items():
+        if option(name) not in named:
+            keyword_flags += words
+    return [*keyword_flags, *flags]

@@ -127,4 +127,4 @@ def settings_fields(table: FlagTable, args: Mapping[str, Any]) -> dict[str, Any]
 def rename_options(table: FlagTable, text: str, more: Mapping[str, str] = NO_RENAMES) -> str:
     """Replace heturun's option names in a message with the other system's; `more` adds pairs that the table lacks."""
     renames = {**{option(flag.field): flag.long for flag in table.values() if flag.field}, **more}
-    return re.sub(r"--[a-z][a-z-]*", lambda found: renames.get(found[0], found[0]), text)
+    return re.sub(r"--[a-z][a-z-]*", lambda match: renames.get(match[0], match[0]), text)

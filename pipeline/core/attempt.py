@@ -88,17 +88,17 @@ class Attempt:
     def from_json(cls, text: str) -> Attempt:
         """Parse the result of `to_json`, or raise `ValueError`."""
         values = parse_json(text)
-        names = {each.name for each in fields(cls)}
+        names = {declared.name for declared in fields(cls)}
         is_known = isinstance(values, dict) and {"number", "job"} <= values.keys() <= names
         _expect(is_known, "attempt", values, f"an object of {', '.join(sorted(names))}")
-        arguments: dict[str, Any] = {
-            name: tuple(each) if isinstance(each, list) else each for name, each in values.items()
-        }
+        arguments = {name: _tuple_if_list(value) for name, value in values.items()}
         if isinstance(arguments.get("partitions"), tuple):
-            arguments["partitions"] = tuple(
-                tuple(each) if isinstance(each, list) else each for each in arguments["partitions"]
-            )
+            arguments["partitions"] = tuple(map(_tuple_if_list, arguments["partitions"]))
         return cls(**arguments)
+
+
+def _tuple_if_list(value: Any) -> Any:
+    return tuple(value) if isinstance(value, list) else value
 
 
 def current_attempt(environment: Mapping[str, str]) -> Attempt | None:

@@ -229,13 +229,13 @@ def _constants(tree: ast.Module) -> dict[str, ast.expr]:
     """Return the values of the names that are assigned at the top level, and nowhere else."""
     stored = [node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)]
     stored += [node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)]
-    return {
-        target.id: node.value
-        for node in tree.body
-        if isinstance(node, ast.Assign)
-        for target in node.targets
-        if isinstance(target, ast.Name) and stored.count(target.id) == 1
-    }
+    assignments = [node for node in tree.body if isinstance(node, ast.Assign)]
+    constants = {}
+    for assignment in assignments:
+        for target in assignment.targets:
+            if isinstance(target, ast.Name) and stored.count(target.id) == 1:
+                constants[target.id] = assignment.value
+    return constants
 
 
 def _resolved(node: ast.expr, imports: Mapping[str, str]) -> str:

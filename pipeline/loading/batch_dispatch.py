@@ -37,7 +37,12 @@ class BatchDispatcher:
         self._stage = stage
         self._stages = stages
         # Stage 0 announces a batch before it starts the previous one; the last stage needs all batches of an update.
-        self._ahead = 0 if stage else accumulate if stages > 1 else accumulate - 1
+        if stage:
+            self._ahead = 0
+        elif stages > 1:
+            self._ahead = accumulate
+        else:
+            self._ahead = accumulate - 1
         self._segment = 0
         self.generation = 0  # the generation with which this pipeline takes part; the same on all stages
         self._known: dict[int, int] = {}

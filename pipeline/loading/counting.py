@@ -61,8 +61,11 @@ def choose_count(
     if count is not None or loss is not None:
         return count
     if (pair := input_and_label(model, example)) is not None:
+        label = pair[1]
+        if not _is_tensor(label):
+            return None
         keys = reversed(list(example)) if isinstance(example, Mapping) else [1]
-        return LabelCount(next(key for key in keys if example[key] is pair[1])) if _is_tensor(pair[1]) else None
+        return LabelCount(next(key for key in keys if example[key] is label))
     if not isinstance(example, Mapping):
         return None
     key = next((key for key in ("shift_labels", "labels", "label", "targets") if _is_tensor(example.get(key))), None)

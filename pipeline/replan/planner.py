@@ -94,8 +94,8 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     """
     if not offers:
         return None
-    order = sorted(range(len(offers)), key=lambda each: inf if (rank := offers[each].rank) is None else rank)
-    ordered = [offers[each] for each in order]
+    order = sorted(range(len(offers)), key=lambda index: inf if (rank := offers[index].rank) is None else rank)
+    ordered = [offers[index] for index in order]
     first = workload.layout
     ranks = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(workload.memory_bytes)]
     known_load = 0.0
@@ -106,7 +106,7 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
         for room in rooms:
             if (best := _best(workload, ordered, room=room, min_pipelines=pipelines)) is not None:
                 best = best if current is None else _in_place(workload, ordered, current, best, room=max(rooms))
-                return replace(best, offers=tuple(order[each] for each in best.offers))
+                return replace(best, offers=tuple(order[index] for index in best.offers))
     return None
 
 
@@ -167,7 +167,7 @@ def _finer(workload: Workload, like: Layout) -> Iterator[Layout]:
 def _in_place(workload: Workload, offers: Sequence[Offer], current: Layout, best: Forecast, *, room: float) -> Forecast:
     """Return the running devices in their places, with new cuts and shares; `best` if that is not enough."""
     running = _running(offers, current)
-    used = [device for each in running or () for device in each.devices]
+    used = [device for pipeline in running or () for device in pipeline.devices]
     if running is None or not set(best.offers) <= set(used):
         return best
     like = current if SCHEDULES[current.schedule].splits_batches else next(_finer(workload, current))
@@ -176,7 +176,7 @@ def _in_place(workload: Workload, offers: Sequence[Offer], current: Layout, best
         model = _Model(workload, devices, like, room=room)
         now = _Model(workload, devices, current).forecast(running)
         recut = fastest(model.times, filter(None, model.recut(running)))
-        in_place = max(now, model.forecast(recut) if recut else now, key=lambda each: each.samples_per_s)
+        in_place = max(now, model.forecast(recut) if recut else now, key=lambda option: option.samples_per_s)
         return in_place, in_place.samples_per_s / sum(map(model.times.problem.speed_of, used))
 
     in_place, efficiency = moved(offers)

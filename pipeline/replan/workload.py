@@ -181,15 +181,15 @@ def _schedule(given: JsonFields, key: str) -> str:
 def _read_layout(raw: Any, *, blocks: int) -> Layout:
     layout = JsonFields(raw, "layout", Layout._fields)
     partitions = tuple(
-        JsonFields({"counts": each}, "layout", ["counts"]).counts("counts") for each in layout["partitions"]
+        JsonFields({"counts": counts}, "layout", ["counts"]).counts("counts") for counts in layout["partitions"]
     )
     shares = layout.counts("microbatches")
-    each = _count(layout, "stages_per_worker")
+    per_worker = _count(layout, "stages_per_worker")
     if not 0 < len(partitions) == len(shares) <= MAX_WORKERS or not 0 < min(shares) <= sum(shares) <= MAX_MICROBATCHES:
         raise layout.error("expected a partition and a number of micro-batches for every pipeline")
-    if any(sum(counts) != blocks or 0 in counts or len(counts) % each for counts in partitions):
-        raise layout.error(f"expected partitions of {blocks} blocks, with {each} stage(s) per worker")
-    return Layout(partitions, shares, _schedule(layout, "schedule"), each)
+    if any(sum(counts) != blocks or 0 in counts or len(counts) % per_worker for counts in partitions):
+        raise layout.error(f"expected partitions of {blocks} blocks, with {per_worker} stage(s) per worker")
+    return Layout(partitions, shares, _schedule(layout, "schedule"), per_worker)
 
 
 def _read_strategy(raw: Any) -> Strategy:

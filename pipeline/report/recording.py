@@ -70,7 +70,7 @@ def read_recordings(folder: str | Path) -> list[Recording]:
     if not recordings:
         raise UserError(f"{folder}: the traced run did not complete a training step")
     last_run = of_last_run(align_clocks(recordings))
-    return sorted(last_run, key=lambda each: (each.report.pipeline, each.report.stage))
+    return sorted(last_run, key=lambda recorded: (recorded.report.pipeline, recorded.report.stage))
 
 
 def _read(path: Path) -> Recording:
@@ -95,13 +95,12 @@ def align_clocks(recordings: Sequence[Recording]) -> list[Recording]:
     """Shift recordings to the launcher's clock, using each host's most precise offset for all its ranks."""
     best_clock: dict[str, HostClock] = {}
     for report, clock, *_ in recordings:
-        best_clock[report.host] = min(best_clock.get(report.host, clock), clock, key=lambda each: each.within_s)
-    return [
-        each._replace(
-            report=_moved(each.report, best_clock[each.report.host].behind_s), clock=best_clock[each.report.host]
-        )
-        for each in recordings
-    ]
+        best_clock[report.host] = min(best_clock.get(report.host, clock), clock, key=lambda offset: offset.within_s)
+    aligned = []
+    for recording in recordings:
+        clock = best_clock[recording.report.host]
+        aligned.append(recording._replace(report=_moved(recording.report, clock.behind_s), clock=clock))
+    return aligned
 
 
 def _moved(report: RankReport, by_s: float) -> RankReport:
@@ -111,9 +110,9 @@ def _moved(report: RankReport, by_s: float) -> RankReport:
 
 def of_last_run(recordings: Sequence[Recording]) -> list[Recording]:
     """Drop the files left by an earlier run with more ranks; the ranks of one run overlap in time."""
-    last = max(recordings, key=lambda each: each.report.spans[-1].end)
+    last = max(recordings, key=lambda recording: recording.report.spans[-1].end)
     began = last.report.stretches[0][0] if last.report.stretches else last.report.spans[0].start
-    return [each for each in recordings if each.report.spans[-1].end > began]
+    return [recording for recording in recordings if recording.report.spans[-1].end > began]
 
 
 def longest_segment(reports: Sequence[RankReport]) -> list[Span]:

@@ -101,9 +101,10 @@ class MLflow:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         now = int(1000 * time())
         metric = self._mlflow.entities.Metric
-        named = {
-            "".join(c if c.isalnum() or c in "_-. /" else "_" for c in key): number for key, number in values.items()
-        }
+        named = {}
+        for key, value in values.items():
+            allowed_key = "".join(c if c.isalnum() or c in "_-. /" else "_" for c in key)
+            named[allowed_key] = value
         self._client.log_batch(self._id, metrics=[metric(key, value, now, step) for key, value in named.items()])
 
     def close(self) -> None:

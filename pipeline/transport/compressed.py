@@ -54,7 +54,12 @@ class CompressedTransport:
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
         if self._is_encoded(to, channel):
             gradients = channel[0] == "G"
-            exact = len(tensors) if self._lossless or not tensors else 0 if gradients else self._exact_inputs(tensors)
+            if self._lossless or not tensors:
+                exact = len(tensors)
+            elif gradients:
+                exact = 0
+            else:
+                exact = self._exact_inputs(tensors)
             tensors, host = split_host_data(tensors)
             exact -= sum(index < exact for index in host)
             tensors = with_host_data(self._codec.encode(tensors, gradients=gradients, exact=exact), host)

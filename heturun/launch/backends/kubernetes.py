@@ -133,13 +133,19 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     pods = _pods(plan)
     env = {**env, **added}
     name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
-    hidden = {each: value for each, value in env.items() if each in options.forwarded or _is_credential(each, value)}
-    public = {each: value for each, value in env.items() if each not in hidden and each != "HETURUN_KEY"}
+    hidden = {}
+    public = {}
+    for variable, value in env.items():
+        if variable in options.forwarded or _is_credential(variable, value):
+            hidden[variable] = value
+        elif variable != "HETURUN_KEY":
+            public[variable] = value
+    hidden["HETURUN_KEY"] = key
     if plan.placement is not None:
         public["HETURUN_PLACEMENT"] = with_pod_gpus(plan.placement).to_json()
     mounts = _mounts(options.volumes)
     checkpoint = plan.options.checkpoint
-    secrets = {_QuotedText(each): _QuotedText(value) for each, value in {**hidden, "HETURUN_KEY": key}.items()}
+    secrets = {_QuotedText(variable): _QuotedText(value) for variable, value in hidden.items()}
     service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": {"job-name": name}}
     objects = [_object("v1", "Secret", name, stringData=secrets), _object("v1", "Service", name, spec=service)]
     if checkpoint is not None and not _is_mounted(checkpoint, mounts):
@@ -150,10 +156,10 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     template = {"metadata": {"labels": {LABEL: name}}, "spec": _pod(plan, command, name, public, mounts, options)}
     restarts = RESTARTS if options.max_restarts is None else options.max_restarts
     objects.append(_object("batch/v1", "Job", name, spec={**_job(len(pods), restarts), "template": template}))
-    kinds = [each["kind"].lower() for each in reversed(objects)]
+    kinds = [resource["kind"].lower() for resource in reversed(objects)]
     delete = f"to delete the job: kubectl delete {','.join(kinds)} -l {LABEL}={name}"
     keep = ["that deletes the checkpoints too; to keep them, leave out persistentvolumeclaim"] * (len(objects) > 3)
-    documents = (yaml.dump(each, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for each in objects)
+    documents = (yaml.dump(resource, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for resource in objects)
     text = "".join(f"# {line}\n" for line in (delete, *keep)) + "---\n".join(documents)
     return Manifest(text, (*_notes(plan, pods, mounts), delete, *keep))
 
@@ -239,7 +245,7 @@ def _pod(
         "imagePullPolicy": "IfNotPresent",  # a locally built image is in no registry
         "command": ["bash", "-c", _unexpanded(f"exec {shown(starts)}")],
         "envFrom": [{"secretRef": {"name": name}}],
-        "env": [{"name": _QuotedText(each), "value": _QuotedText(_unexpanded(value))} for each, value in env.items()],
+        "env": [{"name": _QuotedText(key), "value": _QuotedText(_unexpanded(value))} for key, value in env.items()],
         "resources": _resources(plan, pods, options),
         "volumeMounts": [
             {"name": "shm", "mountPath": "/dev/shm"},  # DataLoader workers need it
@@ -248,7 +254,9 @@ def _pod(
     }
     if not posixpath.isabs(plan.options.checkpoint or "/"):
         container["workingDir"] = WORKING_DIRECTORY  # with another, checkpoints would miss their volume
-    volumes = [{"name": each, "persistentVolumeClaim": {"claimName": _QuotedText(c)}} for c, each in claims.items()]
+    volumes = [
+        {"name": volume, "persistentVolumeClaim": {"claimName": _QuotedText(claim)}} for claim, volume in claims.items()
+    ]
     return {
         "subdomain": name,
         "restartPolicy": "Never",

@@ -363,5 +363,6 @@ def _session(leader: int) -> list[int]:
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # it has just ended
             fields = entry.read_bytes().rpartition(b")")[2].split()  # state, parent, group, session, ...
-            pids += [int(entry.parent.name)] if int(fields[3]) == leader else []
+            if int(fields[3]) == leader:
+                pids.append(int(entry.parent.name))
     return pids

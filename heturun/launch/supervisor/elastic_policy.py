@@ -332,9 +332,9 @@ class SupervisorState:
         if self.closed:
             return self, []
         states = [helper.again(now, self.rules.max_restarts) for helper in self.helpers]
-        return replace(self, helpers=tuple(state for state, _ in states)), [
-            command for _, more in states for command in more
-        ]
+        helpers = tuple(state for state, _ in states)
+        actions: list[SupervisorAction] = [action for _, more in states for action in more]
+        return replace(self, helpers=helpers), actions
 
     @property
     def _excused(self) -> frozenset[int]:

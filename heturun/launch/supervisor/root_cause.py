@@ -188,11 +188,8 @@ class RankStates:
     def _status(self, rank: int) -> int | None:
         """Return the status that a rank announced, else its own exit status, else that of what killed it."""
         rank_failures = [c for c in self.failures if c.rank == rank and c.status is not None]
-        if (
-            rank in self.exits
-            and rank not in self.killed
-            and not any(c.reported and not c.secondary for c in rank_failures)
-        ):
+        has_own_error = any(c.reported and not c.secondary for c in rank_failures)
+        if rank in self.exits and rank not in self.killed and not has_own_error:
             return self.exits[rank]
         ordered = sorted(rank_failures, key=lambda c: c.secondary)
         return ordered[0].status if ordered else self.exits.get(rank)

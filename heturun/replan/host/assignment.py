@@ -95,27 +95,28 @@ class JobShape:
     def from_values(values: Mapping[str, Any]) -> JobShape:
         """The inverse of `to_values`; raises `KeyError`, `TypeError`, `ValueError` or `UserError` for other values."""
         hosts = {name(host): number(count, MAX_PROCESSES_PER_HOST) for host, count in dict(values["hosts"]).items()}
-        seconds = {each: float(value) for each, value in dict(values["seconds"]).items()}
-        if not seconds.keys() <= {*SECONDS_VARIABLES} or not all(0 <= each < math.inf for each in seconds.values()):
+        seconds = {variable: float(value) for variable, value in dict(values["seconds"]).items()}
+        if not seconds.keys() <= {*SECONDS_VARIABLES} or not all(0 <= value < math.inf for value in seconds.values()):
             raise ValueError(f"expected seconds for {' and '.join(SECONDS_VARIABLES)}")
         if values["chief"] not in hosts or not 0 < sum(hosts.values()) <= MAX_WORKERS:
             raise ValueError(f"expected 1 to {MAX_WORKERS} workers, and a chief among their hosts")
         placement = Placement.from_json(values["placement"])
         layout = Attempt.from_json(values["layout"])
         name(placement.name, _LAYOUT_NAME)
-        if any(each.kind not in ("cpu", "gpu") or each.host not in hosts for row in placement.rows for each in row):
+        devices = [device for row in placement.rows for device in row]
+        if any(device.kind not in ("cpu", "gpu") or device.host not in hosts for device in devices):
             raise ValueError("expected CPUs and GPUs of the job's hosts")
         chief = values["chief"]
-        on = [name(each, "|".join(SWITCHES)) for each in values["switches"]]
+        on = [name(switch, "|".join(SWITCHES)) for switch in values["switches"]]
         return JobShape(hosts=hosts, chief=chief, placement=placement, layout=layout, seconds=seconds, switches=on)
 
     def plan(self, config: HostConfig, host: str) -> ProcessPlan:
         """Return the job's processes as `host` would run them all; that host also has the coordinator."""
         nodes = [
-            Node(host=each, workers=workers, chief=each == self.chief, interface=config.interface, tunnel=config.tunnel)
-            for each, workers in self.hosts.items()
+            Node(host=peer, workers=workers, chief=peer == self.chief, interface=config.interface, tunnel=config.tunnel)
+            for peer, workers in self.hosts.items()
         ]
-        env = {**config.env, **{each: f"{value:g}" for each, value in self.seconds.items()}}
+        env = {**config.env, **{variable: f"{value:g}" for variable, value in self.seconds.items()}}
         env |= {LAYOUT_VARIABLE: self.layout.to_json(), **dict.fromkeys(self.switches, "1")}
         cluster = Cluster(tuple(nodes))
         return plan_job(

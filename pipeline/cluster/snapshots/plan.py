@@ -98,7 +98,8 @@ def copies(
     for snapshot in complete(inventories)[:2]:
         for part in range(snapshot.parts):
             have = [host for host in holders(inventories, snapshot, part) if host in staying]
-            free = [copy for host in staying if host not in have and (copy := Copy(snapshot, part, host)) not in failed]
+            possible = [Copy(snapshot, part, host) for host in staying if host not in have]
+            free = [copy for copy in possible if copy not in failed]
             first = part % max(1, len(free))  # spreads the parts over the hosts
             planned += (free[first:] + free[:first])[: max(0, times - len(have))]
     return planned

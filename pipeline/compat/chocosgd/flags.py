@@ -183,9 +183,8 @@ def parse(argv: Sequence[str]) -> ParsedArgs:
     parser = OneLineParser(prog="run.py", description="ChocoSGD's run.py, on heturun.", allow_abbrev=False)
     add_flags(parser, FLAGS)
     explicit = vars(parser.parse_args(list(argv)))
-    overrides = (
-        {"n_mpi_process": 1, "n_sub_process": 1} if explicit.get("evaluate") else {}
-    )  # evaluation uses one process
+    one_process = {"n_mpi_process": 1, "n_sub_process": 1}
+    overrides = one_process if explicit.get("evaluate") else {}
     return ParsedArgs({**default_values(FLAGS), **explicit, **overrides}, frozenset(explicit))
 
 

@@ -31,7 +31,9 @@ def read_hostfile(text: str, *, cores: int = 1) -> list[tuple[str, int]]:
     host_slots = []
     for host, suffix, slots in entries:
         count = suffix if slots is None else slots
-        host_slots.append((host, (cores if lines[host] == 1 else 1) if count is None else count))
+        if count is None:
+            count = cores if lines[host] == 1 else 1
+        host_slots.append((host, count))
     return host_slots
 
 
@@ -75,10 +77,10 @@ def layout(hosts: Sequence[str], world: Sequence[int] | None, *, gpus: int) -> s
         places.append((host, world[rank] if world is not None else seen[host] % max(1, gpus)))
         seen[host] += 1
     uses = Counter(places)
-    devices = [
-        f"rgpu({host!r}, {index}{', shared=True' if uses[host, index] > 1 else ''})" if gpus else f"rcpu({host!r}, 0)"
-        for host, index in places
-    ]
+    devices = []
+    for host, index in places:
+        sharing = ", shared=True" if uses[host, index] > 1 else ""
+        devices.append(f"rgpu({host!r}, {index}{sharing})" if gpus else f"rcpu({host!r}, 0)")
     rows = "".join(f"    {device},\n" for device in devices)
     return f"from pipeline.placement import rcpu, rgpu\n\nworkers = [[\n{rows}]]\n"
 

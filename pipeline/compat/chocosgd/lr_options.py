@@ -192,10 +192,13 @@ def _pieces(args: ParsedArgs) -> list[Piece]:
         rates = [tuple(map(float, field.split(","))) for field in fields]
         shapes = [INDICATORS[kind] for kind in kinds]
         parts = list(zip((0, *ends[:-1]), ends, rates, shapes, strict=True))
-        return [
-            _convex(args, begin, end) if shape == "convex" else Piece(end, first, 0 if shape == "poly" else last, shape)
-            for begin, end, (first, last), shape in parts
-        ]
+        pieces = []
+        for begin, end, (first, last), shape in parts:
+            if shape == "convex":
+                pieces.append(_convex(args, begin, end))
+            else:
+                pieces.append(Piece(end, first, 0 if shape == "poly" else last, shape))
+        return pieces
     except (KeyError, ValueError):
         raise UserError(
             f"--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the {len(ends)} parts that "

@@ -60,17 +60,13 @@ def synchroniser_of(args: ParsedArgs) -> str:
     if steps < 1:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
     if optimizer in ("sgd", ADAM):
-        return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
+        if not complete:
+            return "d_psgd"
+        return ALLREDUCE if steps == 1 else "local_sgd"
     name = "signum" if optimizer == "sign_sgd" and args["majority_vote"] else canonical_sync_name(optimizer)
-    known = (
-        *CHOCOSGD_NAMES,
-        *(
-            sync_name
-            for sync_name, sync in SYNCHRONISERS.items()
-            if not sync.servers and sync_name not in CHOCOSGD_NAMES.values()
-        ),
-    )
-    known = (*known, ADAM)
+    serverless = [sync_name for sync_name, sync in SYNCHRONISERS.items() if not sync.servers]
+    only_ours = [sync_name for sync_name in serverless if sync_name not in CHOCOSGD_NAMES.values()]
+    known = (*CHOCOSGD_NAMES, *only_ours, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(
             f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{did_you_mean(optimizer, known)}"

@@ -190,7 +190,12 @@ def _length(args: ParsedArgs) -> Iterator[str]:
 
 def _clip(args: ParsedArgs) -> Iterator[str]:
     """Yield the gradient clipping options. DGC clips each worker's local gradient before sparsifying it."""
-    max_norm = args["rnn_clip"] if is_text(args) else args["clip_grad_val"] if args["clip_grad"] else 0
+    if is_text(args):
+        max_norm = args["rnn_clip"]
+    elif args["clip_grad"]:
+        max_norm = args["clip_grad_val"]
+    else:
+        max_norm = 0
     if max_norm is None:
         raise UserError("--clip_grad True: needs the maximum norm too; give --clip_grad_val 1")
     if max_norm:

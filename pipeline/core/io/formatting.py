@@ -12,8 +12,14 @@ def align_columns(rows: Sequence[Sequence[str]], *, right: Container[int] = (), 
     ['block  size', 'a         7']
     """
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    padded = ([(cell.rjust if i in right else cell.ljust)(widths[i]) for i, cell in enumerate(row)] for row in rows)
-    return [(" " * gap).join(cells).rstrip() for cells in padded]
+    lines = []
+    for row in rows:
+        cells = []
+        for column, cell in enumerate(row):
+            width = widths[column]
+            cells.append(cell.rjust(width) if column in right else cell.ljust(width))
+        lines.append((" " * gap).join(cells).rstrip())
+    return lines
 
 
 def numeric_table(rows: Sequence[Sequence[str]]) -> str:

@@ -135,7 +135,12 @@ def option(name: str) -> str:
 def to_values(settings: Any) -> dict[str, Any]:
     """Return the fields of a config as JSON values; infinity, which JSON lacks, becomes "inf"."""
     values = dataclasses.asdict(settings)
-    return {name: list(v) if isinstance(v, tuple) else "inf" if v == math.inf else v for name, v in values.items()}
+    for name, value in values.items():
+        if isinstance(value, tuple):
+            values[name] = list(value)
+        elif value == math.inf:
+            values[name] = "inf"
+    return values
 
 
 def from_values(kind: type[T], values: Mapping[str, Any]) -> T:

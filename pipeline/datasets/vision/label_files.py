@@ -111,7 +111,11 @@ def _read(path: Path) -> _LabelFile:
 
 def _read_text_file(path: Path) -> _LabelFile:
     lines = read_text(path, remedy=REMEDY).splitlines()
-    rows = [words for line in lines if (words := [word for word in _SEPARATORS.split(line) if word])]
+    rows = []
+    for line in lines:
+        words = [word for word in _SEPARATORS.split(line) if word]
+        if words:
+            rows.append(words)
     if rows and rows[0][0] == "ImageId":  # Kaggle's heading
         del rows[0]
     if not rows:
