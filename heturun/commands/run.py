@@ -217,7 +217,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     if options.grace is not None:
         options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
     switches = {REQUIRE_ENCRYPTION: options.require_encryption, NO_ENCRYPTION: options.no_encryption}
-    options.env = [*options.env, *(f"{name}=1" for name, given in switches.items() if given)]
+    options.env = [*options.env, *(f"{name}=1" for name, is_on in switches.items() if is_on)]
     command = options.command
     allocation = _allocation(options)
     script_options = _script_options(options, command)
@@ -275,16 +275,16 @@ def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> l
         return list(argv)
     names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - script.own_flags()
     moved = list[str]()
-    kept = list(command[: script.position + 1])
+    remaining = list(command[: script.position + 1])
     words = iter(command[script.position + 1 :])
     for word in words:
         if word.partition("=")[0] not in names:
-            kept.append(word)
+            remaining.append(word)
             continue
         moved.append(word)
         if word in REPLAN_OPTIONS:  # its value is the next word
             moved += islice(words, 1)
-    return [*moved, *argv[: len(argv) - len(command)], *kept]
+    return [*moved, *argv[: len(argv) - len(command)], *remaining]
 
 
 def _with_layout_in_variable(options: argparse.Namespace, command: Sequence[str]) -> list[str]:
@@ -292,12 +292,12 @@ def _with_layout_in_variable(options: argparse.Namespace, command: Sequence[str]
     from heturun.launch.cluster_config import load_cluster
     from heturun.launch.script_options import without_layout_flags
 
-    kept, taken = without_layout_flags(command)
+    remaining, taken = without_layout_flags(command)
     if taken:
         of_cluster = {} if options.config is None else load_cluster(options.config).env
         before = arguments_in({**os.environ, **of_cluster, **_given_environment(options.env, os.environ)}, USER_ARGS)
         options.env = [*options.env, f"{USER_ARGS}={shlex.join([*before, *taken])}"]
-    return kept
+    return remaining
 
 
 def _script_options(options: argparse.Namespace, command: Sequence[str]) -> ScriptOptions:
@@ -382,7 +382,7 @@ def _whole_cluster(cluster: Cluster, *, one_pipeline: bool) -> Placement:
     if not one_pipeline:
         workers = tuple(rcpu(node.host, index) for node in cluster.nodes for index in range(node.workers))
         return Placement(f"1x{len(workers)}", (workers,))
-    rows = tuple((each.device,) for each in available_devices(cluster))
+    rows = tuple((available.device,) for available in available_devices(cluster))
     return Placement("auto" if any(node.cards for node in cluster.nodes) else f"{len(rows)}x1", rows)
 
 
@@ -446,7 +446,7 @@ def _allocation(options: argparse.Namespace) -> Allocation | None:
 def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> list[str]:
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
     variables = [*(f"{name}={value}" for name, value in _cluster_variables(options, plan).items()), *options.env]
-    argv = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
+    argv = [word for variable in variables if not variable.startswith("HETURUN_GRACE=") for word in ("--env", variable)]
     argv += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
     for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
         if (value := getattr(options, name)) != parser().get_default(name):
@@ -567,12 +567,12 @@ def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
 
 def _given_environment(given: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that `--env` sets or forwards."""
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for text in given:
         name, separator, value = text.partition("=")
         if re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
             raise UserError(f"--env {text}: {name!r} is not a valid variable name; write NAME or NAME=VALUE")
         if not separator and name not in environ:
             raise UserError(f"--env {name}: it is not set here; write --env {name}=VALUE")
-        found[name] = value if separator else environ[name]
-    return found
+        variables[name] = value if separator else environ[name]
+    return variables
