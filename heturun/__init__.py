@@ -4,6 +4,7 @@ Importing this package imports no torch; the API (`pipeline.api`) is loaded when
 """
 
 import os
+import sys
 from typing import TYPE_CHECKING
 
 from heturun.name_clash import exit_if_library_is_hidden
@@ -13,6 +14,7 @@ exit_if_library_is_hidden()
 # ruff: noqa: E402
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.lazy_import import exports
+from pipeline.core.python_command import SPLIT_ENTRY
 from pipeline.core.version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -59,12 +61,14 @@ __getattr__ = exports(
 )
 
 _is_srun_task = os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
-if _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}:
+_is_worker = _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}
+_is_split = SPLIT_ENTRY in sys.orig_argv  # its program sees no job
+if _is_worker and not _is_split:
     from pipeline.cluster.early_device import select_gpu_early
 
     select_gpu_early()  # a worker of any launcher, whose script may load its model next
 
-if STARTED_FOR in os.environ and "RANK" in os.environ:  # a worker, whose script may build TrainingArguments next
+if STARTED_FOR in os.environ and "RANK" in os.environ and not _is_split:  # its script may build TrainingArguments next
     from pipeline.cluster.accelerate_state import prepare_worker
 
     prepare_worker()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
-from pipeline.core.python_command import with_trainer_entry
+from pipeline.core.python_command import with_split_entry, with_trainer_entry
 from pipeline.core.training_script import TrainingScript, explain_unrecognised, find_training_script
 from pipeline.errors import UserError
 
@@ -33,11 +33,13 @@ def add_trainer_option(parser: Parser) -> None:
 
 
 def worker_command(options: Namespace, command: Sequence[str]) -> list[str]:
-    """Return the command that a worker runs for the one that was typed, which differs under --trainer."""
-    if not options.trainer:
+    """Return the command that a worker runs for the one that was typed, which differs under --trainer and --split."""
+    is_split = getattr(options, "split", False)
+    if not (options.trainer or is_split):
         return list(command)
     in_image = getattr(options, "print", None) == "k8s"  # other hosts have this Python at the same path
-    return with_trainer_entry(command, python="python3" if in_image else sys.executable)
+    with_entry = with_split_entry if is_split else with_trainer_entry
+    return with_entry(command, python="python3" if in_image else sys.executable)
 
 
 def without_dashes(command: Sequence[str]) -> Sequence[str]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
+from heturun.commands.split_option import apply_split, with_program_on_first_host
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.config.output import GRACE_VARIABLE
@@ -40,6 +41,7 @@ REPLAN_SWITCHES = ("--replan", "--relay", "--start-afresh")
 EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
+  heturun -w 2 --split python3 train.py --lr 0.1       a program with its own loop, on two devices
   heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
   heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic
   heturun python3 train_resnet.py --dataset digits     in a Slurm job: on its nodes and GPUs
@@ -73,6 +75,7 @@ def parser() -> Parser:
     )
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
     add_trainer_option(result)
+    add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
@@ -212,6 +215,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     options = parser().parse_args(_with_replan_options_first([*own_arguments, "--", *command], command))
     options.command = list(without_dashes(options.command))
     _apply_invite(options)
+    if options.split:
+        apply_split(options)
     _check(options)
     _check_replan(options)
     if options.grace is not None:
@@ -335,9 +340,12 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
 
     here = [] if allocation else local_hosts(cluster)  # Slurm knows all GPUs, and heturun may run on a login node
     layout: Placement | None
-    if options.guesses_layout:
-        layout = _whole_cluster(cluster, one_pipeline=True)
+    if options.split:
+        layout = with_program_on_first_host(_whole_cluster(cluster, one_pipeline=True))
         notes = list[str]()
+    elif options.guesses_layout:
+        layout = _whole_cluster(cluster, one_pipeline=True)
+        notes = []
         if not options.replan and layout.size > 1:
             notes.append(
                 f"--placement auto: one pipeline through all {layout.size} devices; a small model may be faster as "

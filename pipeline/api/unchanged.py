@@ -26,7 +26,7 @@ from pipeline.core.startup import pause_gc, resume_gc
 from pipeline.core.trainer_program import divided_by_rank, mark_trainer_program
 from pipeline.errors import UserError
 
-_REMEDY = "it adapts transformers' Trainer and its subclasses; for a loop of your own, use heturun.Pipeline"
+_REMEDY = "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline"
 _DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipelines
     ("torch.utils.data.distributed", "__init__"): "DistributedSampler",
     ("datasets.arrow_dataset", "shard"): "shard or split_dataset_by_node",

@@ -1,0 +1,49 @@
+"""What `--split` changes in a launch: the workers' command, and the layout."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from argparse import Namespace
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pipeline.cluster.slurm_env import in_job
+from pipeline.core.extra_arguments import SPLIT_SEED
+from pipeline.errors import UserError
+
+if TYPE_CHECKING:
+    from pipeline.placement import Placement
+
+_ALTERNATIVES = "use --trainer for a Trainer's program, or heturun.fit"
+
+
+def _check(options: Namespace) -> None:
+    """Raise `UserError` for the options that do not go with --split."""
+    if options.trainer:
+        raise UserError("--split and --trainer are two ways to run a program; give one of them")
+    if options.replan or getattr(options, "invite", None):
+        raise UserError(f"--split cannot follow a change of hosts, as --replan asks; {_ALTERNATIVES}")
+    for name in ("servers", "min_replicas"):
+        if getattr(options, name) is not None:
+            flag = f"--{name.replace('_', '-')}"
+            raise UserError(f"--split runs one pipeline, so {flag} does not apply; for replicas, {_ALTERNATIVES}")
+    if options.max_restarts:
+        raise UserError("--split cannot resume the program for --max-restarts; run it again with its own resume option")
+    if options.launcher == "threads":
+        raise UserError("--launcher threads has one process, but --split needs one for every stage; leave it out")
+
+
+def apply_split(options: Namespace) -> None:
+    """Check the options of a launch under --split, and set those that follow from it."""
+    _check(options)
+    if options.print:
+        return
+    options.env = [*options.env, f"{SPLIT_SEED}={secrets.randbits(32)}"]
+    if options.launcher == "auto" and not in_job(os.environ):
+        options.launcher = "ssh"  # the stages need no MPI
+
+
+def with_program_on_first_host(pipeline: Placement) -> Placement:
+    """Reverse a pipeline through all workers, since the last stage runs the program and writes its files."""
+    return replace(pipeline, rows=pipeline.rows[::-1])

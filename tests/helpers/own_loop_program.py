@@ -1,0 +1,39 @@
+"""A training program that knows nothing of heturun: python own_loop_program.py OUTPUT [HABIT]"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+output = Path(sys.argv[1])
+habit = sys.argv[2] if len(sys.argv) > 2 else ""
+if habit == "child":
+    sys.exit(subprocess.call([sys.executable, __file__, str(output)]))
+
+import torch  # noqa: E402
+from torch import nn  # noqa: E402
+
+print("starting")
+if habit == "ddp":
+    torch.distributed.init_process_group("gloo")
+(output.parent / f"{os.getpid()}.pid").touch()
+torch.manual_seed(0)
+model = nn.Sequential(*(nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.2)) for _ in range(4)))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+# Plain PyTorch compiles nothing under this stance either, and keeps the wrapper.
+torch.compiler.set_stance("force_eager" if habit == "plain" else "default")
+model = torch.compile(model)
+for step in range(6):
+    model(torch.randn(4, 8)).square().mean().backward()
+    if step % 2:
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        optimizer.zero_grad()
+    if habit == "loses a stage" and step == 2:
+        (other,) = {int(path.stem) for path in output.parent.glob("*.pid")} - {os.getpid()}
+        os.kill(other, signal.SIGKILL)
+torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}, output)
+seen = [name for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR") if name in os.environ]
+print("sees", json.dumps([seen, torch.distributed.is_initialized(), sys.argv[3:]]))
