@@ -14,11 +14,12 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from pipeline.api.job import chief_host
-from pipeline.api.lockstep import Lockstep, checksum
+from pipeline.api.lockstep import Lockstep
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.cluster.stage_link import CONNECTING, StageLink
 from pipeline.cluster.world import World
 from pipeline.errors import PeerLost, UserError
+from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.modes import all_modules, saved_modes
 from pipeline.models.quantised import move_attached
 from pipeline.models.replay.cut import CutModel
@@ -221,7 +222,7 @@ def fingerprint(model: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
     """Return a checksum of a call's tensors, numbers and adapters. Other objects, such as a streamer, may differ."""
     values = [*args, *(kwargs[name] for name in sorted(kwargs))]
     numbers = torch.tensor([value for value in values if isinstance(value, int | float)], dtype=torch.float64)
-    return zlib.crc32(adapter_switches(model).encode(), checksum([numbers, *tensors_in(values)]))
+    return zlib.crc32(adapter_switches(model).encode(), checksum_of_inputs([numbers, *tensors_in(values)]))
 
 
 def adapter_switches(model: nn.Module) -> str:

@@ -28,6 +28,7 @@ from typing_extensions import override
 from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
 from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
+from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.replay import tape
 from pipeline.models.replay.intercept import Interceptor, Unit
 from pipeline.models.replay.plan import Plan
@@ -102,7 +103,7 @@ class Lockstep(TorchFunctionMode):
                     self._link.gather([_FAILED, 0, 0])
                     self._link.gather_values(f"{type(error).__name__}: {error!s:.300}")
                 raise
-            self._agree("its end", checksum([]))
+            self._agree("its end", checksum_of_inputs([]))
             return result
 
     def _agree(self, name: str, mine: int, lengths: Sequence[int] = (0, 0)) -> list[list[int]]:
@@ -228,7 +229,7 @@ class Lockstep(TorchFunctionMode):
             for index, argument in enumerate(arguments)
             if isinstance(argument, Tensor) and id(argument) not in self._names
         }
-        input_checksum = checksum(list(inputs.values()), limit=_CHECKED_ELEMENTS)
+        input_checksum = checksum_of_inputs(list(inputs.values()), limit=_CHECKED_ELEMENTS)
         if self._link.rank != owner:
             description_bytes, total_bytes = self._agree(name, input_checksum)[owner]
             result, written = self._unpacked(self._link.broadcast(total_bytes, owner), description_bytes, arguments)
@@ -287,17 +288,6 @@ class Lockstep(TorchFunctionMode):
             return tensors[-1]
 
         return tape.rebuild(json_value(data[:described]), on_leaf, self._classes)
-
-
-def checksum(tensors: Sequence[Tensor], *, limit: int | None = None) -> int:
-    """Return a CRC of shapes and values; with a `limit`, only of the values of integer tensors up to that size."""
-    shapes = [tuple(tensor.shape) for tensor in tensors]
-    crc = zlib.crc32(repr(shapes).encode())
-    for tensor in tensors:
-        if limit is not None and (tensor.is_floating_point() or tensor.numel() > limit):
-            continue
-        crc = zlib.crc32(as_bytes(tensor.clone(memory_format=torch.contiguous_format)).numpy().data, crc)
-    return crc
 
 
 def _items(value: Any) -> list[tuple[Any, Any]]:

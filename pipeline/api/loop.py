@@ -25,7 +25,6 @@ from pipeline.api.generation import Call, Generation
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.loop_data import split_batch
 from pipeline.api.loop_inputs import LoopInputs
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.loop_passes import Batches, Passes
 from pipeline.api.model_files import ModelFiles
@@ -39,6 +38,8 @@ from pipeline.loading.user_sampler import Loaded, unwrap_loader
 from pipeline.models.replay.batch import Loss
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
+from pipeline.stepped.calls import JobCall, Wording
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.checks.stages import check_evaluates
 from pipeline.train.decisions import Decisions
 from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
@@ -46,6 +47,18 @@ from pipeline.train.plan import check_stream
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)
+
+_WORDING = Wording(
+    calls={
+        **{call: f"call pipe.{call.name.lower()}" for call in JobCall},
+        JobCall.BATCHES_OF_NEW_DATA: "call pipe.batches with new data",
+        JobCall.EVALUATE_NEW_DATA: "call pipe.evaluate with new data",
+        JobCall.PREDICT_NEW_DATA: "call pipe.predict with new data",
+        JobCall.CLOSE: "call pipe.close or have ended",
+    },
+    remedy="do not branch on is_main or on the loss of a step, and under all-reduce give every pipeline the same "
+    "number of batches",
+)
 
 
 class BatchOutput(NamedTuple):
@@ -127,8 +140,15 @@ class Pipeline:
 
         settings = resolved.settings
         world = join_job(resolved)
-        self._job = LoopJob(
-            model, user_optimizer, Decisions(settings), world, files=files, check=check, close=self.close
+        self._job = SteppedJob(
+            model,
+            user_optimizer,
+            Decisions(settings),
+            world,
+            files=files,
+            check=check,
+            close=self.close,
+            wording=_WORDING,
         )
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world))
@@ -206,9 +226,8 @@ class Pipeline:
                 self._inputs.start_on_batch(batch)
             self._passes.before_step()
             parts = self._inputs.microbatches(batch)
-            inputs, weights = zip(*job.started.data.weigh(parts), strict=True)
             job.before_step(self._global_batch(parts))
-            self.metrics = job.worker.step(inputs, weights)
+            self.metrics = job.step(parts)
             self._passes.after_step()
             return self.metrics["loss"]
 
@@ -221,7 +240,7 @@ class Pipeline:
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last step, before clipping; None unless `clip_grad_norm` or float16 needs it."""
-        return self._job.worker.stage.grad_norm if self._job.is_started else None
+        return self._job.grad_norm
 
     @property
     def steps(self) -> int:
@@ -266,7 +285,7 @@ class Pipeline:
         if not job.is_started:
             return Generation(job.model)(args, kwargs)
         with logging_rank(self.rank):  # not in `job.call`, since sampling must advance the random generators
-            return job.started.generation(args, kwargs, join_export=self._join_export)
+            return job.generation(args, kwargs, join_export=self._join_export)
 
     def _join_export(self) -> None:
         with self._job.call():
@@ -348,7 +367,7 @@ class Pipeline:
         loop_data = self._inputs.open(data, collate, action, name)
         self._passes.end_if_left()
         rank = self._job.started
-        rank.agree(action)
+        self._job.agree(JobCall.PREDICT if action == "predict" else JobCall.EVALUATE)
         check_evaluates(rank.cut, stages=max(self._job.world.placement.depths))
         return rank.trainer.evaluate(loop_data.split, predicts=action == "predict")
 

@@ -16,7 +16,6 @@ from pipeline.api.evaluation import (
 )
 from pipeline.api.generation import labelled_prompt
 from pipeline.api.loop_data import LoopData, split_batch
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_passes import Passes
 from pipeline.core.log import get_logger
 from pipeline.datasets.base import Split
@@ -26,10 +25,18 @@ from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.counting import Count
 from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.models.replay.batch import Loss
+from pipeline.stepped.calls import JobCall
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.checks.data import check_same_data
 from pipeline.train.plan import Evaluation
 
 logger = get_logger(__name__, rank_zero_only=True)
+
+_WITH_NEW_DATA = {  # by the method of `Pipeline`
+    "batches": JobCall.BATCHES_OF_NEW_DATA,
+    "evaluate": JobCall.EVALUATE_NEW_DATA,
+    "predict": JobCall.PREDICT_NEW_DATA,
+}
 
 
 class LoopInputs:
@@ -41,7 +48,7 @@ class LoopInputs:
 
     def __init__(
         self,
-        job: LoopJob,
+        job: SteppedJob,
         passes: Passes,
         *,
         loss: Loss | None,
@@ -89,7 +96,7 @@ class LoopInputs:
         if not self._job.is_started:
             self._start(self._prepare(data, collate))
         self._passes.make_way_for(action)
-        self._job.agree(f"{action} with new data")
+        self._job.agree(_WITH_NEW_DATA[action])
         loop_data = LoopData(data, collate, source, self._split_of(source, action))
         if split == TRAIN:
             task = replace(self._job.worker.task, train=loop_data.split)

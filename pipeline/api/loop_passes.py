@@ -7,13 +7,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipeline.api.loop_data import Collated, LoopData, collated
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.user_sampler import Loaded
 from pipeline.models.replay.rows import Rows
+from pipeline.stepped.calls import JobCall
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.loop.stepped import PassPlan
 
 
@@ -68,7 +69,7 @@ class Passes:
         has_own_batches: whether the last step was outside any pass.
     """
 
-    def __init__(self, job: LoopJob, *, has_epochs: bool) -> None:
+    def __init__(self, job: SteppedJob, *, has_epochs: bool) -> None:
         self.has_own_batches = False
         self._job = job
         self._has_epochs = has_epochs
@@ -102,7 +103,7 @@ class Passes:
     def _iterate(self, data: LoopData) -> Iterator[Any]:
         with self._job.call():
             self.make_way_for("batches")
-            self._job.agree("batches")
+            self._job.agree(JobCall.BATCHES)
             worker = self._job.worker
             plan = self._plan_of(data)
             if plan.first == plan.end:

@@ -20,7 +20,8 @@ from pipeline.checkpointing.weight_conversion import converted_for
 from pipeline.checkpointing.weight_files import Source, checkpoint_at, open_files
 from pipeline.core.attempt import current_attempt
 from pipeline.errors import UserError, attempt
-from pipeline.models.origins import BASE, Origin, checksum, finish_loading
+from pipeline.models.checksums import checksum
+from pipeline.models.origins import BASE, Origin, finish_loading
 from pipeline.models.quantised import VALUE, Entries, entry_name, quantised_layers, scales_of
 from pipeline.stage.stage import Stage
 

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from pipeline.cluster.snapshots.records import is_tensor_file
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.models.origins import SLICE
+from pipeline.models.checksums import SLICE
 from pipeline.stage.json_state import dtype_name, dtype_named
 
 

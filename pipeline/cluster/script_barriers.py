@@ -78,6 +78,23 @@ def before_each_barrier(listener: Callable[[], None]) -> Iterator[None]:
         _listeners.remove(listener)
 
 
+@contextmanager
+def before_each_group_barrier(listener: Callable[[], None]) -> Iterator[None]:
+    """In the body, call `listener` whenever this rank is about to wait at a barrier of the default process group."""
+    import torch.distributed as dist
+
+    stock = patches.SCRIPT_BARRIER.original(dist, "barrier")
+
+    @wraps(stock)
+    def barrier(group: Any = None, *more: Any, **named: Any) -> Any:
+        if group in (None, dist.group.WORLD):
+            listener()
+        return stock(group, *more, **named)
+
+    with patches.SCRIPT_BARRIER.applied(dist, barrier=barrier):
+        yield
+
+
 def wait_for_everyone() -> None:
     """Return when all ranks have called this."""
     for listener in _listeners:

@@ -6,7 +6,6 @@ A frozen parameter whose bits are still those that were read need not be stored 
 from __future__ import annotations
 
 import json
-import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import NamedTuple
@@ -16,11 +15,11 @@ from torch import Tensor, nn
 
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
+from pipeline.models.checksums import checksum
 from pipeline.models.quantised import VALUE, Entries, Quantisation, scales_of, set_scales
 
 Read = Callable[[str], Tensor]  # name in the source -> a tensor that no model holds
 BASE = "base."  # in place of "model.", for the origin that stands for a parameter
-SLICE = 1 << 24  # bytes that are copied from a device at a time
 
 
 @dataclass(frozen=True)
@@ -132,16 +131,6 @@ class StoredTensor(NamedTuple):
 def dtype_name(dtype: torch.dtype) -> str:
     """Return the name of a dtype as `Origin` has it."""
     return str(dtype).removeprefix("torch.")
-
-
-def checksum(entries: Mapping[str, Tensor]) -> int:
-    """Return the CRC-32 of the tensors' dtypes, shapes and bits."""
-    crc = 0
-    for _, tensor in sorted(entries.items()):
-        crc = zlib.crc32(f"{tensor.dtype}{tuple(tensor.shape)}".encode(), crc)
-        for part in torch.split(tensor.detach().contiguous().reshape(-1).view(torch.uint8), SLICE):
-            crc = zlib.crc32(part.to("cpu", copy=True).numpy().data, crc)  # after `numpy`, memory cannot be resized
-    return crc
 
 
 def finish_loading(layer: nn.Module | None, entries: Entries, origin: Origin) -> Loaded:

@@ -43,7 +43,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.errors import PeerLost, UserError
 from pipeline.loading.loader import Batch, BatchReadable, Samples
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
-from pipeline.models.origins import checksum
+from pipeline.models.checksums import checksum
 from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.trial import Conditions

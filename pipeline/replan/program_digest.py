@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from pipeline.cluster.version_check import version_string
-from pipeline.models.origins import checksum
+from pipeline.models.checksums import checksum
 from pipeline.models.python_state import is_ours, is_users_class, is_users_file, names_in
 
 MAX_OBJECTS = 1_000_000  # more than this is a data set, which would take longer to describe than a trial

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from pipeline.api.hf_trainer.whole.checksums import fast_checksum
+from pipeline.models.checksums import fast_checksum
 from pipeline.split.attributes import Attributes, Changes
 from pipeline.split.division import Division
 from pipeline.split.link import EFFECTS, SCALARS, Node, Parcel

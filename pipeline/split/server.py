@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from typing_extensions import override
 
-from pipeline.api.hf_trainer.whole.checksums import fast_checksum
 from pipeline.errors import PeerLost, UserError
+from pipeline.models.checksums import fast_checksum
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.intercept import Unit

@@ -10,9 +10,9 @@ from time import perf_counter
 import torch
 from torch import Tensor, nn
 
-from pipeline.api.hf_trainer.whole.checksums import fast_checksum
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.checksums import fast_checksum
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.partition import check_enough_blocks, choose_partition, stage_ranges
 from pipeline.models.profiler import profile_blocks

@@ -13,8 +13,9 @@ import torch._dynamo  # optimisers import it, which takes seconds
 from torch import nn
 
 import heturun
-from pipeline.api import fit, loop_rank
+from pipeline.api import fit
 from pipeline.core.startup import report_progress, startup_phase
+from pipeline.stepped import rank as loop_rank
 from pipeline.train.choices import partitioning
 from pipeline.train.loop import worker
 

@@ -45,6 +45,7 @@ LAYERS: dict[str, str] = {
     "legacy": "*",
     "analysis": "*",
     "api": "*",
+    "stepped": "*",
     "selfcheck": "*",
     "split": "core cluster models transport planning train api",
     "replicas": "core placement sync coordination cluster stage transport loading report",
@@ -60,6 +61,8 @@ LAYERS: dict[str, str] = {
         "checkpointing replicas datasets planning zoo train"
     ),
 }
+# The adapter reaches the other ranks and the worker only through `stepped`.
+NOT_FOR_THE_ADAPTER = ("pipeline.replicas", "pipeline.train.loop", "pipeline.stepped.rank", "torch.distributed")
 # Every package may import these, so they import no other module of `pipeline`.
 RENAMING = names("legacy.members legacy.renamed")
 # Modules that do no I/O and read no clock, environment or global random state. A package stands for all its modules.
@@ -186,6 +189,8 @@ def violation(module: str, name: str) -> str | None:
         and target not in LAYERS[package].split()
     ):
         return f"{package} may import {LAYERS[package] or 'no other package'}, and imports {target}"
+    if listed(module, ["api.hf_trainer"]) and any(is_in(name, beneath) for beneath in NOT_FOR_THE_ADAPTER):
+        return f"the adapter must go through the stepped job, and imports {name}"
     if listed(module, PURE) and any(is_in(name, impure) for impure in IMPURE_MODULES):
         return f"{module} is pure, and imports {name}"
     if listed(module, WITHOUT_TORCH) and is_in(name, "torch"):
@@ -210,6 +215,12 @@ def violations(root: Path) -> list[str]:
             wrong += [(line, f"{module} is pure, and touches {what}") for line, what in touched(tree)]
         found += [f"{where}:{line}: {lines[line - 1].strip()}  # {why}" for line, why in wrong if why]
     return found
+
+
+def test_the_adapter_does_not_reach_through_the_stepped_job() -> None:
+    for path in (ROOT / "pipeline/api/hf_trainer").rglob("*.py"):
+        attributes = {node.attr for node in ast.walk(parsed(path)[1]) if isinstance(node, ast.Attribute)}
+        assert not attributes & {"worker", "started", "collectives", "session"}, path
 
 
 def test_packages_import_only_their_layers_and_pure_modules_stay_pure() -> None:
@@ -264,6 +275,7 @@ def test_the_lists_name_only_existing_modules() -> None:
         ("core/stateless_rng", "path.write_text('x')", "is pure, and touches write_text"),
         ("stage/stage", "from pipeline.cluster.world import World", "stage may import core schedules models"),
         ("stage/stage", "from pipeline.attic import x", "attic is not a known package"),
+        ("api/hf_trainer/job", "import torch.distributed", "must go through the stepped job"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),
         ("core/units", "from pipeline.legacy.removed import mix", "core may import no other package"),
         ("legacy/renamed", "from pipeline.sync import protocol", "is imported by every layer, and imports sync"),

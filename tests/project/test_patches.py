@@ -25,7 +25,7 @@ NO_PATCHES = {
     "api/hf_trainer/batches.py": "*",
     "api/hf_trainer/checks.py": "*",
     "api/hf_trainer/evaluation_steps.py": "*",
-    "api/hf_trainer/forward_passes.py": "*",
+    "stepped/job.py": "*",
     "api/hf_trainer/loss_mean.py": "change_trained",
     "api/hf_trainer/whole/state.py": "serve_lone_call",
     "cluster/rendezvous.py": "reach",

@@ -15,16 +15,13 @@ from typing import Any
 
 import torch
 from accelerate.utils import send_to_device
-from torch import nn
 from transformers.utils.logging import tqdm
-from typing_extensions import override
 
 from pipeline.api.hf_trainer.batches import microbatch
 from pipeline.api.hf_trainer.differing_data import SEED_REMEDY
 from pipeline.api.hf_trainer.dpo import COLUMNS
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.trl_metrics import trl_class
-from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.core import patches
 from pipeline.errors import UserError
 
@@ -32,48 +29,32 @@ MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
 
 
-class PrecomputeMixin(WholeModelMixin):
+class Precomputing:
     """Postpones the precomputing of a trainer that asks for it, and does nothing for any other."""
 
-    train_dataset: Any
-    eval_dataset: Any
-    ref_model: Any
-
-    def __init__(self, *more: Any, **named: Any) -> None:
-        super().__init__(*more, **named)
-        is_dpo = getattr(trl_class(self), "__name__", None) == "DPOTrainer"  # KTO has the argument too
-        self._must_precompute = is_dpo and bool(self.args.precompute_ref_log_probs)
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        is_dpo = getattr(trl_class(trainer), "__name__", None) == "DPOTrainer"  # KTO has the argument too
+        self._must_precompute = is_dpo and bool(trainer.args.precompute_ref_log_probs)
         if self._must_precompute:
-            patches.DPO_PRECOMPUTE.set(self, _precompute_ref_logps=self._with_reference)
+            patches.DPO_PRECOMPUTE.set(trainer, _precompute_ref_logps=self._with_reference)
 
-    @override
-    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
-        self._precompute()
-        super()._load_from_checkpoint(resume_from_checkpoint, model)
-
-    @override
-    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
-        self._precompute()
-        return super()._inner_training_loop(batch_size, *more, **named)
-
-    @override
-    def _evaluate_and_share(self, *more: Any, **named: Any) -> Any:
-        self._precompute()
-        return super()._evaluate_and_share(*more, **named)
-
-    def _precompute(self) -> None:
+    def run_if_due(self) -> None:
         """Give the constructor's data sets their columns, unless they have got them; all ranks call it."""
         if not self._must_precompute:
             return
         self._must_precompute = False
-        with patches.ONE_OPTIMIZER.applied(self, create_optimizer=partial(type(self).create_optimizer, self)):
-            self._current_job()
-        with self._taking_model():
-            self.train_dataset = self._with_reference(self.train_dataset, "train")
-            if isinstance(self.eval_dataset, dict):
-                self.eval_dataset = {name: self._with_reference(data, name) for name, data in self.eval_dataset.items()}
-            elif self.eval_dataset is not None:
-                self.eval_dataset = self._with_reference(self.eval_dataset, "eval")
+        trainer = self._trainer
+        with patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=partial(type(trainer).create_optimizer, trainer)):
+            trainer._current_job()
+        with trainer._taking_model():
+            trainer.train_dataset = self._with_reference(trainer.train_dataset, "train")
+            if isinstance(trainer.eval_dataset, dict):
+                trainer.eval_dataset = {
+                    name: self._with_reference(data, name) for name, data in trainer.eval_dataset.items()
+                }
+            elif trainer.eval_dataset is not None:
+                trainer.eval_dataset = self._with_reference(trainer.eval_dataset, "eval")
 
     def _with_reference(self, dataset: Any, name: str, batch_size: int | None = None) -> Any:
         """Return a data set with the columns; in the constructor, as it is. Micro-batches replace `batch_size`."""
@@ -84,9 +65,10 @@ class PrecomputeMixin(WholeModelMixin):
             )
         if self._must_precompute:
             return dataset
+        trainer = self._trainer
         dataset = dataset.remove_columns([column for column in COLUMNS if column in dataset.column_names])
-        with self._taking_model():
-            job = self._ensure_started()
+        with trainer._taking_model():
+            job = trainer._ensure_started()
             job.synchronise()
             if not job.peers.are_alike(_checksum(dataset)):
                 raise UserError(
@@ -109,7 +91,7 @@ class PrecomputeMixin(WholeModelMixin):
         passes = (rows[start : start + rows_per_pass] for start in rows[::rows_per_pass])
 
         parts: list[Mapping[str, Any]] = []
-        is_silent = self.args.disable_tqdm or not job.is_main
+        is_silent = self._trainer.args.disable_tqdm or not job.is_main
         with tqdm(total=len(rows), desc=f"Reference log probs of the {name} data", disable=is_silent) as progress:
             while turn := list(islice(passes, pipelines)):
                 local_parts = []
@@ -121,15 +103,16 @@ class PrecomputeMixin(WholeModelMixin):
         return parts
 
     def _reference_pass(self, job: TrainerJob, dataset: Any, rows: range, size: int) -> list[Any]:
+        trainer = self._trainer
         reference = job.loss.reference
         assert reference is not None
         samples = [dataset[row] for row in rows]
-        batches = [self.data_collator(samples[start : start + size]) for start in range(0, len(samples), size)]
+        batches = [trainer.data_collator(samples[start : start + size]) for start in range(0, len(samples), size)]
         with job.call():
-            if self.ref_model is None:
+            if trainer.ref_model is None:
                 return reference.in_stages(job.passes, [microbatch(inputs) for inputs in batches])
             on_device = (send_to_device(inputs, job.world.device) for inputs in batches)
-            return [send_to_device(reference.columns(self.model, inputs), "cpu") for inputs in on_device]
+            return [send_to_device(reference.columns(trainer.model, inputs), "cpu") for inputs in on_device]
 
 
 def _checksum(dataset: Any) -> str:

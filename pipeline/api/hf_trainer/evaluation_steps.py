@@ -33,11 +33,11 @@ from pipeline.api.hf_trainer.model_outputs import as_output, as_plain, from_outp
 from pipeline.api.hf_trainer.precision import in_stock_precision
 from pipeline.api.hf_trainer.side_effects import SideEffects
 from pipeline.api.hf_trainer.trl_metrics import trl_class
-from pipeline.api.lockstep import checksum
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.loading.counting import Count, LabelCount
+from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.modes import all_modules
 from pipeline.models.tensor_access import tensors_in
 from pipeline.train.plan import AMP
@@ -68,7 +68,7 @@ class EvaluationSteps:
         batch = job.loop.batch
         count = batch.microbatches[job.pipeline]
         samples = math.ceil(batch.sizes[job.pipeline] / count)
-        self._sizes = MicrobatchSizes(samples=samples, count=count, min_samples=job.loop.worker.least_samples)
+        self._sizes = MicrobatchSizes(samples=samples, count=count, min_samples=job.loop.least_samples)
 
         has_wide_weights = all(parameter.dtype.itemsize >= 4 for parameter in job.model.parameters())
         is_float32 = has_wide_weights and self._amp is None and self._device.type == "cpu"  # a GPU may use TF32
@@ -208,7 +208,7 @@ class EvaluationSteps:
     def _as_main_process(self) -> Iterator[None]:
         """Let the first pipeline run what a script does on the main rank only, which may never get that far."""
         with ExitStack() as stack:
-            if self._job.loop.worker.collectives.is_logging_rank():
+            if self._job.peers.is_logging_rank:
                 for state in (self._trainer.args.distributed_state, self._trainer.accelerator.state):
                     stack.enter_context(patches.AS_PROCESS_ZERO.applied(state, process_index=0))
             yield
@@ -314,7 +314,7 @@ class EvaluationSteps:
     def _owners(self) -> dict[str, object]:
         """Return, by name, the trainer and the modules whose attributes the loss was seen to assign."""
         owners: dict[str, object] = {"self": self._trainer}
-        for name in self._job.loop.started.cut.recipe.plan.assigned:
+        for name in self._job.loop.cut_plan.assigned:
             path = name.rpartition(".")[0]
             owners[f"model.{path}".rstrip(".")] = self._job.model.get_submodule(path)
         return owners
@@ -329,9 +329,9 @@ class EvaluationSteps:
     def _check_fits(self, batch: Mapping[str, Any]) -> None:
         """Raise `NotInStages` if it is clear without a try that the pipeline cannot run this batch."""
         job = self._job
-        plan = job.loop.started.cut.recipe.plan
+        plan = job.loop.cut_plan
         is_training = any(module.training for module in all_modules(job.model))
-        batch_checksum = checksum(tensors_in(sorted(batch.items())))
+        batch_checksum = checksum_of_inputs(tensors_in(sorted(batch.items())))
         if not job.passes.are_alike([batch_checksum, is_training]):
             raise NotInStages("the stages have different inputs")
         if is_training:

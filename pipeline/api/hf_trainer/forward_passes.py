@@ -6,16 +6,14 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
 from pipeline.api.generation import Call
 from pipeline.api.hf_trainer.side_effects import SideEffects
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.own_module import replaced
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.function_recorder import FunctionRecorder
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.evaluation.last_stages import transfer
 
 
@@ -38,25 +36,22 @@ class ForwardPasses:
         storing_objects: the purposes for which an evaluation's function has raised `StoresObjects`.
     """
 
-    def __init__(self, loop: LoopJob) -> None:
+    def __init__(self, loop: SteppedJob) -> None:
         self.storing_objects: set[Hashable] = set()
         self._loop = loop
         self._world = loop.world
+        self._are_fixed = False  # the weights
         self._has_current_ties = False  # whether the copies of tied weights are known to equal their owners'
 
     @contextmanager
     def with_fixed_weights(self) -> Iterator[None]:
         """Send the tied weights once for all passes in the body, which must not change a weight."""
-        rank = self._loop.started
-        try:
-            with replaced(rank, keeps_borrowed_weights=True), replaced(self, _has_current_ties=False):
-                yield
-        finally:
-            rank.hide_borrowed_weights()
+        with self._loop.keeping_borrowed_weights(), replaced(self, _are_fixed=True, _has_current_ties=False):
+            yield
 
     def are_alike(self, value: Any) -> bool:
         """Wait for the other stages after the script's code has run, and return whether all have this JSON value."""
-        self._loop.started.generation.announce(Call.OTHER)
+        self._loop.generation.announce(Call.OTHER)
         return all(other == value for other in self._gather(value))
 
     def run(
@@ -67,7 +62,7 @@ class ForwardPasses:
         needs_outputs: bool,
         effects: SideEffects | None = None,
     ) -> list[Any]:
-        """Return `function(model, microbatch)` for each of the first stage's, in host memory; inside `LoopJob.call`.
+        """Return `function(model, microbatch)` for each of the first stage's, in host memory; inside `SteppedJob.call`.
 
         Args:
             function: ends on the last stage only, and returns nested tensors.
@@ -78,15 +73,9 @@ class ForwardPasses:
             NotInStages: in both these cases.
         """
         world = self._world
-        rank = self._loop.started
-        worker = self._loop.worker
-        inputs = [rank.data.batches.flatten(part) for part in microbatches]
         recorder = FunctionRecorder(function, world.device, needs_outputs=needs_outputs)
-        with torch.inference_mode(False):  # which a script may have entered; the stages' buffers outlive it
-            if not self._has_current_ties:
-                worker.share_tied_weights()
-                self._has_current_ties = rank.keeps_borrowed_weights
-            worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
+        self._loop.run_forwards(microbatches, recorder, shares_ties=not self._has_current_ties)
+        self._has_current_ties = self._are_fixed
 
         local_effect = None if effects is None else effects.describe()
         stores_objects = effects is not None and local_effect is not None and effects.has_stored_an_object()

@@ -16,10 +16,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.stepped.job import SteppedJob
 
 Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
 
@@ -37,7 +37,7 @@ _HOUSEKEEPING = ("zero_grad", "_apply")  # torch's methods that only clear or mo
 class UpdateGradients:
     """Keeps the gradients of a job's last update for the callbacks, where a rank has all of them."""
 
-    def __init__(self, loop: LoopJob) -> None:
+    def __init__(self, loop: SteppedJob) -> None:
         self._loop = loop
         self._kept: Gradients = ()
         self._shown: Gradients = ()
@@ -45,17 +45,17 @@ class UpdateGradients:
     def _why_missing(self) -> str | None:
         if self._loop.is_split:
             return IN_STAGES
-        if self._loop.worker.collectives.is_elastic and self._loop.world.num_pipelines > 1:
+        if self._loop.peers.is_elastic and self._loop.world.num_pipelines > 1:
             return NOT_AVERAGED
         return None
 
     def keep_next(self) -> None:
         """Keep those of the update that is about to run."""
         if self._why_missing() is None:
-            self._loop.worker.stage.on_gradients = self._keep
+            self._loop.stage.on_gradients = self._keep
 
     def _keep(self, by_slot: Sequence[Tensor | None]) -> None:
-        self._kept = list(zip(self._loop.worker.stage.weights.parameters, by_slot, strict=True))
+        self._kept = list(zip(self._loop.stage.weights.parameters, by_slot, strict=True))
 
     @contextmanager
     def showing(self) -> Iterator[None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -14,7 +14,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from pipeline.api.fit import describe_batch
-from pipeline.api.generation import Generation
 from pipeline.api.hf_trainer.batches import GlobalBatch, Step, microbatch
 from pipeline.api.hf_trainer.checks import options_of
 from pipeline.api.hf_trainer.differing_data import SEED_REMEDY, TrainingData
@@ -24,11 +23,9 @@ from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.loss_mean import LossKind, Mean, MeanTest
 from pipeline.api.hf_trainer.model_methods import ModelMethods
-from pipeline.api.hf_trainer.peers import Peers
 from pipeline.api.hf_trainer.updates import Updates
 from pipeline.api.hf_trainer.whole.saving import Saving
 from pipeline.api.hf_trainer.whole.state import ModelState
-from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.model_files import ModelFiles
 from pipeline.api.options import resolve_options
@@ -36,7 +33,7 @@ from pipeline.cluster.script_barriers import ending_with_the_group
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
-from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.errors import PeerLost, UserError
 from pipeline.loading.counting import Count
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.released import Released
@@ -44,7 +41,9 @@ from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.snapshots import Snapshots
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
-from pipeline.train.loop.session import Vote
+from pipeline.stepped.calls import JobCall, Wording
+from pipeline.stepped.job import SteppedJob, Vote
+from pipeline.stepped.peers import Peers
 from pipeline.train.plan import Evaluation
 from pipeline.train.startup import set_up_device
 
@@ -53,13 +52,30 @@ logger = get_logger(__name__, rank_zero_only=True)
 # Not in `output_dir`: many scripts refuse to start, or to be relaunched, unless that is empty or has a checkpoint.
 PLAN_FILE = Path("heturun-plan.txt")
 WHOLE_MODEL_SHARE = 0.9  # of the parameters
+_WORDING = Wording(
+    calls={
+        JobCall.STEP: "train or wait for everyone",
+        JobCall.EVALUATE: "evaluate",
+        JobCall.SAVE: "save a checkpoint",
+        JobCall.LOAD: "load a checkpoint",
+        JobCall.LOAD_WEIGHTS: "load weights",
+        JobCall.EXPORT: "save the model to",
+        JobCall.GENERATE: "generate",
+        JobCall.SYNCHRONISE: "evaluate, save a checkpoint or end the training",
+        JobCall.COMPARE_MODELS: "call evaluate, predict or train",
+        JobCall.BEGIN_SNAPSHOTS: "begin to train",
+        JobCall.BARRIER: "wait at a barrier",
+        JobCall.CLOSE: "call end or have ended",
+    },
+    remedy="call train, evaluate and predict on every rank, and branch on the rank only to print or write",
+)
 
 
 class TrainerJob:
     """One rank of a Trainer's job. Unless noted, all ranks call each method.
 
     Attributes:
-        peers, loss_kind: exist once the job has started.
+        loss_kind: exists once the job has started.
         is_mid_training: whether an update has been made since the last training ended.
     """
 
@@ -89,7 +105,9 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end)
+        self.loop = SteppedJob(
+            model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end, wording=_WORDING
+        )
         self.state = ModelState(self.loop)
         self.saving = Saving(world, settings)
         self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
@@ -111,6 +129,10 @@ class TrainerJob:
         return self.loop.settings
 
     @property
+    def peers(self) -> Peers:
+        return self.loop.peers
+
+    @property
     def is_started(self) -> bool:
         return self.loop.is_started
 
@@ -128,7 +150,7 @@ class TrainerJob:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Run the body as `LoopJob.call` does, on a model that has its own methods."""
+        """Run the body as `SteppedJob.call` does, on a model that has its own methods."""
         if self.is_closed:
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
         self.state.stop_being_awaited()
@@ -173,10 +195,9 @@ class TrainerJob:
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
             self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
-            if not hasattr(self.model, "generate"):
-                self.loop.started.generation = Generation(self.model, self.loop.worker, for_forward=True)
+            self.loop.connect_for_forwards()
             self.state.connect()
-            self.peers = Peers(self.loop)
+            self.peers.form_batch_group()
             mean_name, self.loss.keeps_records = self.peers.of_main([mean.name, may_keep_records])
             mean = Mean[mean_name]
             self._warn_of_whole_last_stage()
@@ -184,7 +205,6 @@ class TrainerJob:
             self._updates = Updates(
                 self.loop,
                 self.loss,
-                self.peers,
                 self.passes,
                 self.loss_kind,
                 accumulate=self._accumulate,
@@ -208,7 +228,7 @@ class TrainerJob:
         parameters = list(self.model.parameters())
         total = sum(parameter.numel() for parameter in parameters)
         local = sum(parameter.numel() for parameter in parameters if not isinstance(parameter, Released))
-        shares_layers = len(self.loop.worker.stage.ties) > 1  # tied embeddings may be most of a small model
+        shares_layers = len(self.loop.stage.ties) > 1  # tied embeddings may be most of a small model
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
@@ -257,7 +277,7 @@ class TrainerJob:
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last update, before clipping."""
-        return self.loop.worker.stage.grad_norm if self.is_started else None
+        return self.loop.grad_norm
 
     @property
     def data_differ(self) -> bool:
@@ -269,15 +289,12 @@ class TrainerJob:
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
         """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
         with self.call():
-            vote = self.loop.started.agree("step", Vote(wishes=frozenset(wishes)))
-            self.peers.check_connected()  # else the vote is this rank's alone
-        return vote
+            return self.loop.vote(wishes)
 
     def synchronise(self) -> None:
-        """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""
+        """Give all pipelines the same weights and statistics."""
         with self.call():
-            self.loop.agree("evaluate or pipe.save")
-            self.loop.worker.end_own_batches()
+            self.loop.synchronise()
 
     def stop(self, vote: Vote, step: int) -> None:
         """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
@@ -286,15 +303,7 @@ class TrainerJob:
             Preempted: it is.
         """
         live = self._updates.live
-        try:
-            with logging_rank(self.world.rank):
-                self.loop.worker.session.stop_if_signalled(vote, live=len(live), progress=f"{step} steps")
-        except Preempted as stop:
-            if stop.whole_job:
-                with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
-                    self.close()
-            self.loop.has_failed = True
-            raise
+        self.loop.stop_if_signalled(vote, live=len(live), step=step)
         self._updates.live = [pipeline for pipeline in live if pipeline not in vote.leaving]
 
     # --- between the Trainer's calls
@@ -312,7 +321,7 @@ class TrainerJob:
         problem = None
         if self.is_split:
             with self.call():
-                self.loop.agree("evaluate or pipe.save")
+                self.loop.agree(JobCall.SYNCHRONISE)
                 problem = self.state.fetch()
         if problem is None:
             self.state.make_whole()
@@ -326,12 +335,12 @@ class TrainerJob:
     def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
         """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""
         with self.call():
-            self.loop.agree("evaluate")
+            self.loop.agree(JobCall.EVALUATE)
             if self.peers.are_alike(own_checksum):
                 return
         source = self.peers.batch_group.source
         effect = f"all get the metrics of rank {source}'s samples alone, and the predictions in its order"
-        if self.loop.worker.collectives.is_elastic:
+        if self.peers.is_elastic:
             effect += " or in that of their own pipeline's first stage"
         self.peers.warn_once(
             f"the ranks have different {name} samples, or have them in different orders, so {effect}; {SEED_REMEDY}"
@@ -342,13 +351,13 @@ class TrainerJob:
         if self.world.size == 1:
             return {}
         with self.call():
-            self.loop.agree("evaluate")
+            self.loop.agree(JobCall.EVALUATE)
             rank, shared = self.peers.of_main(
                 [self.world.rank, sendable(metrics) if isinstance(metrics, Mapping) else {}]
             )
         return {} if rank == self.world.rank else shared
 
-    # --- saving and loading; see `LoopJob`
+    # --- saving and loading; see `SteppedJob`
 
     def save(self, directory: str | os.PathLike[str]) -> None:
         with self.call():
@@ -368,14 +377,9 @@ class TrainerJob:
         self.saving.has_saved = True
 
     def use_snapshots(self, snapshots: Snapshots, output_dir: str) -> None:
-        """Find out whether the hosts share `output_dir`; if not, `save` collects its checkpoints on the main rank."""
         with self.call():
-            self.loop.agree("pipe.save")
-            snapshots.connect(self.loop.worker.collectives, output_dir)
-            self.loop.worker.session.start_clocks(snapshots)
+            self.loop.use_snapshots(snapshots, output_dir)
 
     def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
-        """Take a snapshot with these JSON values, after `synchronise`."""
         with self.call():
-            self.loop.agree("save")
-            self.loop.worker.session.snapshot(self.loop.steps, background=background, values=values)
+            self.loop.snapshot(values, background=background)

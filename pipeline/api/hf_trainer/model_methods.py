@@ -10,12 +10,11 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial, update_wrapper, wraps
+from functools import partial, update_wrapper
 from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
@@ -24,14 +23,15 @@ from typing_extensions import override
 from pipeline.api.generation import CalledAlone, fingerprint
 from pipeline.api.hf_trainer.whole.saving import Saving, named_arguments
 from pipeline.api.hf_trainer.whole.state import ModelState
-from pipeline.api.loop_job import LoopJob
-from pipeline.cluster.script_barriers import before_each_barrier
+from pipeline.cluster.script_barriers import before_each_barrier, before_each_group_barrier
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.models.modes import saved_modes
 from pipeline.models.tensor_access import tensors_in
+from pipeline.stepped.calls import JobCall
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.plan import AMP
 
 logger = get_logger(__name__)
@@ -50,7 +50,7 @@ class ModelMethods:
     """
 
     def __init__(
-        self, loop: LoopJob, state: ModelState, saving: Saving, call: Callable[[], AbstractContextManager[None]]
+        self, loop: SteppedJob, state: ModelState, saving: Saving, call: Callable[[], AbstractContextManager[None]]
     ) -> None:
         self._loop = loop
         self._world = loop.world
@@ -160,7 +160,7 @@ class ModelMethods:
             state.undo_split()
 
     def _through_stages(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
-        generation = self._loop.started.generation
+        generation = self._loop.generation
         if name == "forward" and self.pipelined_forward is not None:
             generation.meet(args, kwargs, self._join_export)
             result = self.pipelined_forward(method, args, kwargs)
@@ -216,17 +216,10 @@ class ModelMethods:
     @contextmanager
     def serving_at_barriers(self) -> Iterator[None]:
         """Keep a rank from waiting at a barrier for one that waits for it, in a lone call of the model."""
-        stock = patches.SCRIPT_BARRIER.original(dist, "barrier")
-
-        @wraps(stock)
-        def barrier(group: Any = None, *more: Any, **named: Any) -> Any:
-            # In an elastic job the group is one pipeline's, and a pipeline of one stage has none.
-            all_have_a_group = not self._loop.worker.collectives.is_elastic or min(self._world.placement.depths) > 1
-            if group in (None, dist.group.WORLD) and all_have_a_group:
-                self._before_barrier()
-            return stock(group, *more, **named)
-
-        with patches.SCRIPT_BARRIER.applied(dist, barrier=barrier), before_each_barrier(self._before_barrier):
+        # In an elastic job the group is one pipeline's, and a pipeline of one stage has none.
+        all_have_a_group = not self._loop.peers.is_elastic or min(self._world.placement.depths) > 1
+        at_torch_barriers = before_each_group_barrier(self._before_barrier) if all_have_a_group else nullcontext()
+        with at_torch_barriers, before_each_barrier(self._before_barrier):
             yield
 
     def _before_barrier(self) -> None:
@@ -236,7 +229,7 @@ class ModelMethods:
             self._state.wait_at_barrier()
         else:
             with self._call():
-                self._loop.agree("barrier")
+                self._loop.agree(JobCall.BARRIER)
 
 
 @contextmanager

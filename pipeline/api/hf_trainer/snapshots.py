@@ -21,7 +21,7 @@ from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.errors import UserError
 from pipeline.replan.snapshots import Snapshots
 from pipeline.stage import json_state
-from pipeline.train.loop.session import LOOP_STATE
+from pipeline.stepped.job import LOOP_STATE
 
 _VALUES = frozenset({"trainer_state", "scheduler", "random_state"})
 

@@ -8,7 +8,6 @@ and `transformers.Trainer`, so overrides that call `super()` reach it. Its own o
     evaluation.py     `evaluate` and `predict`
     checkpoints.py    saving, resuming and snapshots
     whole/mixin.py    the whole model between these calls
-    dpo_precompute.py DPO's `precompute_ref_log_probs`
 """
 
 from __future__ import annotations
@@ -19,12 +18,14 @@ from functools import cache, wraps
 from typing import Any, TypeVar
 
 import transformers
+from typing_extensions import override
 
 from pipeline.api.hf_trainer import checks
-from pipeline.api.hf_trainer.dpo_precompute import PrecomputeMixin
+from pipeline.api.hf_trainer.dpo_precompute import Precomputing
 from pipeline.api.hf_trainer.identity import describe_trainer
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.trl_metrics import trl_class
+from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.cluster.hidden_group import group_hidden
@@ -38,7 +39,7 @@ T = TypeVar("T", bound=type)
 
 
 @checks.accepting_new_parameters
-class Trainer(PrecomputeMixin):
+class Trainer(WholeModelMixin):
     """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
 
     `per_device_train_batch_size` is the batch size of a pipeline.
@@ -61,6 +62,7 @@ class Trainer(PrecomputeMixin):
         before = set(vars(self))
         with group_hidden():
             super().__init__(model, args, *more, **named)
+        self._precomputing = Precomputing(self)
         self._wrap_calls()
         self._inherited = set(vars(self)) - before
         with logging_rank(self._world.rank):
@@ -73,6 +75,21 @@ class Trainer(PrecomputeMixin):
             self._world,
             lambda conditions: describe_trainer(self, TrainerLoss(self, self._inherited), conditions),
         )
+
+    @override
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
+        self._precomputing.run_if_due()
+        super()._load_from_checkpoint(resume_from_checkpoint, model)
+
+    @override
+    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
+        self._precomputing.run_if_due()
+        return super()._inner_training_loop(batch_size, *more, **named)
+
+    @override
+    def _evaluate_and_share(self, *more: Any, **named: Any) -> Any:
+        self._precomputing.run_if_due()
+        return super()._evaluate_and_share(*more, **named)
 
     def _wrap_calls(self) -> None:
         """Wrap the instance's methods, which also covers what a subclass does around `super()`, or in its place."""

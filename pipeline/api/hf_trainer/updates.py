@@ -15,16 +15,15 @@ from pipeline.api.hf_trainer.forward_passes import ForwardPasses
 from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import Collected, TrainerLoss
 from pipeline.api.hf_trainer.loss_mean import LossKind, Mean
-from pipeline.api.hf_trainer.peers import Peers
 from pipeline.api.hf_trainer.records import add_log_calls, mean_log_calls
 from pipeline.api.hf_trainer.step_report import StepReport
 from pipeline.api.hf_trainer.trl_metrics import ByBatch, MetricTerms, sizes_of
-from pipeline.api.lockstep import checksum
-from pipeline.api.loop_job import LoopJob
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.tensor_access import tensors_in
+from pipeline.stepped.job import SteppedJob
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -55,9 +54,8 @@ class Updates:
 
     def __init__(
         self,
-        loop: LoopJob,
+        loop: SteppedJob,
         loss: TrainerLoss,
-        peers: Peers,
         passes: ForwardPasses,
         kind: LossKind,
         *,
@@ -70,17 +68,17 @@ class Updates:
         self._loop = loop
         self._world = loop.world
         self._loss = loss
-        self._peers = peers
+        self._peers = loop.peers
         self._passes = passes
         self._mean = kind.mean
         self._labels = kind.labels
-        self._division = Division(kind.count, min_samples=loop.worker.least_samples)
+        self._division = Division(kind.count, min_samples=loop.least_samples)
         self._accumulate = accumulate
         self._must_split = must_split
         self._microbatch_numbers = itertools.count()
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
-        loop.worker.max_microbatches = loop.batch.max_microbatches * accumulate
+        loop.allow_accumulation(accumulate)
         if self._divides_batches and loss.has_labels and kind.mean not in (Mean.NONE, Mean.ROUTER):
             logger.info(f"the loss of a batch is {kind.mean.value}; if not, set trainer.loss_is_mean_over")
 
@@ -89,27 +87,23 @@ class Updates:
         return self._loop.batch.max_microbatches * self._world.num_pipelines > 1
 
     def run(self, step: Step, data: TrainingData, gradients: UpdateGradients) -> LocalUpdate:
-        """Make this pipeline's part of an update, inside `LoopJob.call`.
+        """Make this pipeline's part of an update, inside `SteppedJob.call`.
 
         Raises:
             UserError: before the first update on `data`, if the ranks' data differ in a way that cannot be trained on.
         """
         loop = self._loop
-        worker = loop.worker
         loop.before_step(loop.batch.global_size * self._accumulate)
         if data is not self._compared_data:
             self._compare_data(data, step)
         parts = self._own_parts(step)
         if self._loss.reference is not None:
             self._loss.reference.complete(self._passes, [part.microbatch for part in parts])
-        weighed = loop.started.data.weigh([(part.microbatch, part.samples) for part in parts])
-        inputs, weights = zip(*weighed, strict=True)
         gradients.keep_next()
-        skipped_before = worker.stage.skipped_updates
-        worker.begin_own_batches()
+        skipped_before = loop.stage.skipped_updates
         with self._loss.collecting() as collected:
-            loss = worker.step(inputs, weights)["loss"]
-        self.was_skipped = worker.stage.skipped_updates > skipped_before
+            loss = loop.step([(part.microbatch, part.samples) for part in parts], begins_pass=True)["loss"]
+        self.was_skipped = loop.stage.skipped_updates > skipped_before
         return LocalUpdate(parts, loss, collected)
 
     def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:
@@ -157,7 +151,7 @@ class Updates:
             weight = sum(float(part.microbatch["weight"]) for part in update.parts)
         terms = self._metric_terms(step, update)
         return StepReport(
-            checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
+            checksum=checksum_of_inputs(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
             recorded_in=frozenset(self._loss.recorded_in),
             live=frozenset({self._world.pipeline}),
             weighted_loss=update.loss * weight if weight else 0.0,  # the mean of nothing may be NaN
@@ -184,7 +178,7 @@ class Updates:
         trl_metrics = self._loss.trl_metrics
         if trl_metrics is None:
             return terms
-        by_number = dict(self._loop.worker.collectives.from_last_stage(list(update.collected.metrics.items())))
+        by_number = dict(self._peers.from_last_stage(list(update.collected.metrics.items())))
         if self._world.stage != 0:
             return terms
         for part in update.parts:
@@ -247,7 +241,7 @@ class Updates:
         self._compared_data = data
 
     def _judge(self, data: TrainingData) -> Verdict:
-        source = None if self._loop.worker.collectives.is_elastic else self._peers.batch_group.source
+        source = None if self._peers.is_elastic else self._peers.batch_group.source
         description = data.describe_loop() | data.describe_samples()
         decide = partial(judge, source=source, pipelines=self._world.num_pipelines)
         verdict = Verdict(*self._peers.decide_on_lowest(description, decide))

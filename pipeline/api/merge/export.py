@@ -18,8 +18,9 @@ from pipeline.checkpointing.weight_conversion import reverted
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.checksums import checksum
 from pipeline.models.libraries import is_diffusers_model, is_transformers_model
-from pipeline.models.origins import checksum, dtype_name
+from pipeline.models.origins import dtype_name
 from pipeline.models.quantised import VALUE
 
 logger = get_logger(__name__)

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from pipeline.checkpointing.export_metadata import METADATA
 from pipeline.core.io.atomic_write import atomic_replace
-from pipeline.models.origins import SLICE
+from pipeline.models.checksums import SLICE
 from pipeline.models.tensor_access import as_bytes
 
 NamedTensors = Iterator[tuple[str, Tensor]]

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
+from pipeline.models.checksums import checksum
 from pipeline.models.global_rng import seeded
 from pipeline.models.layered import block_seed
-from pipeline.models.origins import checksum
 from pipeline.models.replay.released import give_value
 from pipeline.models.replay.trial import explained
 from pipeline.models.replay.units import copy_modules

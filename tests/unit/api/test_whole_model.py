@@ -16,8 +16,9 @@ pytest.importorskip("accelerate")
 
 from pipeline.api.hf_trainer.whole import saving
 from pipeline.api.hf_trainer.whole.call_vote import CallVote
-from pipeline.api.hf_trainer.whole.checksums import Checksums, fast_checksum
+from pipeline.api.hf_trainer.whole.checksums import Checksums
 from pipeline.api.hf_trainer.whole.save_directory import mark_of, sees_save
+from pipeline.models.checksums import fast_checksum
 from pipeline.models.mapped.store import host_store
 
 LONG_S = 60.0

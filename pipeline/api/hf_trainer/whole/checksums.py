@@ -4,33 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from pipeline.core.startup import report_progress
+from pipeline.models.checksums import fast_checksum
 from pipeline.models.mapped.memory import equals_its_file, is_mapped, is_plain_on_host, private_bytes
-from pipeline.models.origins import checksum
-
-_WORD_BYTES = 8
-_ROW_WORDS = 1024
-
-
-def fast_checksum(tensor: Tensor) -> int:
-    """Return a checksum of a tensor's dtype, shape and bits, which is the same on any device.
-
-    The bits are summed where they lie, as the rows and the columns of a table of integers. Only the sums reach the CRC.
-    """
-    data = tensor.detach().to_dense().contiguous().reshape(-1).view(torch.uint8)
-    table_bytes = len(data) - len(data) % (_ROW_WORDS * _WORD_BYTES)
-    parts = {"rest": data[table_bytes:], "form": tensor.new_empty((0, *tensor.shape), layout=torch.strided)}
-    if table_bytes:
-        if data.storage_offset() % _WORD_BYTES or data.data_ptr() % _WORD_BYTES:
-            data = data.clone()
-        table = data[:table_bytes].view(torch.int64).view(-1, _ROW_WORDS)
-        parts["rows"] = table.sum(dim=1)
-        parts["columns"] = table.sum(dim=0)
-    return checksum(parts)
 
 
 class Checksums:

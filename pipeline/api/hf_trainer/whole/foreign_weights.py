@@ -18,7 +18,6 @@ from torch import Tensor, nn
 
 from pipeline.api.final_weights import Weights, put_weights, stage_weights
 from pipeline.api.hf_trainer.whole.checksums import Checksums
-from pipeline.api.loop_job import LoopJob
 from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import barrier
@@ -33,6 +32,7 @@ from pipeline.models.quantised import Attached, attached_tensors, entry_name, mo
 from pipeline.models.replay.released import Released, give_value, release
 from pipeline.models.replay.units import held_tensors, named_state
 from pipeline.models.tensor_subclasses import flattened, is_wrapper, map_inner
+from pipeline.stepped.job import SteppedJob
 from pipeline.train.saving.gather import gather_weights
 
 IN_MEMORY_BYTES = 256 << 20  # as much may be fetched without a disk, which is enough for most adapters
@@ -54,7 +54,7 @@ class ForeignWeights:
     A script may call its model in inference mode. The tensors made here outlive that call, and may be trained.
     """
 
-    def __init__(self, loop: LoopJob, checksums: Checksums) -> None:
+    def __init__(self, loop: SteppedJob, checksums: Checksums) -> None:
         self._loop = loop
         self._model = loop.model
         self._checksums = checksums
@@ -153,15 +153,15 @@ class ForeignWeights:
         return self._put(values)
 
     def _owned(self) -> Weights:
-        owned = stage_weights(self._loop.worker.stage, copy=False)
-        counters = self._loop.started.cut.recipe.plan.counters  # they are in no state dict, but are released too
+        owned = stage_weights(self._loop.stage, copy=False)
+        counters = self._loop.cut_plan.counters  # they are in no state dict, but are released too
         for name, tensor in held_tensors(self._model):
             if name in counters and not tensor.is_meta:
                 owned[name] = tensor
         return owned
 
     def _offers_of(self, owned: Weights) -> dict[str, _Offer]:
-        loaded = self._loop.worker.stage.origins.loaded
+        loaded = self._loop.stage.origins.loaded
         offers = {}
         for name, checksum in self._checksums.of(owned).items():
             origin = None

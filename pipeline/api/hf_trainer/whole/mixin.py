@@ -18,6 +18,7 @@ from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.stepped.calls import JobCall
 
 logger = get_logger(__name__)
 
@@ -121,7 +122,7 @@ class WholeModelMixin(TrainingMixin):
         if not job.is_split:
             return True
         with job.call():
-            job.loop.agree("evaluate or pipe.step")
+            job.loop.agree(JobCall.COMPARE_MODELS)
             changes = job.state.compare_changes()
         if changes.is_as_cut is None or None in changes.parameters.values():
             raise UserError(

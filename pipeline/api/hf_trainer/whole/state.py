@@ -14,12 +14,11 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from torch import nn
 
-from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage, patience_s
+from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage
 from pipeline.api.hf_trainer.whole.call_vote import CallVote
 from pipeline.api.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.api.hf_trainer.whole.checksums import Checksums
 from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
-from pipeline.api.loop_job import LoopJob
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
@@ -31,7 +30,7 @@ from pipeline.models.quantised import move_attached
 from pipeline.models.replay.released import before_release, give_value
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
-from pipeline.replicas.collectives import Problem
+from pipeline.stepped.job import SteppedJob
 
 logger = get_logger(__name__)
 
@@ -64,7 +63,7 @@ class ModelState:
         job_token: a random name that all ranks have for this job, once it has started.
     """
 
-    def __init__(self, loop: LoopJob) -> None:
+    def __init__(self, loop: SteppedJob) -> None:
         self._loop = loop
         self._model = loop.model
         self._world = loop.world
@@ -95,17 +94,16 @@ class ModelState:
     def connect(self) -> None:
         """Prepare for the script's calls of the model; all ranks call it, once the job has started."""
         world = self._world
-        worker = self._loop.worker
-        start = worker.collectives.agree(_Start(self.stays_split, secrets.token_hex(8)))
+        start = self._loop.peers.agree(_Start(self.stays_split, secrets.token_hex(8)))
         self.stays_split = start.stays_split and self._loop.is_split
         self.job_token = start.job_token
         if not self.stays_split:
-            self._loop.started.generation.serve_lone_call = partial(self._foreign.fetch, receives=False)
+            self._loop.generation.serve_lone_call = partial(self._foreign.fetch, receives=False)
         self._vote = CallVote(
             partial(world.store_of_pipeline, "calls"),
             world.stage,
             world.num_stages,
-            patience_s=patience_s(worker),
+            patience_s=self._loop.patience_s,
             later_patience_s=0.0 if world.stage == main_stage(world) else min(MIN_PATIENCE_S, world.timeout_s),
         )
 
@@ -114,12 +112,12 @@ class ModelState:
     def fetch(self) -> str | None:
         """Get the other stages' weights on all ranks, or return why one cannot. All call it, in a call of the job."""
         try:
-            problem = Problem(self._foreign.fetch())
+            problem = self._foreign.fetch()
         except Exception as error:
             if not is_secondary(error):
                 raise
-            problem = Problem(f"another stage has gone away or is too slow ({first_line(error)})")
-        return self._loop.worker.collectives.agree(problem, patient=True, if_cut_off=problem).text
+            problem = f"another stage has gone away or is too slow ({first_line(error)})"
+        return self._loop.peers.first_problem(problem)
 
     def make_whole(self) -> None:
         """Hand the model to the script, after `fetch` has succeeded."""
@@ -145,7 +143,7 @@ class ModelState:
         """Move to the GPU the tensors that are read outside a layer, and the one that decides `model.device`."""
         state = dict(named_state(self._model))
         tensors: list[torch.Tensor] = list(islice(self._model.parameters(), 1))
-        for block in self._loop.started.cut.recipe.plan.contents:
+        for block in self._loop.cut_plan.contents:
             tensors.extend(state[name] for name in block.tensors if name in state)
         for tensor in tensors:
             if tensor.is_cpu:
@@ -185,7 +183,7 @@ class ModelState:
         return nullcontext() if self._on_demand is None else self._on_demand.suspended()
 
     def _lend(self, until_split: ExitStack) -> None:
-        self._loop.started.generation.announce_fetch()
+        self._loop.generation.announce_fetch()
         problem = self._foreign.fetch()
         if problem is None:
             until_split.enter_context(self._shown())
@@ -232,7 +230,7 @@ class ModelState:
             parameters={pipeline: _digest([edited_names, adapter_switches(self._model)])},
             values={pipeline: _digest(changes)},
         )
-        return self._loop.worker.collectives.agree(local_changes, patient=True)
+        return self._loop.peers.agree_patiently(local_changes)
 
     def all_stages_call(self, call: str) -> bool:
         """Return whether all stages of the pipeline make this call of the whole model, and have the same weights."""
@@ -248,7 +246,7 @@ class ModelState:
         if not self.is_whole or self._world.size == 1:
             return
         self.stop_being_awaited()
-        if not self._loop.worker.collectives.is_elastic:  # which may have lost a rank
+        if not self._loop.peers.is_elastic:  # which may have lost a rank
             self._barriers += 1
             meet_at(f"whole model/{self.job_token}/{self._barriers}")
 

@@ -1,6 +1,6 @@
 """One process's part in a job whose loop is the caller's: that of `heturun.Pipeline`, or of a Trainer.
 
-    the model is whole ── start ──► it is cut, and the ranks are connected (`LoopRank`) ── close ──► the job has ended
+    the model is whole ── start ──► it is cut, and the ranks are connected (`SteppedRank`) ── close ──► it has ended
 
 The model can be cut only when the first data arrive. A checkpoint that is loaded earlier waits until then.
 """
@@ -10,38 +10,48 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from pipeline.api.cut import prepare_for_trials, stored_weights
 from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start
+from pipeline.api.generation import Generation, patience_s
 from pipeline.api.job import check_may_run_again, chief_host
-from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_options import check_loop_launcher
-from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank
 from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
+from pipeline.api.own_module import replaced
 from pipeline.api.result import Result
 from pipeline.checkpointing.pretrained import fill_module
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.log import logging_rank
 from pipeline.datasets.user_batches import UserData
-from pipeline.errors import UserError
+from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.function_recorder import FunctionRecorder
 from pipeline.models.replay.meta import Stored
+from pipeline.models.replay.plan import Plan
+from pipeline.replan.snapshots import Snapshots
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
+from pipeline.stage.stage import Stage
+from pipeline.stepped.calls import JobCall, Wording
+from pipeline.stepped.checkpoints import LoopCheckpoints, kept_group_options
+from pipeline.stepped.peers import Peers
+from pipeline.stepped.rank import SteppedRank
 from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.decisions import Decisions
-from pipeline.train.loop.session import Vote
+from pipeline.train.loop.session import LOOP_STATE as LOOP_STATE
+from pipeline.train.loop.session import Vote as Vote
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import BatchPlan, Evaluation
 
@@ -50,16 +60,18 @@ from pipeline.train.plan import BatchPlan, Evaluation
 _abandoned: list[World] = []
 
 
-class LoopJob:
+class SteppedJob:
     """Starts, steps, saves and ends the job. Unless noted, all ranks call each method, inside `call`.
 
     Args:
         check: whether to compare the cut model with the whole one.
         close: the caller's way to `close`, for the end of the script.
+        wording: the caller's words for the calls.
 
     Attributes:
         given: the options of the user and the launcher. What start-up decides is in the worker's plan.
         resume: the checkpoint that was loaded last.
+        peers: the other ranks, once the job has started.
         has_failed: set it if the other ranks must not be waited for any more.
         script_has_model: set it while the model is whole again; calls then leave its weights as they are.
 
@@ -77,6 +89,7 @@ class LoopJob:
         files: ModelFiles,
         check: bool,
         close: Callable[[], None],
+        wording: Wording,
     ) -> None:
         check_loop_launcher(world)
         check_start(model, given.settings, world)
@@ -92,7 +105,9 @@ class LoopJob:
         self._optimizer = optimizer
         self._check = check
         self._close_caller = close
-        self._started: LoopRank | None = None
+        self._wording = wording
+        self.peers: Peers
+        self._started: SteppedRank | None = None
         self._stored: Stored | None = None  # the weights of a model on the meta device, until the start
 
     @property
@@ -119,14 +134,42 @@ class LoopJob:
         return self.is_started and not self.is_closed and not self.has_failed
 
     @property
-    def started(self) -> LoopRank:
-        """What exists once the job has started."""
+    def started(self) -> SteppedRank:
+        """What exists once the job has started. This and `worker` are for the passes of `Pipeline` only."""
         assert self._started is not None
         return self._started
 
     @property
     def worker(self) -> SteppedWorker:
         return self.started.trainer
+
+    @property
+    def stage(self) -> Stage:
+        return self.worker.stage
+
+    @property
+    def cut_plan(self) -> Plan:
+        """How the model was cut."""
+        return self.started.cut.recipe.plan
+
+    @property
+    def generation(self) -> Generation:
+        return self.started.generation
+
+    @property
+    def least_samples(self) -> int:
+        """The smallest micro-batch that the model accepts."""
+        return self.worker.least_samples
+
+    @property
+    def patience_s(self) -> float:
+        """How long this rank waits for the other stages to make a call of the model."""
+        return patience_s(self.worker)
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The gradient's norm in the last step, before clipping, if it was computed."""
+        return self.stage.grad_norm if self.is_started else None
 
     @property
     def steps(self) -> int:
@@ -188,7 +231,7 @@ class LoopJob:
             if microbatches is not None:
                 decisions = decisions.add(microbatches=microbatches)
         self.prepare_for_trials()
-        self._started = LoopRank(
+        self._started = SteppedRank(
             self.model,
             self._optimizer,
             prepared,
@@ -200,12 +243,17 @@ class LoopJob:
             plan_file=plan_file,
             decisions=decisions,
             world=self.world,
+            wording=self._wording,
         )
+        self.peers = Peers(self.worker.collectives, is_main=lambda: self.is_main, on_failure=self._note_failure)
         self._stored = None
         self._load_state()
         _abandoned.clear()
         if self.world.size > 1 or self.settings.trace:
             atexit.register(self._close_at_exit)
+
+    def _note_failure(self) -> None:
+        self.has_failed = True
 
     def _load_state(self) -> None:
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
@@ -219,34 +267,111 @@ class LoopJob:
             stored = stored_weights(self.model, self.settings.init, partial=self.settings.init_partial)
             fill_module(self.model, stored)
 
+    def connect_for_forwards(self) -> None:
+        """Let `generation` run the forward of a model that has no `generate`."""
+        if not hasattr(self.model, "generate"):
+            self.started.generation = Generation(self.model, self.worker, for_forward=True)
+
     # --- a step
+
+    def allow_accumulation(self, batches: int) -> None:
+        """Let a step have the micro-batches of this many batches."""
+        self.worker.max_microbatches = self.batch.max_microbatches * batches
 
     def before_step(self, global_batch: int) -> None:
         """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one."""
         self.checkpoints.note_step(self.worker, global_batch)
         self.started.before_step()
 
+    def step(self, parts: Sequence[tuple[Any, int]], *, begins_pass: bool = False) -> dict[str, float]:
+        """Train on micro-batches, each with its number of samples, after `before_step`; return the loss and metrics.
+
+        Args:
+            begins_pass: whether to begin a pass over the caller's own batches, unless one is under way.
+        """
+        inputs, weights = zip(*self.started.data.weigh(parts), strict=True)
+        if begins_pass:
+            self.worker.begin_own_batches()
+        return self.worker.step(inputs, weights)
+
+    # --- forward passes
+
+    @contextmanager
+    def keeping_borrowed_weights(self) -> Iterator[None]:
+        """Keep the copies of tied weights between the calls in the body, which must not change a weight."""
+        try:
+            with replaced(self.started, keeps_borrowed_weights=True):
+                yield
+        finally:
+            self.started.hide_borrowed_weights()
+
+    def run_forwards(self, microbatches: Sequence[Any], recorder: FunctionRecorder, *, shares_ties: bool) -> None:
+        """Run the recorder's function through the stages of this pipeline, which all call it."""
+        inputs = [self.started.data.batches.flatten(part) for part in microbatches]
+        with torch.inference_mode(False):  # which a script may have entered; the stages' buffers outlive it
+            if shares_ties:
+                self.worker.share_tied_weights()
+            self.worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
+
     # --- between two steps
 
-    def check_started(self, action: str) -> None:
-        """Raise `UserError` if the model is not cut yet."""
+    def _check_started(self, call: JobCall) -> None:
         if not self.is_started:
-            raise UserError(f"pipe.{action} was called before the model was cut; train or evaluate first")
+            method = self._wording.calls[call].removeprefix("call ")
+            raise UserError(f"{method} was called before the model was cut; train or evaluate first")
 
-    def agree(self, action: str) -> None:
-        """Wait until all live ranks are about to take this action; see `LoopRank.agree`."""
-        self.check_started(action)
-        self.started.agree(action)
+    def agree(self, call: JobCall) -> None:
+        """Wait until all live ranks are about to make this call; see `SteppedRank.agree`."""
+        self._check_started(call)
+        self.started.agree(call)
+
+    def vote(self, wishes: Iterable[str]) -> Vote:
+        """Return what any rank wishes between two steps, with the job's signals and clocks; also a barrier."""
+        vote = self.started.agree(JobCall.STEP, Vote(wishes=frozenset(wishes)))
+        self.peers.check_connected()  # else the vote is this rank's alone
+        return vote
+
+    def synchronise(self) -> None:
+        """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""
+        self.agree(JobCall.SYNCHRONISE)
+        self.worker.end_own_batches()
+
+    def stop_if_signalled(self, vote: Vote, *, live: int, step: int) -> None:
+        """Leave the job if a signal has asked this pipeline to, of the `live` ones; not inside `call`.
+
+        Raises:
+            Preempted: it has.
+        """
+        try:
+            with logging_rank(self.world.rank):
+                self.worker.session.stop_if_signalled(vote, live=live, progress=f"{step} steps")
+        except Preempted as stop:
+            if stop.whole_job:
+                with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+                    self._close_caller()
+            self.has_failed = True
+            raise
+
+    def use_snapshots(self, snapshots: Snapshots, directory: str) -> None:
+        """Find out whether the hosts share `directory`; if not, `save` collects its checkpoints on the main rank."""
+        self.agree(JobCall.BEGIN_SNAPSHOTS)
+        snapshots.connect(self.worker.collectives, directory)
+        self.worker.session.start_clocks(snapshots)
+
+    def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
+        """Take a snapshot with these JSON values, after `synchronise`."""
+        self.agree(JobCall.SAVE)
+        self.worker.session.snapshot(self.steps, background=background, values=values)
 
     def save(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint to a directory."""
-        self.agree("save")
+        self.agree(JobCall.SAVE)
         self.checkpoints.save(self.worker, Path(directory).expanduser(), scheduler)
 
     def load(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> ResumeState:
         """Continue from the newest checkpoint in a directory, and return that."""
         if self.is_started:
-            self.agree("load")
+            self.agree(JobCall.LOAD)
         self.resume = self.checkpoints.read(Path(directory).expanduser(), scheduler)
         if self.is_started:
             self._load_state()
@@ -255,7 +380,7 @@ class LoopJob:
     def load_weights(self, path: str | os.PathLike[str]) -> None:
         """Read this stage's weights from an export."""
         if self.is_started:
-            self.agree("load_weights")
+            self.agree(JobCall.LOAD_WEIGHTS)
         elif self.resume is not None or self.settings.init is not None:
             raise UserError("pipe.load_weights would be undone by init= or pipe.load; train or evaluate first")
         load_exported(self.model, Path(path).expanduser())
@@ -269,12 +394,12 @@ class LoopJob:
             result = Result(settings=self.settings, _weights=weights, _model=self.model)
             result.export(path, processing_class=self.files.processing_class, merge=merge)
         else:
-            self.check_started("export")
-            self.started.agree(EXPORT, Vote(exports=frozenset({os.fspath(path)}), merge=bool(merge)))
+            self._check_started(JobCall.EXPORT)
+            self.started.agree(JobCall.EXPORT, Vote(exports=frozenset({os.fspath(path)}), merge=bool(merge)))
 
     def join_export(self) -> None:
         """Take part in another rank's export, on a rank that waits to generate."""
-        self.started.agree(GENERATE)
+        self.started.agree(JobCall.GENERATE)
 
     # --- the end
 
@@ -283,7 +408,7 @@ class LoopJob:
         atexit.unregister(self._close_at_exit)
         if self.is_running:
             with self.call():
-                self.agree("close or have ended")
+                self.agree(JobCall.CLOSE)
                 self.started.close()
         elif self.has_failed:
             _abandoned.append(self.world)

@@ -1,7 +1,7 @@
-"""One rank of `heturun.Pipeline` once its model is cut: start-up, agreement between the ranks, export and shutdown.
+"""One rank of a `SteppedJob` once its model is cut: start-up, agreement between the ranks, export and shutdown.
 
 All ranks run the user's loop, and would wait for each other until the timeout if they took different paths through it.
-So they tell each other what they are about to do (`LoopRank.agree`), wherever all of them have to do the same.
+So they tell each other what they are about to do (`SteppedRank.agree`), wherever all of them have to do the same.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from pipeline.models.replay.released import release
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.optim.user import UserOptimizer
+from pipeline.stepped.calls import JobCall, Wording
 from pipeline.train.decisions import Decisions
 from pipeline.train.loop.session import Vote
 from pipeline.train.loop.stepped import SteppedWorker
@@ -41,8 +42,6 @@ from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import join_replicas, open_worker, prepare_run
 
-EXPORT = "export"
-GENERATE = "generate"  # the action of a rank that only takes part in an export, before it generates
 NO_DETAILS = Vote()
 
 
@@ -57,7 +56,7 @@ class _ShareWeights(RunHooks):
         share_initial_weights(self._task.model, collectives)
 
 
-class LoopRank:
+class SteppedRank:
     """Cuts the model on `data.batches`, connects to the other ranks, and builds this rank's trainer.
 
     Raises:
@@ -79,12 +78,14 @@ class LoopRank:
         plan_file: Path | None,
         decisions: Decisions,
         world: World,
+        wording: Wording,
     ) -> None:
         settings = decisions.settings
         self.data = data
         self.keeps_borrowed_weights = False  # set while no weight changes, so that they need not be sent again
         self._model = model
         self._world = world
+        self._wording = wording
         self._on_meta = stored is not None
         self._cleanup = ExitStack()
         redirect_dispatch_hooks(model, world.device, self._cleanup)
@@ -149,7 +150,7 @@ class LoopRank:
                     self._check_may_change(name, is_new=id(parameter) not in known)
         if self.trainer.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
-        elif self.agree("step", Vote(rebuild=bool(changed))).rebuild:
+        elif self.agree(JobCall.STEP, Vote(rebuild=bool(changed))).rebuild:
             self.trainer.rebuild(self._new_task)
             self._note_parameters()
 
@@ -183,8 +184,8 @@ class LoopRank:
             if loan.owner_name in owners:
                 release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
 
-    def agree(self, action: str, details: Vote = NO_DETAILS) -> Vote:
-        """Wait until all live ranks are about to take this action, such as "save", and return their vote.
+    def agree(self, call: JobCall, details: Vote = NO_DETAILS) -> Vote:
+        """Wait until all live ranks are about to make this call, and return their vote.
 
         Ranks that do not call `export` take part in another rank's here, at their next call.
 
@@ -192,21 +193,22 @@ class LoopRank:
             details: the rest of this rank's vote, such as the path of its export.
 
         Raises:
-            UserError: on all ranks, if their actions differ otherwise, or the export fails.
+            UserError: on all ranks, if their calls differ otherwise, or the export fails.
         """
-        local_vote = details._replace(calls={action: 1})
+        local_vote = details._replace(calls={call.name: 1})
         while True:
-            if action != GENERATE:
-                self.generation.announce(Call.EXPORT if action == EXPORT else Call.OTHER)
+            if call is not JobCall.GENERATE:
+                self.generation.announce(Call.EXPORT if call is JobCall.EXPORT else Call.OTHER)
             vote = self.trainer.session.vote(local_vote)
-            _check_same_calls(vote)
-            if action != "step" or vote.exports:
+            if problem := self._wording.mismatch(vote.calls, vote.exports):
+                raise UserError(problem)
+            if call is not JobCall.STEP or vote.exports:
                 self.trainer.average_statistics()
             if not vote.exports:
                 return vote
             (path,) = vote.exports
             self._export(Path(path), merge=vote.merge)
-            if action in (EXPORT, GENERATE):
+            if call in (JobCall.EXPORT, JobCall.GENERATE):
                 return vote
 
     def _export(self, path: Path, *, merge: bool) -> None:
@@ -234,20 +236,6 @@ class LoopRank:
         trainer.collectives.close()
         if failure:
             raise UserError(failure)
-
-
-def _check_same_calls(vote: Vote) -> None:
-    """Raise `UserError` unless all ranks make the same call, or some of them make the same export."""
-    if len(vote.exports) > 1:
-        calls = [f"some call pipe.export {path}" for path in sorted(vote.exports)]
-    elif len(vote.calls) > 1 and not vote.exports:
-        calls = [f"{ranks} call pipe.{action}" for action, ranks in sorted(vote.calls.items())]
-    else:
-        return
-    raise UserError(
-        f"of the ranks, {' while '.join(calls)}; all must make the same calls, so do not branch on is_main or on the "
-        "loss of a step, and under all-reduce give every pipeline the same number of batches"
-    )
 
 
 def _cannot_rejoin(world: World) -> PeerLost:

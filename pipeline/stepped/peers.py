@@ -1,4 +1,4 @@
-"""The other ranks of a Trainer's job, with which this one compares and shares values."""
+"""The other ranks of a stepped job, with which this one compares and shares values."""
 
 from __future__ import annotations
 
@@ -9,15 +9,14 @@ from typing import Annotated, Any, NamedTuple
 
 import torch.distributed as dist
 
-from pipeline.api.hf_trainer.exchange import BatchGroup
-from pipeline.api.loop_job import LoopJob
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost
-from pipeline.replicas.collectives import StaticCollectives
+from pipeline.replicas.collectives import Collectives, Problem, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+from pipeline.stepped.batch_group import BatchGroup
 from pipeline.train.evaluation.last_stages import transfer
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -39,43 +38,73 @@ class _Shared(NamedTuple):
 
 
 class Peers:
-    """One rank's exchanges with the others in a job that has started. All ranks construct it and call each method.
+    """One rank's exchanges with the others in a job that has started. All ranks call each method.
 
-    Attributes:
-        batch_group: the ranks that can use one rank's batches: all, or a pipeline of an elastic job.
+    Args:
+        is_main: whether this is the main rank now.
+        on_failure: called if this rank turns out to be cut off.
     """
 
-    def __init__(self, loop: LoopJob) -> None:
-        self._loop = loop
-        self._world = loop.world
+    def __init__(
+        self, collectives: Collectives, *, is_main: Callable[[], bool], on_failure: Callable[[], None]
+    ) -> None:
+        self._collectives = collectives
+        self._world = collectives.world
+        self._is_main = is_main
+        self._on_failure = on_failure
         self._printed: set[str] = set()
-        self.batch_group = self._make_batch_group()
+        self.batch_group: BatchGroup
 
-    def _make_batch_group(self) -> BatchGroup:
+    @property
+    def is_elastic(self) -> bool:
+        """Whether pipelines may be lost, and so cannot use each other's batches or process groups."""
+        return self._collectives.is_elastic
+
+    @property
+    def is_logging_rank(self) -> bool:
+        return self._collectives.is_logging_rank()
+
+    def form_batch_group(self) -> None:
+        """Set `batch_group`, the ranks that can use one rank's batches: all, or a pipeline of an elastic job."""
         world = self._world
-        if world.size == 1 or self._loop.worker.collectives.is_elastic:
+        if world.size == 1 or self.is_elastic:
             ranks = tuple(world.placement.ranks_of(world.pipeline))
-            return BatchGroup(world, world.pipeline_group(), ranks, source=ranks[0])
-        return BatchGroup(world, dist.group.WORLD, tuple(range(world.size)), source=self.of_main(world.rank))
+            self.batch_group = BatchGroup(world, world.pipeline_group(), ranks, source=ranks[0])
+        else:
+            source = self.of_main(world.rank)
+            self.batch_group = BatchGroup(world, dist.group.WORLD, tuple(range(world.size)), source=source)
 
     def warn_once(self, text: str) -> None:
         """Print a warning on the main rank, unless it has been printed."""
         if text not in self._printed:
             self._printed.add(text)
-            with logging_rank(0 if self._loop.is_main else -1):
+            with logging_rank(0 if self._is_main() else -1):
                 logger.warning(f"warning: {text}")
 
     def inform_once(self, text: str) -> None:
         """Likewise for a line that is no warning."""
         if text not in self._printed:
             self._printed.add(text)
-            with logging_rank(0 if self._loop.is_main else -1):
+            with logging_rank(0 if self._is_main() else -1):
                 logger.info(text)
 
     def agree(self, record: Record) -> Record:
         """Return the fold of the live ranks' records."""
         with self._failing_if_cut_off():
-            return self._loop.worker.collectives.agree(record)
+            return self._collectives.agree(record)
+
+    def agree_patiently(self, record: Record) -> Record:
+        """Like `agree`, but wait for as long as any rank makes progress, as it does while it reads weights."""
+        return self._collectives.agree(record, patient=True)
+
+    def first_problem(self, text: str | None) -> str | None:
+        """Return the lowest rank's problem, patiently; this rank's own if it is cut off."""
+        problem = Problem(text)
+        return self._collectives.agree(problem, patient=True, if_cut_off=problem).text
+
+    def from_last_stage(self, value: Any) -> Any:
+        """Return the JSON value of this pipeline's last stage."""
+        return self._collectives.from_last_stage(value)
 
     def decide_on_lowest(self, value: Any, decide: Callable[[list[Any]], Any]) -> Any:
         """Return what the lowest live rank decides from all ranks' JSON values, for what no fold can express."""
@@ -83,7 +112,7 @@ class Peers:
         while decision is None:  # again if that rank is lost meanwhile
             with self._failing_if_cut_off():
                 # As text, since long lists would be downsampled.
-                texts = self._loop.worker.collectives.gather_to_zero(json.dumps(value))
+                texts = self._collectives.gather_to_zero(json.dumps(value))
             if texts is not None:
                 decision = (decide([parse_json(text) for text in texts]),)
             decision = self.agree(_Shared(decision)).of_chosen
@@ -94,17 +123,17 @@ class Peers:
         try:
             yield
         except DEFERRED_ERRORS:
-            self._loop.has_failed = True
+            self._on_failure()
             self.check_connected()
             raise
 
     def check_connected(self) -> None:
         """Raise the reason if this rank is cut off from an elastic job; needs no other rank."""
-        collectives = self._loop.worker.collectives
+        collectives = self._collectives
         if isinstance(collectives, ElasticCollectives):
             client = collectives.elastic_group.client
             if client.fenced or client.failure is not None:
-                self._loop.has_failed = True
+                self._on_failure()
                 raise client.failure or PeerLost(
                     f"pipeline {self._world.pipeline} was declared lost, and cannot rejoin a Trainer"
                 )
@@ -118,14 +147,14 @@ class Peers:
 
     def of_main(self, value: Any) -> Any:
         """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""
-        of_main = (value,) if self._loop.is_main else None
+        of_main = (value,) if self._is_main() else None
         shared = self.agree(_Shared(of_main, of_lowest=(value,)))
         (value,) = shared.of_chosen or shared.of_lowest
         return value
 
     def from_pipeline(self, source: int, value: Any) -> Any:
         """Return the nested host tensors that this stage has in one pipeline of a static job."""
-        collectives = self._loop.worker.collectives
+        collectives = self._collectives
         assert isinstance(collectives, StaticCollectives)
         if not self._world.placement.is_rectangle:  # all stages of a pipeline have the same
             return transfer(value, dist.group.WORLD, source=self._world.rank_of(source, 0))
