@@ -1,6 +1,7 @@
 # The targets create .venv and install the package into it when needed.
 #
-# make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine
+# make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine, with
+#                   PipeDream and partial reduce
 # make test         run the fast unit tests and a real job of each main feature; needs no root
 # make test-ci      also run the other unit tests, and a real job for every feature of the README
 # make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser.
@@ -35,8 +36,8 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --device auto \
-    --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
+TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement local_2x2 \
+    --pipeline pipedream --preduce --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
 SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
@@ -70,7 +71,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 .DELETE_ON_ERROR:
 
 train: bytecode
-	heturun -w 4 python3 train_resnet.py $(TRAIN_ARGS)
+	heturun -c config/local.yml python3 train_resnet.py $(TRAIN_ARGS)
 
 test: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FORK_SERVER) --tiers quick $(TEST_ARGS)

@@ -321,13 +321,14 @@ def test_a_host_joins_with_the_commands_of_the_readme(release: Installation, tmp
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    shown = re.findall(r"^    (heturun .*--key-file.*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
+    shown = re.findall(r"^    (heturun .*job\.(?:key|invite) .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
     commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
-    assert ("--relay" in commands[0]) == (way == "relayed")
+    assert ("--invite" in commands[0]) == (way == "relayed")
     env = clean_environment(PATH=f"{release.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
     env.pop("PYTHONPATH", None)
     with contextlib.ExitStack() as running:
         for command, awaited in zip(commands, ("hosts can join with", "joined the job"), strict=True):
+            command = command.replace("--invite", "--listen 7000 --invite")  # a free port, in place of the default
             argv = re.sub("w0:7000|HOST:PORT", "127.0.0.1:7000", command).replace("7000", port).split()
             with (log := tmp_path / f"{argv[1]}.log").open("w") as output:
                 process = subprocess.Popen(argv, cwd=tmp_path, env=env, stdout=output, stderr=output)

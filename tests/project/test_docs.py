@@ -87,9 +87,14 @@ def test_readme_is_short_and_links_to_the_index() -> None:
     assert DOCS / "README.md" in linked_files(ROOT / "README.md")
 
 
-def test_the_readme_begins_with_commands_of_the_tested_page_on_fine_tuning() -> None:
+def test_the_readme_begins_with_its_three_make_targets() -> None:
     first_screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
-    install, train = re.findall(r"^(?:pip|heturun) .*", code_lines(first_screen), re.MULTILINE)
+    assert re.findall(r"^make (\w+)", code_lines(first_screen), re.MULTILINE) == ["train", "test", "compare"]
+
+
+def test_the_readme_fine_tunes_with_commands_of_the_tested_page() -> None:
+    commands = code_lines((ROOT / "README.md").read_text())
+    install, train = re.findall(r"^(?:pip |heturun .* trl ).*", commands, re.MULTILINE)
     page = (DOCS / "getting-started" / "fine-tuning.md").read_text()
     tested = [line.split() for line in code_lines(page).splitlines()]
     assert install.split() in tested
