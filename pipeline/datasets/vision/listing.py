@@ -125,6 +125,9 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
                 f"{val.path} names {len(labels.names)} classes, but {train.path} numbers {count}, so they cannot be "
                 "matched; give both in the same form"
             )
+        stated = [int(name) for name in labels.names if _NUMBER.fullmatch(name)]
+        if sorted(stated) == list(range(count)):  # the folders 0, 1, 2 ... 10 again
+            return np.array(stated, dtype=np.int64)[labels.numbers]
         return labels.numbers
     number_of = {name: number for number, name in enumerate(train_names)}
     renumbered = np.array([number_of.get(name, -1) for name in labels.names], dtype=np.int64)[labels.numbers]

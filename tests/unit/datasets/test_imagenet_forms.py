@@ -139,6 +139,16 @@ def test_numbers_name_class_folders_that_are_numbers(tmp_path):
     assert contents(load(tmp_path, val_labels=tmp_path / "labels").val) == expected(renumbered)
 
 
+def test_validation_folders_that_are_numbers_name_the_numbered_training_classes(tmp_path):
+    photos = [photo._replace(label=number) for number, photo in enumerate(VAL)]  # as text, 10 comes before 2
+    members = {f"{photo.label}.jpg": photo.data for photo in photos}
+    members |= {f"{photo.label}.cls": str(photo.label).encode() for photo in photos}
+    forms.write_files(tmp_path, {"train-0000.tar": forms.tar_of(members)})
+    forms.write_files(tmp_path / "val", {f"{photo.label}/{photo.name}": photo.data for photo in photos})
+    splits = load(tmp_path)
+    assert splits.train.num_classes == 12 and contents(splits.val) == expected(photos)
+
+
 @pytest.mark.parametrize(
     ("form", "name", "length", "message"),
     [
