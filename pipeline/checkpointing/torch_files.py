@@ -14,6 +14,7 @@ import os
 import pickle
 import struct
 import tarfile
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import IO, Any
@@ -23,6 +24,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 _MAGIC_NUMBER = 0x1950A86A20F9469CFC6C  # the first pickle of the format before 1.6
+_SAFE_GLOBALS_LOCK = threading.Lock()  # torch has one list of them for the process, whose threads may all be workers
 _STORAGE_DTYPES = {
     "DoubleStorage": torch.float64,
     "FloatStorage": torch.float32,
@@ -67,10 +69,11 @@ def load_torch_file(file: IO[bytes]) -> Any:
 
 
 def _load_zip(file: Any) -> Any:
-    foreign_names = torch.serialization.get_unsafe_globals_in_checkpoint(file)
-    file.seek(0)
-    with torch.serialization.safe_globals([(Foreign, name) for name in foreign_names]):
-        return torch.load(file, map_location="cpu", weights_only=True)
+    with _SAFE_GLOBALS_LOCK:
+        foreign_names = torch.serialization.get_unsafe_globals_in_checkpoint(file)
+        file.seek(0)
+        with torch.serialization.safe_globals([(Foreign, name) for name in foreign_names]):
+            return torch.load(file, map_location="cpu", weights_only=True)
 
 
 def _load_pickles(file: IO[bytes]) -> Any:

@@ -6,7 +6,9 @@ import os
 import pickle
 import struct
 import tarfile
+import threading
 from collections import OrderedDict, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -97,6 +99,29 @@ def test_a_checkpoint_of_torchvision_s_or_timm_s_script_gives_its_trained_weight
         checkpoint["optimizer"]["state"] = defaultdict(dict, checkpoint["optimizer"]["state"])
     save(checkpoint, tmp_path / "checkpoint.pth")
     assert_close(weights_in(tmp_path / "checkpoint.pth"), dict(model.state_dict()), rtol=0, atol=0)
+
+
+def test_workers_that_are_threads_read_a_script_s_checkpoint_at_the_same_time(tmp_path, monkeypatch):
+    torch.save({"model": {"w": torch.ones(2)}, "args": argparse.Namespace(epochs=90)}, tmp_path / "w")
+    torch_load = torch.load
+    second_began = threading.Event()
+    first_ended = threading.Event()
+    second = []
+
+    def overlapping_load(*arguments, **options):
+        if threading.current_thread() is threading.main_thread():
+            second.append(pool.submit(weights_in, tmp_path / "w"))
+            second_began.wait(0.2)
+        else:
+            second_began.set()
+            first_ended.wait(30)
+        return torch_load(*arguments, **options)
+
+    monkeypatch.setattr(torch, "load", overlapping_load)
+    with ThreadPoolExecutor(1) as pool:
+        first = weights_in(tmp_path / "w")
+        first_ended.set()
+    assert_close([first, second[0].result()], [{"w": torch.ones(2)}] * 2)
 
 
 class Calls:
