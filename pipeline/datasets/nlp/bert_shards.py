@@ -17,8 +17,9 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +33,7 @@ from pipeline.datasets.base import BatchSamples, Options, Split, Splits, require
 from pipeline.datasets.nlp.shard_writer import UNFINISHED
 from pipeline.errors import UserError
 from pipeline.loading.loader import Batch
+from pipeline.loading.read_retry import read_sample
 from pipeline.loading.shard_shuffle import ShardCache, ShardShuffle
 
 IGNORE = -1  # the label of a token that is not to be predicted
@@ -152,14 +154,24 @@ class Shards:
         blocks, rows = self.shuffle.locate(indices)
         for block in dict.fromkeys(blocks.tolist()):
             chosen = np.flatnonzero(blocks == block)
-            try:
-                columns = self._read(block, rows[chosen], keys)
-            except (OSError, KeyError) as error:
-                raise UserError(f"{self.place(indices[chosen[0]])}: {_why_unreadable(error)}") from error
+            columns = self._read_patiently(block, rows[chosen], keys, place=partial(self.place, indices[chosen[0]]))
             for array, column in zip(arrays, columns, strict=True):
                 values = column.reshape(len(chosen), -1)
                 array[chosen, : values.shape[1]] = values
         return [array if key in widths else array[:, 0] for key, array in zip(keys, arrays, strict=True)]
+
+    def _read_patiently(
+        self, number: int, rows: NDArray[np.int64], keys: tuple[str, ...], *, place: Callable[[], str]
+    ) -> list[NDArray[np.integer[Any]]]:
+        """Try `_read` again after an I/O error, as the loader does for data that are read a sample at a time."""
+
+        def read() -> list[NDArray[np.integer[Any]]]:
+            try:
+                return self._read(number, rows, keys)
+            except (OSError, KeyError) as error:
+                raise UserError(f"{place()}: {_why_unreadable(error)}") from error
+
+        return read_sample(read, place)
 
     def _read(self, number: int, rows: NDArray[np.int64], keys: tuple[str, ...]) -> list[NDArray[np.integer[Any]]]:
         """Read rows of one block: singly at first, and from the whole block once it is in frequent use."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import pickle
 from collections.abc import Callable
@@ -18,7 +19,8 @@ import torch
 from pipeline import datasets
 from pipeline.datasets.nlp.bert_shards import IGNORE, KEYS, Shards, WikiInputs
 from pipeline.datasets.synthetic import CLS, FIRST_WORD, MASK, SEP
-from pipeline.errors import UserError
+from pipeline.errors import SampleReadError, UserError
+from pipeline.loading import read_retry
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from tests.conftest import thorough
@@ -242,6 +244,29 @@ def test_floating_point_arrays_are_rejected(folder: Path) -> None:
         for key, array in shard_arrays(3).items():
             file.create_dataset(key, data=array.astype("f4"))
     assert_load_fails(f"{bad}: input_ids is float32", folder)
+
+
+@pytest.mark.parametrize("batch_size", [2, 32])
+def test_a_micro_batch_is_read_again_after_an_io_error(folder, monkeypatch, batch_size):
+    monkeypatch.setattr(read_retry, "PAUSES_S", (0.0, 0.0, 0.0))
+    write_shard(folder / "wikicorpus_en_training_0.hdf5", shard_arrays(40))
+    sampler = ValidationSampler(size=40, batch_size=batch_size)
+    flaky = load(folder).train.inputs
+    broken = load(folder).train.inputs
+    open_file = h5py.File
+    failures = [OSError(errno.ESTALE, "Stale file handle")] * 2
+
+    def open_or_fail(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return open_file(*arguments, **options)
+
+    monkeypatch.setattr(h5py, "File", open_or_fail)
+    _, (ids, _, _) = next(iter(MicrobatchFeed(flaky, sampler)))
+    assert not failures and ids.tolist() == shard_arrays(batch_size)["input_ids"].tolist()
+    failures += [OSError(errno.ESTALE, "Stale file handle")] * 4
+    with pytest.raises(SampleReadError, match=r"training_0\.hdf5, row 0: cannot be read .*trying again did not help"):
+        next(iter(MicrobatchFeed(broken, sampler)))
 
 
 @pytest.mark.parametrize("content", [b"", b"no hdf5", None])
