@@ -18,6 +18,6 @@ and then only serve: they compute their layers, and whatever the program does wi
     operations.py   where an operation on them runs
     changes.py      keeps the stages' models equal, with `attributes.py` for their Python state
     modes.py        torch's own state: autocast, switches and generators
-    link.py         messages
+    link.py         messages; `interrupts.py` keeps signals from coming between them
     refusal.py      refusals, and stand-ins for values that a stage cannot have
 """

@@ -23,6 +23,7 @@ from pipeline.split.changes import Agreement
 from pipeline.split.deferral import Root, Watch, Watched, is_pause, nodes_below, paused, why_not_deferred
 from pipeline.split.division import Division
 from pipeline.split.forward import Call, StageForward, is_cache
+from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import ACTIVATIONS, GRADIENTS, Node, Parcel
 from pipeline.split.modes import Modes, pack_generators, set_generators
 from pipeline.split.operations import Operations
@@ -105,16 +106,17 @@ class Driver:
     @contextmanager
     def _at_work(self) -> Iterator[None]:
         """Context in which this stage's tensors are plain; they are watched afterwards if a backward is incomplete."""
-        self._depth += 1
-        self._watch.stop()
-        try:
-            yield
-        finally:
-            self._depth -= 1
-            is_incomplete = self._depth == 0 and (self._roots or self._with_gradients)
-            is_unwatched = is_incomplete and not self._start_watching()
-        if is_unwatched:
-            self.settle()
+        with signals_postponed():
+            self._depth += 1
+            self._watch.stop()
+            try:
+                yield
+            finally:
+                self._depth -= 1
+                is_incomplete = self._depth == 0 and (self._roots or self._with_gradients)
+                is_unwatched = is_incomplete and not self._start_watching()
+            if is_unwatched:
+                self.settle()
 
     def _start_watching(self) -> bool:
         return not self._operations.data_aliases and self._watch.start(self._agreement.local_tensors)

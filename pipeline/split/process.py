@@ -29,6 +29,7 @@ from pipeline.core.import_hooks import when_imported
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError
+from pipeline.split.interrupts import PROGRAMS_SIGNALS
 
 if TYPE_CHECKING:
     from pipeline.api.following import Follower
@@ -205,7 +206,7 @@ class _Worker:
         if me.rank < me.size - 1:
             timeout_s = MAX_TIMEOUT_S  # the program may do anything between two calls; its end closes the connection
             with suppress(ValueError):  # in a thread; the program may want to save on a signal, and needs this stage
-                for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+                for number in PROGRAMS_SIGNALS:
                     signal.signal(number, signal.SIG_IGN)
         hosts = tuple(world.hosts_of_pipeline)
         return Link(TorchTransport(group, who=WorkerId(me.rank, 0, hosts), timeout_s=timeout_s), me.rank, hosts)

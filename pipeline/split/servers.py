@@ -9,6 +9,7 @@ from itertools import count
 from typing import Any
 
 from pipeline.errors import PeerLost, UserError
+from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import COMMANDS, REPLIES, Link, Node, Parcel
 from pipeline.split.refusal import lasting, raise_failure, refusal
 
@@ -64,14 +65,15 @@ class Servers:
             queue = self._queues[stage]
             queue.append(command)
             if at_once or len(queue) >= BATCH or self.parcels[stage].blobs:
-                parcel = self.parcels[stage]
-                self.parcels[stage] = self.link.parcel()
-                self.link.send(stage, COMMANDS, [queue.popleft() for _ in range(len(queue))], parcel)
+                with signals_postponed():
+                    parcel = self.parcels[stage]
+                    self.parcels[stage] = self.link.parcel()
+                    self.link.send(stage, COMMANDS, [queue.popleft() for _ in range(len(queue))], parcel)
 
     def ask(self, stage: int, *command: Any) -> tuple[Node, Parcel]:
         """Run a command, and return its result."""
         raise_failure()
-        with self.link.lock:
+        with signals_postponed(), self.link.lock:
             self.post(stage, "answer", *command, at_once=True)
             return self.receive(stage, REPLIES)
 

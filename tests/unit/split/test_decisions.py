@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections import OrderedDict
+from threading import RLock
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -17,6 +20,7 @@ from pipeline.split.balance import StageDevice, balanced_counts, expected_gain
 from pipeline.split.link import CPU, Parcel, decode, encode
 from pipeline.split.process import own_gpu, partition_in
 from pipeline.split.program import possible_models
+from pipeline.split.servers import Servers
 from tests.split_programs.loops import Net
 
 BLOCKS = [BlockCost(f"block {index}", 1.0, 2.0, 0, 100, activation_bytes=0) for index in range(8)]  # 400 bytes each
@@ -78,3 +82,25 @@ def test_values_keep_their_types_and_tensors_their_layouts():
     plain_again, tensors_again = decode(json.loads(text), parcel.take)
     assert repr(plain_again) == repr(plain)
     torch.testing.assert_close(tensors_again, tensors, rtol=0, atol=0, check_stride=True)
+
+
+def test_an_interrupt_leaves_no_answer_for_the_next_question():
+    answers = []
+
+    def send(stage, channel, commands, parcel):
+        answers.append({"result": commands[-1][-1]})
+
+    def receive(stage, channel):
+        if answers == [{"result": "first"}]:
+            signal.raise_signal(signal.SIGUSR1)
+        return answers.pop(0), None
+
+    servers = Servers(SimpleNamespace(last=1, lock=RLock(), parcel=lambda: Parcel(CPU), send=send, receive=receive))
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            servers.ask(0, "first")
+        assert servers.ask(0, "second") == ("second", None)
+        assert signal.getsignal(signal.SIGUSR1) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGUSR1, before)

@@ -1,0 +1,36 @@
+"""Keep the program's signal handlers, and so Ctrl-C, out of an exchange between the stages.
+
+An exchange that is left midway leaves its answer behind, and the next one would take that for its own.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from threading import current_thread, main_thread
+from types import FrameType
+
+PROGRAMS_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+_postponing: list[bool] = []  # not empty while they are postponed
+
+
+@contextmanager
+def signals_postponed() -> Iterator[None]:
+    """Run the handlers of the signals that arrive in the body after it."""
+    if _postponing or current_thread() is not main_thread():  # no other thread runs handlers
+        yield
+        return
+    arrived: dict[int, FrameType | None] = {}
+    try:
+        with ExitStack() as stack:
+            _postponing.append(True)
+            stack.callback(_postponing.clear)
+            for number in PROGRAMS_SIGNALS:
+                if callable(signal.getsignal(number)):
+                    stack.callback(signal.signal, number, signal.signal(number, arrived.setdefault))
+            yield
+    finally:
+        for arrived_number, frame in arrived.items():
+            if callable(handler := signal.getsignal(arrived_number)):
+                handler(arrived_number, frame)
