@@ -14,7 +14,8 @@ from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
-from pipeline.errors import UserError
+from pipeline.core.io.atomic_write import first_line
+from pipeline.errors import PeerLost, UserError
 from pipeline.models.boundary import Tensors
 from pipeline.models.replay.shell import Shell
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
@@ -268,6 +269,12 @@ class Driver:
         try:
             with self._agreement.attributes.undone(changes or {}), modes.applied(self._device):
                 torch.autograd.backward(edges, gradients, retain_graph=keeps_graph)
+        except Exception as error:
+            if not overlaps or isinstance(error, UserError | PeerLost):
+                raise
+            # The earlier stages have begun the next call. If the program went on, each call would get the one before.
+            what = f"{type(error).__name__}: {first_line(error)}"
+            raise refusal(f"a backward has failed while it ran beside the model's next call ({what})") from error
         finally:
             self._is_overlapping = False
 

@@ -440,6 +440,16 @@ def no_optimiser(folder):
     plain_loss(Net()).backward()
 
 
+@habit(refusal="a backward has failed while it ran beside the model's next call (RuntimeError")
+def a_failed_backward_that_the_program_skips(folder):
+    model = Net()
+    gain = model.layers[2].gain = torch.tensor(1.0)
+    for _ in range(3):
+        with contextlib.suppress(RuntimeError):
+            plain_loss(model).backward()
+            gain.mul_(0.5)
+
+
 class Dying(Layer):
     dies = False
 
