@@ -65,7 +65,7 @@ class Agreement:
         for key, (name, tensor) in self.attributes.tensors.items():
             if isinstance(tensor, Remote | Absent) or tensor.grad_fn is not None or tensor.is_meta:
                 continue
-            if key in members:
+            if key in members or (type(tensor) is Tensor and tensor.requires_grad):
                 self.local_tensors.append(tensor)
             owners = division.users(tensor) if isinstance(tensor, nn.Parameter) else division.owners(name)
             if owners != {division.last} and division.users(tensor) != {division.last}:

@@ -385,10 +385,10 @@ def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, 
                 original[key] = value
 
 
-def _accumulate(weight: Tensor, gradient: Remote) -> None:
-    if weight.grad is not None:
-        weight.grad.add_(gradient)
-    elif isinstance(weight, Remote):
+def _accumulate(weight: Tensor, gradient: Tensor) -> None:
+    if not isinstance(weight, Remote):  # a tied weight, or a plain tensor
+        (gradient,) = fetch([gradient], weight.device)
+    if weight.grad is None:
         weight.grad = gradient
-    else:  # a tied weight
-        (weight.grad,) = fetch([gradient])
+    else:
+        weight.grad.add_(gradient)

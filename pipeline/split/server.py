@@ -219,9 +219,9 @@ class Server:
     def gradients(self) -> Node:
         """Hand over what the backwards have added to each gradient since the last time."""
         handed = []
-        for weight in self._weights:
-            if not weight.is_meta and weight.grad is not None:
-                handed.append([self._positions[id(weight)], self._as_remote(weight.grad)])
+        for position, weight in enumerate(self._named):  # a plain tensor in an attribute may be trained too
+            if weight is not None and not weight.is_meta and weight.is_leaf and weight.grad is not None:
+                handed.append([position, self._as_remote(weight.grad)])
                 weight.grad = None
         return handed
 

@@ -350,6 +350,16 @@ def the_model_writes_to_its_input(folder):
     return train(InPlace(), loss_of)
 
 
+@habit()
+def plain_tensors_in_layers_are_trained(folder):
+    model = Net()
+    for layer in model.layers:
+        layer.gain = torch.tensor(1.0, requires_grad=True)
+    gains = [layer.gain for layer in reversed(model.layers)]
+    result = train(model, optimizer=torch.optim.SGD([*gains, *model.parameters()], lr=0.1))
+    return result, [gain.item() for gain in gains]
+
+
 # --- refused
 
 
