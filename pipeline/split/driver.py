@@ -143,6 +143,7 @@ class Driver:
             set_generators(self._device, message["generators"], parcel)
             trained_inputs = [tensor for tensor in inputs if tensor.requires_grad and modes.grad]
             forward = _LastForward(self._shell, self._division.plan, self._division.blocks, sends_all=False)
+            forward.programs_call = call
             self.is_in_forward = True
             try:
                 forward.run(self._division.batches, self._joined(message, parcel, handles, trained_inputs))
@@ -328,11 +329,17 @@ class Driver:
 
 
 class _LastForward(StageForward):
-    """Also notes what the model's code does to the dicts among its arguments."""
+    """Also notes what the model's code does to the dicts, lists and objects among its arguments.
+
+    Attributes:
+        programs_call: the arguments of which the model gets copies.
+    """
+
+    programs_call: Call
 
     @override
     def before_model(self, call: Call) -> None:
-        self.dicts = [(argument, dict(argument)) for argument in _dicts_in(call)]
+        self.containers = list(_containers(self.programs_call, call, set()))
 
     def take_output(self) -> Any:
         """Return the output, and keep nothing alive until this object is collected."""
@@ -364,9 +371,23 @@ def _brought_here(remote: Remote) -> Tensor:
     return remote + torch.zeros(remote.shape, dtype=remote.dtype, device=remote.device)  # this keeps its graph
 
 
-def _dicts_in(call: Call) -> list[dict[Any, Any]]:
-    args, kwargs, _ = call
-    return [argument for argument in (*args, *kwargs.values()) if isinstance(argument, dict)]
+def _containers(original: Any, copy: Any, seen: set[int]) -> Iterator[tuple[Any, Any, Any]]:
+    """Yield each dict and list in an argument, its copy, and the present contents of that."""
+    if original is copy or type(original) is not type(copy) or isinstance(copy, Tensor) or id(copy) in seen:
+        return
+    seen.add(id(copy))
+    pairs: list[tuple[Any, Any]] = []
+    if isinstance(copy, dict):
+        yield original, copy, dict(copy)
+        pairs = [(original.get(key), value) for key, value in copy.items()]
+    elif isinstance(copy, list | tuple):
+        if isinstance(copy, list):
+            yield original, copy, list(copy)
+        pairs = list(zip(original, copy, strict=False))
+    elif hasattr(copy, "__dict__"):
+        pairs = [(vars(original), vars(copy))]
+    for inner_original, inner_copy in pairs:
+        yield from _containers(inner_original, inner_copy, seen)
 
 
 def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, Tensor]]) -> None:
@@ -377,12 +398,20 @@ def _write_back(call: Call, forward: _LastForward, written: Sequence[tuple[int, 
             raise refusal("the model changes an input in place that needs a gradient; give it a clone to change")
         with torch.inference_mode(originals[index].is_inference()), torch.no_grad():
             originals[index].copy_(value)
-    for original, (copy, before) in zip(_dicts_in(call), forward.dicts, strict=True):
-        for key in before.keys() - copy.keys():
-            del original[key]
-        for key, value in copy.items():
-            if key not in before or value is not before[key]:
-                original[key] = value
+    for original, copy, before in forward.containers:
+        if isinstance(copy, dict):
+            _write_back_dict(original, copy, before)
+        elif list(map(id, copy)) != list(map(id, before)):
+            unchanged = dict(zip(map(id, before), original, strict=False))
+            original[:] = [unchanged.get(id(element), element) for element in copy]
+
+
+def _write_back_dict(original: dict[Any, Any], copy: dict[Any, Any], before: dict[Any, Any]) -> None:
+    for key in before.keys() - copy.keys():
+        original.pop(key, None)
+    for key, value in copy.items():
+        if key not in before or value is not before[key]:
+            original[key] = value
 
 
 def _accumulate(weight: Tensor, gradient: Tensor) -> None:

@@ -360,6 +360,28 @@ def plain_tensors_in_layers_are_trained(folder):
     return result, [gain.item() for gain in gains]
 
 
+class Collecting(Net):
+    def forward(self, tokens, features, penalties, state):
+        x = self.embedding(tokens) + features
+        for layer in self.layers:
+            x = layer(x)
+        penalties.append(x.square().mean())
+        state.scale = x.detach().abs().mean()
+        return self.head(x)
+
+
+@habit()
+def the_model_fills_a_list_and_an_object_among_its_arguments(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        penalties = []
+        state = argparse.Namespace(scale=1.0)
+        logits = model(tokens, features, penalties, state)
+        return state.scale * F.cross_entropy(logits, tokens) + sum(penalties)
+
+    return train(Collecting(), loss_of)
+
+
 # --- refused
 
 
