@@ -77,6 +77,10 @@ def is_pause(node: Any) -> bool:
     return isinstance(node, _Pause._backward_cls)
 
 
+def pauses_several(node: Any) -> bool:
+    return is_pause(node) and len(node.edges) > 1
+
+
 def nodes_below(outputs: Sequence[Any]) -> set[Any]:
     """Return the nodes of the graph that a backward from these tensors or edges would run."""
     pending = [output.grad_fn if isinstance(output, Tensor) else output.node for output in outputs]

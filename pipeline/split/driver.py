@@ -21,7 +21,16 @@ from pipeline.models.replay.shell import Shell
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
 from pipeline.split.attributes import Changes, is_hook_table
 from pipeline.split.changes import Agreement
-from pipeline.split.deferral import Root, Watch, Watched, is_pause, nodes_below, paused, why_not_deferred
+from pipeline.split.deferral import (
+    Root,
+    Watch,
+    Watched,
+    is_pause,
+    nodes_below,
+    paused,
+    pauses_several,
+    why_not_deferred,
+)
 from pipeline.split.division import Division
 from pipeline.split.forward import Call, StageForward, is_cache
 from pipeline.split.interrupts import signals_postponed
@@ -244,7 +253,10 @@ class Driver:
             raise refusal("create_graph=True needs the graph of the whole model, which is spread over the stages")
         for target in targets:
             node = target.grad_fn if isinstance(target, Tensor) else target.node
-            if id(target) in self._weights or (is_paused and node is not None and node not in nodes):
+            # The model's other outputs may have been computed from this one, in a part of the graph that is not here.
+            is_one_of_several = isinstance(node, _FromEarlierStages._backward_cls) or pauses_several(node)
+            is_cut_off = is_paused and node is not None and node not in nodes
+            if id(target) in self._weights or is_one_of_several or is_cut_off:
                 raise refusal(
                     "torch.autograd.grad and backward(inputs=) cannot reach into the model, whose graph is spread "
                     "over the stages; call backward() and read .grad"

@@ -482,6 +482,17 @@ def a_failed_backward_that_the_program_skips(folder):
             gain.mul_(0.5)
 
 
+@habit(refusal="torch.autograd.grad")
+def the_gradient_of_a_hidden_state(folder):
+    def loss_of(model):
+        output = model(*batch(), with_hidden=True)
+        loss = output["logits"].sum() + output["hidden"][-1].sum()
+        torch.autograd.grad(loss, output["hidden"][-1], retain_graph=True)
+        return loss
+
+    train(Net(), loss_of)
+
+
 class Dying(Layer):
     dies = False
 
