@@ -382,6 +382,16 @@ def the_model_fills_a_list_and_an_object_among_its_arguments(folder):
     return train(Collecting(), loss_of)
 
 
+@habit("2,3", gpu=True)
+def the_model_leaves_the_gpu_and_returns(folder):
+    def loss_of(model):
+        return model(torch.randint(32, (2, 6)).cuda()).logits.square().mean()
+
+    model = llama().to("cuda")
+    train(model, loss_of)
+    return train(model.cpu().to("cuda"), loss_of)
+
+
 # --- refused
 
 

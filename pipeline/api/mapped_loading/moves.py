@@ -43,7 +43,7 @@ class _State:
 
     Attributes:
         last_gpu: the one that a model was last to be loaded onto.
-        in_stages: has the modules of the models that Trainers split as its keys.
+        in_stages: has the modules of the models that Trainers or --split divide as its keys.
         offloaded: module -> the GPU that it reports, for models that run layer by layer.
         pretrained_classes: transformers' base class of models, once it is imported.
         awaited: under --split, the modules that are split if they are called; otherwise None.
@@ -110,6 +110,7 @@ def take_for_split(model: nn.Module) -> torch.device:
     """Drop a model's move, and return the device on which the program means it to be."""
     pending = _pending_move(model)
     _cancel(model)
+    _state.in_stages.update(dict.fromkeys(model.modules()))
     if pending is not None:
         return pending.device
     return next((weight.device for weight in model.parameters() if weight.is_cuda), CPU)
@@ -289,6 +290,8 @@ def _defer_module_moves() -> None:
             return False
         if any(isinstance(part, ReplayBlock) for part in module.modules()):  # a stage
             return False
+        if _state.awaited is not None and any(part in _state.in_stages for part in module.modules()):
+            return False  # --split has left only this stage's share here
         if any(getattr(weight, "bnb_quantized", None) is False for weight in module.parameters()):
             return False  # the move is what quantises it
         if any(isinstance(part, _state.pretrained_classes) for part in module.modules()):
