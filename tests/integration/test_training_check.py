@@ -66,7 +66,8 @@ def test_gpus_that_torch_cannot_use_are_a_failure(tmp_path):
 
 @thorough
 def test_the_scenarios_cross_the_hosts_of_a_cluster_file(tmp_path):
-    (tmp_path / "two.yml").write_text("nodes:\n  - {host: w0, workers: 1}\n  - {host: w1, workers: 1, chief: true}\n")
+    nodes = "nodes:\n  - {host: w0, workers: 1}\n  - {host: w1, workers: 1, chief: true}\n"
+    (tmp_path / "two.yml").write_text(nodes + "env: {HF_HUB_OFFLINE: '1', USE_HUB_KERNELS: 'NO'}\n")
     with two_hosts() as net:
         command = [*check_command(), "-c", "two.yml", "-i", str(net.key)]
         streams = {"text": True, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
