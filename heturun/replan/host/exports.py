@@ -51,15 +51,15 @@ def is_known(name: str) -> bool:
 
 
 def check_target(target: Path) -> None:
-    """Create the directory of --export; raise `UserError` if it cannot be written, or has weights already."""
+    """Create the directory of --export; raise `UserError` if it cannot be written, or has a file of an export."""
     try:
         target.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=target):
-            weights = sorted(filter(WEIGHTS.fullmatch, os.listdir(target)))
+            endangered = sorted(filter(is_known, os.listdir(target)))
     except OSError as error:
         raise UserError(f"--export {target}: {error.strerror}; give a directory that can be written") from None
-    if weights:
-        raise UserError(f"--export {target}: it has {weights[0]} already; give a new directory")
+    if endangered:
+        raise UserError(f"--export {target}: it has {endangered[0]} already; give a new directory")
 
 
 def export_handlers(state_directory: Path) -> dict[str, requests.Handler]:

@@ -88,8 +88,15 @@ def test_only_safetensors_and_json_of_known_names_are_received(tmp_path):
     known = {"adapter_model.safetensors": WEIGHTS, "adapter_config.json": b'{"r": 4}'}
     receive(tmp_path, {**known, "training_args.bin": b"a pickle", "modeling.py": b"", "notes.json": b"{}"})
     assert {path.name: path.read_bytes() for path in (tmp_path / "received").iterdir()} == known
-    with pytest.raises(UserError, match=r"it has adapter_model\.safetensors already"):
-        exports.check_target(tmp_path / "received")
+
+
+@pytest.mark.parametrize("name", ["adapter_model.safetensors", "config.json", "tokenizer.json"])
+def test_a_directory_is_refused_if_the_export_could_replace_one_of_its_files(tmp_path, name):
+    (tmp_path / "sft.py").touch()
+    exports.check_target(tmp_path)
+    (tmp_path / name).touch()
+    with pytest.raises(UserError, match=f"it has {name} already"):
+        exports.check_target(tmp_path)
 
 
 @pytest.mark.parametrize(
