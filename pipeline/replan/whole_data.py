@@ -33,7 +33,8 @@ _BLOCK = 65_521  # values that are projected at a time; a prime, so that rows do
 _ARROW_ROWS = 1000
 _MAX_COLUMNS = 64
 _MAX_WRAPPERS = 8
-_PATH = re.compile(r"\S*/\S*|/[\w.].*")
+# A path with spaces is absolute, or ends with a file's extension.
+_PATH = re.compile(r"\S*/\S*|/[\w.].*|[^/\n]*/.*\.[A-Za-z][A-Za-z0-9]{1,3}")
 _MAX_PATH_LENGTH = 1024
 _UNKNOWN = {"format": None, "is_whole": False}
 

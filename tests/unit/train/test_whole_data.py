@@ -95,6 +95,14 @@ def test_paths_and_caches_are_left_out():
     assert not whole_fingerprint(images("/home/a", {}))["is_whole"]
 
 
+def test_a_relative_path_with_a_space_is_left_out_but_a_sentence_with_a_slash_is_not():
+    def photos(root):
+        return [(f"{root}/golden retriever/{row}.JPEG", row) for row in range(3)]
+
+    assert agree(photos("data"), photos("/mnt/data"))
+    assert not agree(["half of it, or 1/2, is 0.50"], ["half of it, or 1/2, is 0.75"])
+
+
 def test_a_data_set_that_changes_when_it_is_read_is_compared_only_by_its_samples():
     cached = Own(decoded=torch.zeros(ROWS, 3))
     with whole_fingerprints({"cached": [cached], "fixed": [Own(x=torch.zeros(ROWS))]}) as fingerprints:
