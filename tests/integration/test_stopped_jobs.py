@@ -77,7 +77,7 @@ def test_two_hosts_with_one_home_directory_continue_after_a_closed_pipe_and_end_
         assert any(b"resumed from" in line for line in pipe)
         assert any(b"Batch [" in line for line in pipe)
     first.ends_with(128 + signal.SIGPIPE, "ended by SIGPIPE")
-    guest.wait_for("waiting")
+    guest.wait_for("lost the launcher; waiting")
     steps = [max(re.findall(r"step-(\d+)", str(list(state.glob("*/*"))))) for state in hosts.states("home")]
     assert steps == [steps[0]] * 2
 
