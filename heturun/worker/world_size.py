@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from pipeline.cluster.rank_info import TRUE_SIZES, RankInfo, identify_quietly
 from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.log import get_logger
+from pipeline.core.training_script import imported_files
 from pipeline.placement import DEFAULT_FILE, load_placement
 
 logger = get_logger(__name__)
@@ -26,7 +28,7 @@ _TO_WHOLE_NUMBER = frozenset({"int", "ceil", "floor", "round"})
 
 
 class Habits(NamedTuple):
-    """What a script's own file does with WORLD_SIZE.
+    """What a script and the modules beside it do with WORLD_SIZE.
 
     Attributes:
         divides: it divides something by it, into a whole number such as a batch size.
@@ -46,7 +48,7 @@ def count_pipelines_as_world(program: Program) -> None:
     me = identify_quietly(os.environ)
     source = program.source_file()
     pipelines = _count_pipelines(me, Path.cwd() if source is None else source.parent)
-    habits = Habits() if source is None else habits_of(source.read_bytes())
+    habits = Habits() if source is None else habits_of(*(path.read_bytes() for path in _project_files(source)))
     size = pipelines
     if habits.meets and not habits.divides:
         size = me.size
@@ -57,6 +59,13 @@ def count_pipelines_as_world(program: Program) -> None:
         os.environ[TRUE_SIZES[name]] = str(true_size)
     os.environ["WORLD_SIZE"] = str(size)
     os.environ["LOCAL_WORLD_SIZE"] = str(min(size, me.local_size))
+
+
+def _project_files(source: Path) -> list[Path]:
+    """Return a script and the modules that it imports from its project; of an installed program, only its own file."""
+    if source.suffix != ".py" or {"site-packages", "dist-packages"} & set(source.parts):
+        return [source]
+    return [source, *imported_files(source)]
 
 
 def _explain(name: str, habits: Habits, size: int) -> None:
@@ -81,16 +90,16 @@ def _count_pipelines(me: RankInfo, directory: Path) -> int:
     return load_placement(spec, directory=directory).num_pipelines
 
 
-def habits_of(source: str | bytes) -> Habits:
-    """Return the habits of a script; none if it cannot be parsed, which Python reports when it runs.
+def habits_of(*sources: str | bytes) -> Habits:
+    """Return the habits of a program's files. One that cannot be parsed has none; Python reports it when it runs.
 
     >>> habits_of("n = int(os.environ['WORLD_SIZE']); steps = 16 // n")
     Habits(divides=True, meets=False, guards=False)
     """
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):
-        return Habits()
+    tree = ast.Module([], [])
+    for source in sources:
+        with suppress(SyntaxError, ValueError):
+            tree.body += ast.parse(source).body
     if not _has_world_size(tree, set()):
         return Habits()
     variables: set[str] = set()

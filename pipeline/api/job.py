@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any
 
 from pipeline.api.options import SYNC_FIELDS, Options
-from pipeline.cluster.accelerate_state import take_over
+from pipeline.cluster.accelerate_state import has_own_group, take_over
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, join_world
@@ -78,7 +78,7 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
         world.earlier_runs = len(_worlds)
         _worlds.append(world)
     check_may_run_again(settings, world)
-    if identity.launcher != "nobody" and not world.earlier_runs:
+    if identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
         take_over()
     if world.size > 1:
         use_threads(world)

@@ -39,6 +39,12 @@ def prepare_trainer_program() -> None:
     when_imported("torch.distributed", adapt_queries)
 
 
+def has_own_group() -> bool:
+    """Return whether Accelerate has started data parallelism, which `take_over` has not yet ended."""
+    module = sys.modules.get(STATE_MODULE)
+    return module is not None and module.PartialState._shared_state.get("num_processes", 1) > 1
+
+
 def take_over() -> None:
     """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own."""
     module = sys.modules.get(STATE_MODULE)

@@ -63,7 +63,7 @@ class TrainingScript(NamedTuple):
         """Return the flags that the script defines; under --trainer, also those of the project's modules it imports."""
         flags = declared_flags(self.path)
         if self.is_adapted:
-            for path in _imported_files(self):
+            for path in imported_files(self.path):
                 flags |= declared_flags(path)
         return flags
 
@@ -122,18 +122,18 @@ def _find_module(name: str, roots: Sequence[str | Path], of_package: str) -> Pat
     return None
 
 
-def _imported_files(script: TrainingScript) -> Iterator[Path]:
+def imported_files(script: Path) -> Iterator[Path]:
     """Yield the modules that a script imports from beside it, from its own package or, as a console script, at all."""
-    is_console_script = script.path.suffix != ".py"
-    roots = [script.path.parent]
-    for package in script.path.parents:
+    is_console_script = script.suffix != ".py"
+    roots = [script.parent]
+    for package in script.parents:
         if not (package / "__init__.py").is_file():
             break
         roots.append(package.parent)
-    for name in _imports(_parse(script.path) or ast.Module([], [])).values():
+    for name in _imports(_parse(script) or ast.Module([], [])).values():
         if is_console_script:
             searched: Sequence[str | Path] = sys.path
-        elif name.partition(".")[0] in script.path.parts:
+        elif name.partition(".")[0] in script.parts:
             searched = roots
         else:  # the directory above an installed package has all other libraries
             searched = roots[:1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -47,5 +48,6 @@ def run(flags):
 
 
 if __name__ == "__main__":
+    os.environ["XDG_CACHE_HOME"] = os.path.abspath("cache")  # set here, since the fork server would decline
     for run_flags in json.loads(Path(sys.argv[1]).read_text()):
         run(run_flags)

@@ -70,7 +70,7 @@ def launch(directory, runs, *, workers):
     (directory / "runs.json").write_text(json.dumps(runs))
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={workers}")
     command = ["timeout", "--kill-after", "30", "200", *torchrun, "--no-python", sys.executable, script.__file__]
-    environment = clean_environment() | {"XDG_CACHE_HOME": str(directory / "cache")}
+    environment = clean_environment()
     done = subprocess.run([*command, "runs.json"], cwd=directory, env=environment, capture_output=True, text=True)
     return done.stdout + done.stderr
 

@@ -19,6 +19,7 @@ READ_AT_IMPORT = (
 )  # fmt: skip
 READ_AFTER_FORK = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL", "TORCH_NCCL_", "XDG_STATE_HOME",
+    "HF_DEACTIVATE_ASYNC_LOAD",
 )  # fmt: skip
 LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
 CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
