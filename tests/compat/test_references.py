@@ -98,9 +98,14 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+def as_case(reference: Reference):
+    has_more_threads = "OMP_NUM_THREADS=2" in reference.line  # than the fork server has
+    return pytest.param(reference, id=reference.name, marks=pytest.mark.forkable(enabled=not has_more_threads))
+
+
 @pytest.mark.integration
 @thorough(except_cases=[reference.name for reference in REFERENCES if reference.always])
-@pytest.mark.parametrize("reference", REFERENCES, ids=lambda reference: reference.name)
+@pytest.mark.parametrize("reference", list(map(as_case, REFERENCES)))
 def test_readme_command_of_another_system_runs(reference: Reference, data: Path, tmp_path: Path) -> None:
     outcome = run_references.run(reference, data, tmp_path, 280)
     assert complaint(reference, outcome) is None, outcome.output[-5000:]

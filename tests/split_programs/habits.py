@@ -486,10 +486,12 @@ def no_optimiser(folder):
 def a_failed_backward_that_the_program_skips(folder):
     model = Net()
     gain = model.layers[2].gain = torch.tensor(1.0)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(3):
         with contextlib.suppress(RuntimeError):
             plain_loss(model).backward()
             gain.mul_(0.5)
+    optimizer.step()
 
 
 @habit(refusal="torch.autograd.grad")
