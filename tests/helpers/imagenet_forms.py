@@ -136,11 +136,11 @@ def webdataset(folder, train, val):
             write_files(folder, {f"imagenet1k-{split}-{start // 5:04d}.tar": tar_of(members)})
 
 
-def parquet(folder, train, val, *, group_rows=3):
+def parquet(folder, train, val, *, group_rows=3, names=None):
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    features = {"image": {"_type": "Image"}, "label": {"names": [f"thing {name}" for name in "dcba"]}}
+    features = {"image": {"_type": "Image"}, "label": {"names": names or [f"thing {name}" for name in "dcba"]}}
     (folder / "data").mkdir(parents=True, exist_ok=True)
     unlabelled = [photo._replace(label=-1) for photo in val]
     for split, photos in (("train", train), ("validation", val), ("test", unlabelled)):

@@ -1,7 +1,7 @@
 """The labelled images of one split, in whatever form they are stored, and the numbering of their classes.
 
 A class has the same number in every form: the position of its name among the sorted names of the training classes.
-Numbers that are stored beside the images are taken as they are.
+Numbers that are stored beside the training images are taken as they are.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ class ClassLabels:
         numbers: (images,) int64; positions in `names` if the classes have names.
         names: sorted. They may include classes without an image.
         count: the number of classes, if it is known.
+        stored_names: in place of `names`, what a file calls its own `numbers`, in their order.
     """
 
     numbers: NDArray[np.int64]
     names: list[str] | None = None
     count: int | None = None
+    stored_names: list[str] | None = None
 
     @staticmethod
     def of_texts(texts: NDArray[np.bytes_], other_names: Sequence[str] = ()) -> ClassLabels:
@@ -110,6 +112,12 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
         UserError: `train` lacks one of the classes, or does not tell which number a name has.
     """
     labels = val.labels
+    if labels.stored_names or train.labels.stored_names:
+        val_classes = labels.names or labels.stored_names
+        train_classes = train.labels.names or train.labels.stored_names
+        if val_classes and train_classes and _need_matching(val_classes, train_classes):
+            _check_range(val, len(val_classes))
+            return _matched_by_name(val, ClassLabels(labels.numbers, val_classes), train.path, train_classes)
     train_names = train.labels.names
     if labels.names is None and train_names and all(map(_NUMBER.fullmatch, train_names)):
         # The folders 0, 1, 2 ... 10 are sorted as text, so these labels name them.
@@ -129,11 +137,37 @@ def in_training_numbers(val: Listing, train: Listing, count: int) -> NDArray[np.
         if sorted(stated) == list(range(count)):  # the folders 0, 1, 2 ... 10 again
             return np.array(stated, dtype=np.int64)[labels.numbers]
         return labels.numbers
+    return _matched_by_name(val, labels, train.path, train_names)
+
+
+def _need_matching(val_names: list[str], train_names: list[str]) -> bool:
+    """Return whether the splits number their classes differently, or may do so.
+
+    The Hub's ImageNet has names in words, but in the order of the WordNet IDs that its class folders have.
+    """
+    if val_names == train_names:
+        return False
+    return set(val_names) <= set(train_names) or not (_imply_numbers(val_names) or _imply_numbers(train_names))
+
+
+def _imply_numbers(names: list[str]) -> bool:
+    """Return whether class names are WordNet IDs, or the numbers from 0."""
+    stated = sorted(int(name) for name in names if _NUMBER.fullmatch(name))
+    return all(map(WORDNET_ID.fullmatch, names)) or stated == list(range(len(names)))
+
+
+def _matched_by_name(val: Listing, labels: ClassLabels, train_path: Path, train_names: list[str]) -> NDArray[np.int64]:
+    """Return the position in `train_names` of each label's name."""
+    assert labels.names is not None
+    if len(set(train_names)) < len(train_names):
+        raise UserError(
+            f"{train_path} has two classes of one name, so {val.path} cannot be matched; give both in the same form"
+        )
     number_of = {name: number for number, name in enumerate(train_names)}
     renumbered = np.array([number_of.get(name, -1) for name in labels.names], dtype=np.int64)[labels.numbers]
     unknown = np.flatnonzero(renumbered < 0)
     if len(unknown):
         name = labels.names[labels.numbers[unknown[0]]]
         place = val.path / name if (val.path / name).is_dir() else val.images.place(int(unknown[0]))
-        raise UserError(f"{place}: no class {name!r} in {train.path}; remove it, or add it there")
+        raise UserError(f"{place}: no class {name!r} in {train_path}; remove it, or add it there")
     return renumbered

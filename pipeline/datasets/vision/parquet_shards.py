@@ -166,13 +166,13 @@ def _class_names(file: pq.ParquetFile, label_column: str) -> list[str]:
 
 
 def _with_class_names(labels: ClassLabels, names: Sequence[str]) -> ClassLabels:
-    """Return the labels with the file's number of classes; ImageNet's are numbered by their names, as in all forms."""
+    """Return the labels with the file's classes; ImageNet's are numbered by their names, as in all forms."""
     if labels.names is not None or not names:
         return labels
     are_valid = labels.numbers.min() >= 0 and labels.numbers.max() < len(names)
     if are_valid and all(map(WORDNET_ID.fullmatch, names)):
         return ClassLabels.of_texts(np.array([name.encode() for name in names])[labels.numbers], names)
-    return ClassLabels(labels.numbers, count=len(names))
+    return ClassLabels(labels.numbers, count=len(names), stored_names=list(names))
 
 
 def _warn_of_few_classes(labels: ClassLabels, shards: ShardShuffle, path: Path, warn: Callable[[str], None]) -> None:

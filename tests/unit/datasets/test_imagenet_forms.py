@@ -149,6 +149,44 @@ def test_validation_folders_that_are_numbers_name_the_numbered_training_classes(
     assert splits.train.num_classes == 12 and contents(splits.val) == expected(photos)
 
 
+ANIMALS = ["dog", "cat", "emu", "ant"]
+
+
+def in_folders(photos, names):
+    return {f"{names[photo.label]}/{photo.name}": photo.data for photo in photos}
+
+
+def numbered_by(order, photos):
+    return [photo._replace(label=order.index(ANIMALS[photo.label])) for photo in photos]
+
+
+@pytest.mark.parametrize("folders", [ANIMALS, CLASSES, "0123"], ids=["names", "wordnet", "numbers"])
+def test_validation_folders_get_the_numbers_of_parquet_files_with_unsorted_names(tmp_path, folders):
+    forms.parquet(tmp_path, TRAIN, [], names=ANIMALS)
+    forms.write_files(tmp_path / "val", in_folders(VAL, folders))
+    assert contents(load(tmp_path).val) == expected(VAL)
+
+
+def test_validation_parquet_files_are_matched_to_the_training_classes_by_name(tmp_path):
+    forms.write_files(tmp_path / "folders" / "train", in_folders(TRAIN, ANIMALS))
+    forms.parquet(tmp_path / "folders", [], VAL, names=ANIMALS)
+    assert contents(load(tmp_path / "folders").val) == expected(numbered_by(sorted(ANIMALS), VAL))
+    forms.parquet(tmp_path / "hub", TRAIN, [], names=ANIMALS)
+    forms.parquet(tmp_path / "hub", [], numbered_by(ANIMALS[::-1], VAL), names=ANIMALS[::-1])
+    assert contents(load(tmp_path / "hub").val) == expected(VAL)
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [(["dog", "cat", "emu", "bee"], "no class 'ant' in"), (["dog", "cat", "emu", "emu"], "two classes of one name")],
+    ids=["unknown", "ambiguous"],
+)
+def test_validation_folders_that_parquet_files_do_not_name_are_refused(tmp_path, names, message):
+    forms.parquet(tmp_path, TRAIN, [], names=names)
+    forms.write_files(tmp_path / "val", in_folders(VAL, ANIMALS))
+    assert_refused(tmp_path, message)
+
+
 @pytest.mark.parametrize(
     ("form", "name", "length", "message"),
     [
