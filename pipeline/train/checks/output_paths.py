@@ -97,6 +97,7 @@ def rescue_weights(
     host: str,
     folder: Path | None = None,
     metadata: Mapping[str, str] | None = None,
+    what: str = "weights",
 ) -> str:
     """Write a stage's weights as safetensors into a new temporary directory; return where, or why that failed.
 
@@ -105,6 +106,7 @@ def rescue_weights(
         ties: name of a tied copy -> its owner's name; the stage that holds the owner writes both.
         folder: the parent directory, if not the system's temporary one.
         metadata: of the safetensors file.
+        what: their name in the message.
     """
     from safetensors.torch import save_file
 
@@ -116,5 +118,5 @@ def rescue_weights(
         path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / file_name
         save_file(cloned, path, metadata=dict(metadata or {"format": "pt"}))
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
-        return f"nor could the weights of stage {stage} be put anywhere else on {host} ({error})"
-    return f"the weights of stage {stage} are in {path} on {host}"
+        return f"nor could the {what} of stage {stage} be put anywhere else on {host} ({error})"
+    return f"the {what} of stage {stage} are in {path} on {host}"

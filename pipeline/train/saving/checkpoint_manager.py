@@ -53,6 +53,7 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
+from pipeline.stage.weight_average import AVERAGE
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
 from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
@@ -210,6 +211,7 @@ class CheckpointManager:
         self.best_steps: Callable[[], tuple[int, ...]] = tuple
         self.snapshots: Snapshots | None = None
         self.exports_into_out = False
+        self._resumed_has_average = False  # whether the resumed checkpoint has the moving average of --model-ema
         self._export_failure = ""
         self._rescue_note = ""  # where the weights are, if they are not where they should be
 
@@ -261,6 +263,7 @@ class CheckpointManager:
         shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get("unvalidated", False)
+        self._resumed_has_average = any(name.startswith(AVERAGE) for name in shapes)
         if self._settings.attempt is not None:  # the writer's residuals would count once for each replica
             residuals = tuple(kind for kind in self._replicas.per_replica_kinds if kind.startswith("sync."))
             shapes = {name: shape for name, shape in shapes.items() if not kind_of(name).startswith(residuals)}
@@ -525,6 +528,8 @@ class CheckpointManager:
         """Export the moving average of the weights if there is one; called by the stages of one pipeline."""
         average = self._states.weight_average
         if average is None or not average.has_begun:
+            if self._resumed_has_average and self._settings.evaluate and self._world.stage == receiver:
+                logger.info("exporting the trained weights, not their moving average; --model-ema exports that")
             self._export_stage(receiver)
             return
         if self._world.stage == receiver:
@@ -572,10 +577,13 @@ class CheckpointManager:
         logger.info("exported %s%s%s", path, place, note)
 
     def rescue(self) -> None:
-        """Write the weights to a temporary directory if the last checkpoint or the export has failed."""
+        """Write the weights that an export has to a temporary directory, if it or the last checkpoint has failed."""
         world = self._world
         failed = self._store.failure or self._export_failure
-        if failed and not self._rescue_note and world.pipeline == self._replicas.writer_pipeline:
+        if not failed or self._rescue_note or world.pipeline != self._replicas.writer_pipeline:
+            return
+        average = self._states.weight_average
+        with nullcontext() if average is None else average.swapped_in():
             self._rescue_note = rescue_weights(
                 self._stage.model_state(),
                 self._task.model.ties,
@@ -583,6 +591,7 @@ class CheckpointManager:
                 stages=world.num_stages,
                 host=world.host,
                 metadata=export_metadata(self._settings.to_values()),
+                what="averaged weights" if average is not None and average.has_begun else "weights",
             )
 
     def raise_if_failed(self, *other_failures: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from pipeline.errors import UserError
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.weight_average import WeightAverage
@@ -61,4 +62,21 @@ def test_a_checkpoint_also_gives_the_trained_weights_which_the_average_does_not_
     run_here(tmp_path / "averaged", task=BATCHNORM, checkpoint=checkpoint, model_ema=True, model_ema_steps=2)
     assert "that average will stay close to the early weights" in capsys.readouterr().out
     run_here(tmp_path / "evaluate", task=BATCHNORM, evaluate=True, resume=checkpoint, export=str(trained))
+    assert "exporting the trained weights, not their moving average" in capsys.readouterr().out
     torch.testing.assert_close(load_file(trained), load_file(plain), atol=0, rtol=0)
+
+
+def test_a_failed_export_rescues_the_average_that_it_would_have_written(tmp_path, monkeypatch):
+    export = tmp_path / "average.safetensors"
+    options = {"model_ema": True, "model_ema_steps": 2, "export": str(export)}
+    run_here(tmp_path / "exported", task=BATCHNORM, **options)
+
+    def full(*_, **__):
+        raise UserError("--export: cannot be written (File too large)")
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("pipeline.checkpointing.dcp.write_export", full)
+    with pytest.raises(UserError, match="the averaged weights of stage 0 are in"):
+        run_here(tmp_path / "failed", task=BATCHNORM, **options)
+    (rescued,) = tmp_path.glob("heturun-weights-*/model.safetensors")
+    torch.testing.assert_close(load_file(rescued), load_file(export), atol=0, rtol=0)
