@@ -366,7 +366,11 @@ def difference(job: Identity, own: Identity) -> str | None:
             return f"the data differ: it has {own_size} {name} samples, the job has {size}; give the same data"
         has_same_values = same_values(job.get("values", {}).get(name), own["values"].get(name))
         if not same_samples(theirs, ours) or not has_same_values:
-            return f"the data differ: its {name} samples are not the job's; give the same data, in the same order"
+            return (
+                f"the data differ: its {name} samples are not the job's; give the same data, in the same order; if "
+                "the script splits or shuffles them without a seed, as with random_split, seed that and begin a new "
+                "job, with --start-afresh if it has a key file or an invitation"
+            )
     for name in {**job["options"], **own["options"]}:
         is_known_to_both = name in job["options"] and name in own["options"]
         if name.startswith("--") and not is_known_to_both:  # another release has stopped the job

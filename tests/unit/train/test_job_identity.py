@@ -96,6 +96,17 @@ def test_one_other_label_among_thousands_is_refused(compare: Compare) -> None:
     assert "its training samples are not the job's" in compare(training_on(labels), training_on(corrected))["problem"]
 
 
+def test_a_script_with_an_unseeded_split_is_told_to_seed_it(compare: Compare) -> None:
+    data = torch.utils.data.TensorDataset(torch.randn(64, 2), torch.arange(64) % 2)
+
+    def splitting_by(seed: int) -> Callable[[], object]:  # each process of such a script has another
+        train, _ = torch.utils.data.random_split(data, [48, 16], torch.Generator().manual_seed(seed))
+        return lambda: heturun.fit(nn.Linear(2, 2), train)
+
+    problem = compare(splitting_by(1), splitting_by(2))["problem"]
+    assert "random_split, seed that" in problem and "--start-afresh" in problem
+
+
 @thorough
 def test_the_size_of_the_micro_batches_does_not_change_what_is_compared(compare: Compare) -> None:
     transformers = pytest.importorskip("transformers")
