@@ -14,7 +14,7 @@ from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.launcher_client import EXPORT_WANTED, EXPORTED, export_folder
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import PeerLost, UserError
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,9 @@ def export_for_hosts(directory: str | None, export: Callable[[str], object], *, 
             Path(directory).mkdir(exist_ok=True)
     try:
         export(directory)
-    except UserError as error:
+    except PeerLost:  # its timeout is an OSError too
+        raise
+    except (UserError, OSError) as error:
         logger.warning(f"warning: the hosts with heturun join --export get no weights: {error}")
         return
     control = control_channel()
