@@ -23,6 +23,7 @@ from pipeline.cluster import channel as wire
 from pipeline.errors import UserError
 
 DEFAULT_PORT = 7000
+_PORTS = range(1, 65536)
 _LISTEN = re.compile(r"listen/([0-9]{1,5})")
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252})")
 _ROUTES = Path("/proc/net/route")
@@ -45,8 +46,12 @@ def read_address(path: Path, *, option: str, remedy: str) -> Endpoint | None:
         _, public_port = wire.split_address(invitation["address"])
     except ValueError:
         return None
+    if public_port not in _PORTS:
+        return None
     listen = _LISTEN.match(text, invitation.end())
-    return Endpoint(invitation["address"], public_port if listen is None else int(listen[1]))
+    if listen is None or int(listen[1]) not in _PORTS:
+        return Endpoint(invitation["address"], public_port)
+    return Endpoint(invitation["address"], int(listen[1]))
 
 
 def write_invitation(path: Path, key: bytes, endpoint: Endpoint) -> None:
@@ -104,7 +109,7 @@ def _parse_address(text: str) -> tuple[str, int | None]:
         return bare, None
     with suppress(ValueError):
         host, port = wire.split_address(text)
-        if _is_host(host) and 0 < port < 65536:
+        if _is_host(host) and port in _PORTS:
             return host, port
     raise UserError(f"--public-address {text}: expected HOST or HOST:PORT, as in 203.0.113.5:41022")
 

@@ -66,6 +66,16 @@ def test_a_rerun_keeps_the_key_and_the_address_unless_it_states_another(invitati
     assert endpoint(listen=7002) == Endpoint("[2001:db8::1]:7002", 7002)
 
 
+@pytest.mark.parametrize("port", [0, 70000])
+def test_a_rerun_replaces_an_impossible_port(invitation, monkeypatch, port):
+    monkeypatch.setattr("heturun.replan.invitation._free_port", lambda: 7005)
+    monkeypatch.setattr("heturun.replan.invitation._own_address", lambda: "here")
+    invitation.write_text(f"heturun-invite/w0:{port}/{KEY.hex()}")
+    assert choose_endpoint(invitation, listen=None, public_address=None) == Endpoint("here:7005", 7005)
+    invitation.write_text(f"heturun-invite/w0:7001/{KEY.hex()}\nlisten/{port}")
+    assert choose_endpoint(invitation, listen=None, public_address=None) == Endpoint("w0:7001", 7001)
+
+
 @pytest.mark.parametrize(
     ("workers", "flags", "pipelines"),
     [("0", [], 1), ("0", ["--placement", "auto"], 1), ("1", ["--placement", "2x3"], 3), ("2", [], 2)],
