@@ -41,6 +41,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import PeerLost, UserError
+from pipeline.loading.damaged import WithStandIns
 from pipeline.loading.loader import Batch, BatchReadable, Samples
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.checksums import checksum
@@ -136,7 +137,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         identity["compared_samples"] = job.get("compared_samples", count)
         is_users_model = isinstance(task.model, CutModel) or settings.task == FIT or is_plugin(settings.model)
         if is_users_model:  # a built-in one follows from the options
-            forward_of = partial(_forward_of, task, identity["compared_samples"])
+            forward_of = partial(_forward_of, task, identity["compared_samples"], skip_damaged=settings.skip_damaged)
             _add_computation(identity, partial(describe_computation, forward_of), settings, world)
 
     _identify(identity, world, code, add_computation, partial(measure_newcomer, settings, task.model.skeletons))
@@ -205,9 +206,13 @@ def _note_frozen_weights(model: nn.Module) -> None:
         note_built_weights(store, model)
 
 
-def _forward_of(task: Task, count: int) -> Forward:
-    """Return the task's model and loss on its first `count` training samples."""
+def _forward_of(task: Task, count: int, *, skip_damaged: int) -> Forward:
+    """Return the task's model and loss on its first `count` training samples, or on those that stand in for them."""
     keys = [(0, index) for index in range(count)]
+    if skip_damaged:
+        stand_ins = WithStandIns(task.training_data.inputs, skip_damaged)
+        distances = [int(stand_ins[key][-1]) for key in keys]
+        keys = [(0, (index + distance) % len(stand_ins)) for index, distance in enumerate(distances)]
 
     def read(samples: Samples) -> Batch:
         if isinstance(samples, BatchReadable):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,11 @@ from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 
 import heturun
 from pipeline.core.extra_arguments import PROBE
+from pipeline.errors import DamagedSample
 from pipeline.replan import job_identity
 from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
+from tests.helpers.tiny_task import Column, tiny_task
 from tests.helpers.trainer_scripts import tokenizer
 
 Compare = Callable[[Callable[[], object], Callable[[], object]], Any]
@@ -192,3 +195,17 @@ def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
 
     assert compare(trainer(), trainer(dataset_num_proc=3, dataloader_num_workers=1))["problem"] is None
     assert "beta is 0.5 in its command, and 0.1 in the job" in compare(trainer(), trainer(beta=0.5))["problem"]
+
+
+def test_hosts_are_compared_on_the_samples_that_stand_in_for_damaged_ones() -> None:
+    class SecondIsDamaged(Column):
+        def __getitem__(self, key: Any) -> Any:
+            if key == (0, 1):
+                raise DamagedSample("1.jpg", "not a readable image", "replace it")
+            return super().__getitem__(key)
+
+    task = tiny_task()
+    points = task.train
+    damaged = replace(task, train=replace(points, inputs=SecondIsDamaged(points.inputs.rows)))
+    inputs, targets = job_identity._forward_of(damaged, 2, skip_damaged=1).batch
+    assert torch.equal(inputs, points.inputs.rows[[0, 2]]) and torch.equal(targets, points.targets.rows[[0, 2]])
