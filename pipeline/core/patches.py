@@ -393,6 +393,11 @@ SPLIT_BACKWARD = Patch(
     "autograd._engine_run_backward",
     "The stages must know what kind of backward reaches them, and in which state of the model.",
 )
+ACTIVATION_HOOKS = Patch(
+    "torch",
+    "Tensor.register_hook Tensor.retain_grad",
+    "A part of the gradient of a model's intermediate result may flow on another stage, or in a later backward.",
+)
 REMOTE_TENSORS = Patch(
     "torch",
     "Tensor.data optimizer._foreach_supported_types",

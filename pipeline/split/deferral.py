@@ -81,6 +81,12 @@ def pauses_several(node: Any) -> bool:
     return is_pause(node) and len(node.edges) > 1
 
 
+def feeds_other_outputs(pause: Any, position: int) -> bool:
+    """Whether the model has computed another of its paused outputs from the one at this position."""
+    edge = pause.edges[position]
+    return any((edge.node, edge.output_nr) in node.next_functions for node in nodes_below(pause.edges))
+
+
 def nodes_below(outputs: Sequence[Any]) -> set[Any]:
     """Return the nodes of the graph that a backward from these tensors or edges would run."""
     pending = [output.grad_fn if isinstance(output, Tensor) else output.node for output in outputs]

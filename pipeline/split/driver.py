@@ -25,6 +25,7 @@ from pipeline.split.deferral import (
     Root,
     Watch,
     Watched,
+    feeds_other_outputs,
     is_pause,
     nodes_below,
     paused,
@@ -103,6 +104,7 @@ class Driver:
         self._calls = 0
         self.why_not_deferred = why_not_deferred(division.model, written)
         self._is_bypassed = False  # a loss has reached the model other than through its outputs
+        self._has_inner_hook = False  # the program has hooked a tensor of the model's graph, as one that a layer keeps
         self._accumulates: list[bool] = []  # for each backward that is running: whether it is one for the weights
         self._watch = Watch()
         self._roots: list[Root] = []  # of the backward that waits
@@ -235,7 +237,13 @@ class Driver:
             self._check_targets(targets, nodes, is_paused=is_paused, creates_graph=creates_graph)
             # A loss may also reach the model through a weight, or through a tensor that a layer has kept. Both parts of
             # such a backward may need the same nodes. Later calls are not paused, and so need only one.
-            self._is_bypassed |= not targets and is_paused and any(map(self._is_of_model, nodes))
+            has_two_parts = not targets and is_paused and any(map(self._is_of_model, nodes))
+            if has_two_parts and self._has_inner_hook:
+                raise refusal(
+                    "register_hook and retain_grad would see a gradient in two parts, since the loss also reads the "
+                    "model's weights or attributes; leave them out"
+                )
+            self._is_bypassed |= has_two_parts or self._has_inner_hook
             keeps_for_both = keeps_graph or (self._is_bypassed and any(map(is_pause, nodes or nodes_below(outputs))))
             with self._running(accumulates=not targets):
                 result = engine(outputs, gradients, keeps_for_both, creates_graph, targets, *rest, **kwargs)
@@ -243,6 +251,20 @@ class Driver:
             if self._is_bypassed or any(not isinstance(output, Tensor) or output.numel() > 1 for output in outputs):
                 self._run_waiting()  # the gradients of several values are the program's own tensors
         return result
+
+    def before_hook(self, name: str, tensor: Tensor) -> None:
+        """Refuse `register_hook` or `retain_grad` where it would see only a part of the tensor's gradient."""
+        if self._depth or tensor.grad_fn is None:
+            return
+        node: Any = tensor.grad_fn
+        source = node.edges[tensor.output_nr].node if is_pause(node) else node
+        is_of_earlier_stage = isinstance(source, _FromEarlierStages._backward_cls)
+        if is_of_earlier_stage or (is_pause(node) and feeds_other_outputs(node, tensor.output_nr)):
+            raise refusal(
+                f"{name} cannot be used on an intermediate result of the model, whose graph is spread over the "
+                "stages; use it on a final output or on an input"
+            )
+        self._has_inner_hook |= any(map(self._is_of_model, nodes_below([tensor])))
 
     def _is_of_model(self, node: Any) -> bool:
         is_weight = id(getattr(node, "variable", None)) in self._weights

@@ -167,6 +167,9 @@ class Program:
         self._servers = Servers(link)
         self._driver = start(self._servers, model, call, self._partition)
         self._patches.enter_context(patches.REMOTE_TENSORS.applied(Tensor, data=_Data()))
+        for name in ("register_hook", "retain_grad"):
+            checked = _checked_hooking(patches.ACTIVATION_HOOKS.original(Tensor, name), self._driver)
+            self._patches.enter_context(patches.ACTIVATION_HOOKS.applied(Tensor, **{name: checked}))
         for name in ("torch.optim.optimizer", "torch.utils._foreach_utils"):  # torch then takes the same kernels
             module = import_module(name)
             kinds = [*module._foreach_supported_types, Remote, remote_class(nn.Parameter)]
@@ -234,6 +237,15 @@ class _Data:
             Remote.operations.assign(tensor, value)
         else:
             DATA.__set__(tensor, value)
+
+
+def _checked_hooking(method: Callable[..., Any], driver: Driver) -> Callable[..., Any]:
+    @wraps(method)
+    def checked(tensor: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+        driver.before_hook(method.__name__, tensor)
+        return method(tensor, *args, **kwargs)
+
+    return checked
 
 
 def _without_reentry(apply: Callable[..., Any], function: Callable[..., Any], keeps_rng: bool, *args: Any) -> Any:

@@ -285,6 +285,22 @@ def an_attribute_feeds_the_loss(folder):
     return train(Keeping(), lambda model: plain_loss(model) + model.last.square().mean())
 
 
+@habit("3,2")
+def the_gradients_of_a_final_output_and_an_attribute_are_kept(folder):
+    model = Keeping()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    gradients = []
+    for _ in range(2):
+        logits = model(*batch())
+        logits.register_hook(torch.tanh)
+        logits.retain_grad()
+        model.last.retain_grad()
+        logits.square().mean().backward()
+        gradients += [logits.grad.clone(), model.last.grad.clone()]
+    optimizer.step()
+    return gradients, model.state_dict()
+
+
 @habit("4,1")
 def a_global_changes(folder):
     return train(Keeping(), between=lambda: SETTINGS.update(gain=SETTINGS["gain"] / 2))
@@ -501,6 +517,27 @@ def the_gradient_of_a_hidden_state(folder):
         loss = output["logits"].sum() + output["hidden"][-1].sum()
         torch.autograd.grad(loss, output["hidden"][-1], retain_graph=True)
         return loss
+
+    train(Net(), loss_of)
+
+
+@habit(refusal="retain_grad cannot be used on an intermediate result")
+def a_hidden_state_retains_its_gradient(folder):
+    def loss_of(model):
+        output = model(*batch(), with_hidden=True)
+        output["hidden"][-1].retain_grad()
+        return output["logits"].sum()
+
+    train(Net(), loss_of)
+
+
+@habit("3,2", refusal="register_hook cannot be used on an intermediate result")
+def a_hook_on_an_earlier_stages_hidden_state(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        output = model(tokens, features.requires_grad_(), with_hidden=True)  # so the backward does not wait
+        output["hidden"][0].register_hook(torch.sign)
+        return output["logits"].sum()
 
     train(Net(), loss_of)
 
