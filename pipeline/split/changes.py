@@ -65,13 +65,14 @@ class Agreement:
         for key, (name, tensor) in self.attributes.tensors.items():
             if isinstance(tensor, Remote | Absent) or tensor.grad_fn is not None or tensor.is_meta:
                 continue
-            if key in members or (type(tensor) is Tensor and tensor.requires_grad):
+            if key in members or type(tensor) is Tensor:  # a waiting backward may need the values of any
                 self.local_tensors.append(tensor)
             owners = division.users(tensor) if isinstance(tensor, nn.Parameter) else division.owners(name)
             if owners != {division.last} and division.users(tensor) != {division.last}:
                 copied[key] = self._copied.get(key) or (tensor, self._checksum(tensor))
         self._copied = copied
         self._operations.model_tensors = members
+        self._operations.watched_tensors = members | set(map(id, self.local_tensors))
 
     def _checksum(self, tensor: Tensor) -> object:
         is_small = type(tensor) is Tensor and tensor.numel() * tensor.itemsize < LARGE_BYTES

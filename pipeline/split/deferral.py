@@ -1,8 +1,8 @@
 """Let the model's part of a backward wait for the next call, so that it runs beside the earlier stages' forward.
 
 The program gets outputs that are cut off from the model's graph. Its `backward` ends at them, and their gradients are
-kept. Until the stages have caught up, the tensors of this stage are `Watched`: any use of a weight, a buffer or a
-gradient completes the backward first, as any use of a remote tensor does.
+kept. Until the stages have caught up, the tensors of this stage are `Watched`: any use of a weight, a buffer, a
+plain tensor or a gradient completes the backward first, as any use of a remote tensor does.
 """
 
 from __future__ import annotations

@@ -100,12 +100,14 @@ class Operations:
 
     Attributes:
         model_tensors: the ids of the model's tensors that are here, and must stay here.
+        watched_tensors: the ids of those, and of the plain tensors that the model's code can reach.
         data_aliases: has the living results of their `.data` as its keys; a write to one leaves no trace.
     """
 
     def __init__(self, servers: Servers) -> None:
         self.servers = servers
         self.model_tensors: Collection[int] = ()
+        self.watched_tensors: Collection[int] = ()
         self.data_aliases: Any = WeakIdKeyDictionary()
         self._layouts: dict[Any, Node] = {}  # of results, by the operator and its operands' layouts
         self._snapshots: dict[Any, Tensor] = {}

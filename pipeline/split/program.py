@@ -228,7 +228,7 @@ class _Data:
         if tensor is None:
             return self
         data = DATA.__get__(tensor)
-        if id(tensor) in Remote.operations.model_tensors:
+        if id(tensor) in Remote.operations.watched_tensors:
             Remote.operations.data_aliases[data] = None
         return data
 

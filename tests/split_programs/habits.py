@@ -329,6 +329,16 @@ def options_arrays_and_plain_tensors_change(folder):
     return train(model, between=change)
 
 
+@habit()
+def a_plain_tensor_of_the_last_stage_changes_after_the_backward(folder):
+    model = Net()
+    gain = model.layers[2].gain = torch.tensor(1.0)
+    results = [copy.deepcopy(train(model, between=lambda: gain.mul_(0.9)))]
+    results.append(copy.deepcopy(train(model, between=lambda: gain.data.mul_(0.9))))
+    values = gain.data
+    return results, train(model, between=lambda: values.mul_(0.9))
+
+
 class Counting(Layer):
     def __init__(self):
         super().__init__()
@@ -501,7 +511,8 @@ def no_optimiser(folder):
 @habit(refusal="a backward has failed while it ran beside the model's next call (RuntimeError")
 def a_failed_backward_that_the_program_skips(folder):
     model = Net()
-    gain = model.layers[2].gain = torch.tensor(1.0)
+    model.layers[2].gain = torch.tensor(1.0)
+    gain = model.layers[2].gain.detach()  # a write to this does not complete the backward first
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(3):
         with contextlib.suppress(RuntimeError):
