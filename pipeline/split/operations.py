@@ -163,7 +163,7 @@ class Operations:
         moved = arguments
         if copies:
             moved = tree_map_only(Tensor, lambda tensor: copies.get(id(tensor), tensor), arguments)
-        result = operator(**moved) if place is None else self._run_on_stage(place, operator, moved)
+        result = _run_here(operator, moved, foreign) if place is None else self._run_on_stage(place, operator, moved)
         for tensor in strays:
             self._run_at(stage_of(tensor), _COPY, {"self": tensor, "src": copies[id(tensor)]})
         if traits.returned is None:
@@ -272,6 +272,21 @@ def is_shared(tensor: Tensor) -> bool:
     """Whether another tensor uses the memory of this one."""
     storage = tensor.untyped_storage()
     return torch._C._storage_Use_Count(storage._cdata) > 2  # the storage's Python object counts too
+
+
+def _run_here(operator: Any, arguments: Arguments, remotes: Sequence[Tensor]) -> Any:
+    """Run an operator whose `arguments` have copies in place of these remote tensors."""
+    try:
+        return operator(**arguments)
+    except RuntimeError as error:
+        shapes = {remote.shape for remote in remotes if remote.is_cuda}
+        has_host_twin = any(tensor.is_cpu and tensor.shape in shapes for tensor in tensors_in(arguments))
+        if not (has_host_twin and "same device" in str(error)):
+            raise
+        raise refusal(
+            f"{operator._opname} is given a tensor on the CPU and one of the model's on a GPU; clones of a large "
+            "model's weights from before its first call stay on the CPU, so move them with .to(device)"
+        ) from error
 
 
 def _destination(operator: Any, arguments: Arguments) -> torch.device | None:

@@ -553,6 +553,15 @@ def a_hook_on_an_earlier_stages_hidden_state(folder):
     train(Net(), loss_of)
 
 
+@habit(gpu=True, refusal="from before its first call stay on the CPU")
+def clones_of_the_weights_from_before_the_move(folder):
+    model = llama().to("cuda")
+    shadows = [weight.detach().clone() for weight in model.parameters()]
+    train(model, lambda model: model(torch.randint(32, (2, 6)).cuda()).logits.square().mean())
+    for shadow, weight in zip(shadows, model.parameters(), strict=True):
+        shadow.lerp_(weight.detach(), 0.1)
+
+
 class Dying(Layer):
     dies = False
 
