@@ -73,6 +73,7 @@ def test_only_a_loss_that_calls_the_model_twice_gets_a_warning(finished):
     before, _, after = done.stderr.partition("scenario calls_the_model_twice")
     assert "warning:" not in before
     assert after.count("warning: the last stage holds the whole model") == 1
+    assert "heturun --split in place of --trainer" in after
 
 
 SIGNALLED = """

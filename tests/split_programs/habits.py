@@ -272,6 +272,11 @@ def a_hook_on_the_last_stage_feeds_the_loss(folder):
     return train(model, lambda model: plain_loss(model) + features.pop().square().mean())
 
 
+@habit()
+def a_pair_loss_calls_the_model_twice(folder):
+    return train(Net(), lambda model: F.cross_entropy(model(*batch()) @ model(*batch()).T, torch.arange(4)))
+
+
 class Keeping(Net):
     def forward(self, tokens, features):
         x = self.embedding(tokens) + features

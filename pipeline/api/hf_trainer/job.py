@@ -232,7 +232,8 @@ class TrainerJob:
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
-                "weights; the result is right, but the stages save no memory unless you join the inputs into one call"
+                "weights; the result is right, but the stages save no memory unless you join the inputs into one call; "
+                "for several calls, heturun --split in place of --trainer leaves each stage only its share"
             )
 
     def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
