@@ -1,5 +1,4 @@
 """Train a U-Net, whose skip connections cross the stages, to denoise synthetic images.
-
 heturun -w 4 python3 examples/train_unet.py --placement 2x2
 """
 
