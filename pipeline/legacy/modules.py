@@ -517,8 +517,6 @@ MOVED_MODULES = {
     "pipeline.core.job_restart": "pipeline.core.resume_rule",
     "pipeline.models.snapshot": "pipeline.models.python_state",
     # Release 7ddd3acf
-    "pipeline.api.hf_trainer.peers": "pipeline.stepped.peers",
     "pipeline.api.loop_checkpoints": "pipeline.stepped.checkpoints",
-    "pipeline.api.loop_job": "pipeline.stepped.job",
     "pipeline.api.loop_rank": "pipeline.stepped.rank",
 }

@@ -73,9 +73,16 @@ class Locatable(Protocol):
 
 @runtime_checkable
 class Comparable(Protocol):
-    """Inputs or targets that were derived from the data, and offer the original tensors for comparing data sets."""
+    """Targets that say little about their samples, and offer other tensors for the check that all ranks agree."""
 
     def compared(self, index: int, /) -> Batch: ...
+
+
+@runtime_checkable
+class Marked(Protocol):
+    """Inputs to which heturun adds marks, and which also offer themselves as they are stored."""
+
+    def unmarked(self, index: int, /) -> Batch: ...
 
 
 @runtime_checkable

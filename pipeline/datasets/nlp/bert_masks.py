@@ -48,7 +48,7 @@ class _MarkedInputs(BatchSamples):
         labels, _ = read_batch(self.targets, keys)
         return ids, segments, attended + PREDICTED * (labels != IGNORE)
 
-    def compared(self, index: int) -> Batch:
+    def unmarked(self, index: int) -> Batch:
         """Return the inputs without marks, so that a checkpoint's fingerprint of the data does not depend on them."""
         return self.inputs[0, index]
 

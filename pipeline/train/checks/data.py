@@ -21,7 +21,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.loading.loader import Comparable
+from pipeline.loading.loader import Comparable, Marked
 from pipeline.loading.read_retry import read_sample
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task, is_stream
@@ -171,7 +171,7 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
 
     def read(index: int) -> list[DataFingerprint]:
         report_progress()
-        inputs = train.inputs.compared(index) if isinstance(train.inputs, Comparable) else train.inputs[0, index]
+        inputs = train.inputs.unmarked(index) if isinstance(train.inputs, Marked) else train.inputs[0, index]
         tensors = (*inputs, *train.targets[0, index])
         return [_summarise(1, [(index, tensor)]) for tensor in tensors]
 
