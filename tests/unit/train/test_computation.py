@@ -247,6 +247,7 @@ def test_a_model_that_cannot_run_on_other_weights_is_admitted_with_a_warning(ide
         return default_loss(model, batch)
 
     job, newcomer = (identity(heturun.fit, Noisy(), PAIRS, loss=strict_loss, device="cpu") for _ in range(2))
+    job_identity._log_limits(job)  # as the first attempt does
     assert "is not compared by what its model computes" in "".join(capsys.readouterr())
     assert job_identity.difference(job, newcomer) is None
     assert "no permutation" in problem(identity(fit, Noisy(), rows=PAIRS), newcomer)
@@ -271,6 +272,7 @@ def test_the_comparison_leaves_no_trace(tmp_path, monkeypatch):
 def test_a_job_of_0_2_0_continues_although_its_labels_were_counted_otherwise(identity, tmp_path, monkeypatch):
     monkeypatch.setattr(job_identity, "measure_newcomer", lambda *_, **__: [])
     job = identity(fit, llama())
+    del job["format"]
     _, columns = job["data"]["training"]
     columns[-1][2] += 100  # the checksum of the counts
 
