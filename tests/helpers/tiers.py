@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import functools
-import os
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -27,7 +26,7 @@ import pytest
 from tests.helpers.costs import function_id, plain_id, read_recorded_costs
 
 TIERS = ("quick", "ci", "long")
-LAUNCH_BUDGETS = {"quick": 30, "ci": 400}
+LAUNCH_BUDGETS = {"quick": 30, "ci": 450}
 CHEAP_S = 0.5  # CPU seconds of all cases of a test function
 RECORDED_COSTS = Path(__file__).resolve().parents[1] / "costs.tsv"
 CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases"}
@@ -127,8 +126,7 @@ def _parse_shard(text: str) -> tuple[int, int]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    default = "quick,ci,long" if "HETURUN_THOROUGH" in os.environ else "quick,ci"
-    parser.addoption("--tiers", type=_parse_tiers, default=default, help="which of quick,ci,long to run (quick,ci)")
+    parser.addoption("--tiers", type=_parse_tiers, default="quick,ci", help="which of quick,ci,long to run (quick,ci)")
     parser.addoption("--shard", type=_parse_shard, default="1/1", metavar="K/N", help="run the K-th of N parts")
     parser.addoption("--resume", type=Path, metavar="FILE", help="list passed tests in FILE, and leave out those in it")
 
