@@ -375,18 +375,18 @@ class Members:
             return []
         directory = Path(own_host.directory)
         key_file = self._key_file or state.preserve_key(self._key, directory)
-        whereabouts = "the hosts keep their snapshots"
+        saved_where = "the hosts keep their snapshots"
         if state.newest_snapshot(directory) is not None:
-            whereabouts += f", as in {directory}"
+            saved_where += f", as in {directory}"
         again = "run the job again"
         if self._afresh:
             again += " without --start-afresh, and"
         if self._invited_at is not None:
-            return [f"heturun: {whereabouts}; to continue, {again} with --invite {key_file}"]
+            return [f"heturun: {saved_where}; to continue, {again} with --invite {key_file}"]
         listen = f"--listen {self._port}"
         if self.network.is_relayed:
             listen += " --relay"
-        return [f"heturun: {whereabouts}; to continue, {again} with {listen} --key-file {key_file}"]
+        return [f"heturun: {saved_where}; to continue, {again} with {listen} --key-file {key_file}"]
 
     # --- the list
 
