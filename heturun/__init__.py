@@ -20,13 +20,13 @@ from pipeline.core.version import VERSION as __version__
 if TYPE_CHECKING:
     from pipeline.api.cut import cut
     from pipeline.api.fit import fit
-    from pipeline.api.hf_trainer.trainer import Seq2SeqTrainer as Seq2SeqTrainer
-    from pipeline.api.hf_trainer.trainer import Trainer as Trainer
-    from pipeline.api.hf_trainer.trainer import adapt_trainer as adapt_trainer
     from pipeline.api.loop import Pipeline
     from pipeline.api.quantize import quantize
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
+    from pipeline.hf_trainer.trainer import Seq2SeqTrainer as Seq2SeqTrainer
+    from pipeline.hf_trainer.trainer import Trainer as Trainer
+    from pipeline.hf_trainer.trainer import adapt_trainer as adapt_trainer
     from pipeline.train.evaluation.evaluator import EvalPrediction, PredictionOutput
 
 # Without the Trainer classes, which need accelerate.
@@ -49,9 +49,9 @@ __getattr__ = exports(
         "Pipeline": "pipeline.api.loop",
         "PredictionOutput": "pipeline.train.evaluation.evaluator",
         "Result": "pipeline.api.result",
-        "Seq2SeqTrainer": "pipeline.api.hf_trainer.trainer",
-        "Trainer": "pipeline.api.hf_trainer.trainer",
-        "adapt_trainer": "pipeline.api.hf_trainer.trainer",
+        "Seq2SeqTrainer": "pipeline.hf_trainer.trainer",
+        "Trainer": "pipeline.hf_trainer.trainer",
+        "adapt_trainer": "pipeline.hf_trainer.trainer",
         "cut": "pipeline.api.cut",
         "fit": "pipeline.api.fit",
         "quantize": "pipeline.api.quantize",

@@ -82,7 +82,7 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
 
     @wraps(initialise_stock)  # for inspect.signature(Trainer)
     def create(kind: type, /, *_: Any, **__: Any) -> Any:
-        from pipeline.api.hf_trainer.trainer import adapt_trainer
+        from pipeline.hf_trainer.trainer import adapt_trainer
 
         # The callbacks for wandb and DVCLive build one on the main rank alone, only to save the model.
         calling_module = str(sys._getframe(1).f_globals.get("__name__"))
@@ -98,7 +98,7 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
 
     @wraps(initialise_stock)
     def initialise(self: Any, *more: Any, **named: Any) -> None:
-        from pipeline.api.hf_trainer.trainer import Trainer
+        from pipeline.hf_trainer.trainer import Trainer
 
         if type(self) is stock or "_job" in vars(self):  # it is not adapted, or heturun's constructor is the caller
             initialise_stock(self, *more, **named)

@@ -1,7 +1,7 @@
 """Every change that heturun makes to the modules, classes and objects of other libraries, with its reason.
 
 Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
-The methods that `heturun.Trainer` overrides are no patches; `api/hf_trainer/checks.py` checks their signatures.
+The methods that `heturun.Trainer` overrides are no patches; `hf_trainer/checks.py` checks their signatures.
 """
 
 from pipeline.core.patching import Patch
@@ -89,7 +89,7 @@ UNCAUGHT_ERRORS = Patch(
     "sys",
     "sys.excepthook",
     "After an error in a script, the launcher must be told, MPI's ranks ended, and trained weights saved.",
-    assigned_in="api/job.py api/hf_trainer/whole/rescue.py",
+    assigned_in="api/job.py hf_trainer/whole/rescue.py",
 )
 C_STDERR = Patch(
     "ctypes",

@@ -517,6 +517,14 @@ MOVED_MODULES = {
     "pipeline.core.job_restart": "pipeline.core.resume_rule",
     "pipeline.models.snapshot": "pipeline.models.python_state",
     # Release 7ddd3acf
+    "pipeline.api.hf_trainer": "pipeline.hf_trainer",
+    "pipeline.api.hf_trainer.batches": "pipeline.hf_trainer.batches",
+    "pipeline.api.hf_trainer.checks": "pipeline.hf_trainer.checks",
+    "pipeline.api.hf_trainer.job": "pipeline.hf_trainer.job",
+    "pipeline.api.hf_trainer.loss": "pipeline.hf_trainer.loss",
+    "pipeline.api.hf_trainer.resuming": "pipeline.hf_trainer.resuming",
+    "pipeline.api.hf_trainer.snapshots": "pipeline.hf_trainer.snapshots",
+    "pipeline.api.hf_trainer.trainer": "pipeline.hf_trainer.trainer",
     "pipeline.api.loop_checkpoints": "pipeline.stepped.checkpoints",
     "pipeline.api.loop_rank": "pipeline.stepped.rank",
 }

@@ -69,7 +69,7 @@ def _read_manifest(path: Path) -> Manifest:
 
 
 def _trainer_values(files: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the small files of a Trainer's checkpoint as the values that `api/hf_trainer/snapshots.py` reads."""
+    """Return the small files of a Trainer's checkpoint as the values that `hf_trainer/snapshots.py` reads."""
     with torch.serialization.safe_globals(_numpy_globals()):
         return {
             **{name: value for name, value in files.items() if name not in _TRAINER_FILES},

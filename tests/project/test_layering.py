@@ -46,6 +46,7 @@ LAYERS: dict[str, str] = {
     "analysis": "*",
     "api": "*",
     "stepped": "*",
+    "hf_trainer": "*",
     "selfcheck": "*",
     "split": "core cluster models transport planning train api",
     "replicas": "core placement sync coordination cluster stage transport loading report",
@@ -189,7 +190,7 @@ def violation(module: str, name: str) -> str | None:
         and target not in LAYERS[package].split()
     ):
         return f"{package} may import {LAYERS[package] or 'no other package'}, and imports {target}"
-    if listed(module, ["api.hf_trainer"]) and any(is_in(name, beneath) for beneath in NOT_FOR_THE_ADAPTER):
+    if listed(module, ["hf_trainer"]) and any(is_in(name, beneath) for beneath in NOT_FOR_THE_ADAPTER):
         return f"the adapter must go through the stepped job, and imports {name}"
     if listed(module, PURE) and any(is_in(name, impure) for impure in IMPURE_MODULES):
         return f"{module} is pure, and imports {name}"
@@ -218,7 +219,7 @@ def violations(root: Path) -> list[str]:
 
 
 def test_the_adapter_does_not_reach_through_the_stepped_job() -> None:
-    for path in (ROOT / "pipeline/api/hf_trainer").rglob("*.py"):
+    for path in (ROOT / "pipeline/hf_trainer").rglob("*.py"):
         attributes = {node.attr for node in ast.walk(parsed(path)[1]) if isinstance(node, ast.Attribute)}
         assert not attributes & {"worker", "started", "collectives", "session"}, path
 
@@ -275,7 +276,7 @@ def test_the_lists_name_only_existing_modules() -> None:
         ("core/stateless_rng", "path.write_text('x')", "is pure, and touches write_text"),
         ("stage/stage", "from pipeline.cluster.world import World", "stage may import core schedules models"),
         ("stage/stage", "from pipeline.attic import x", "attic is not a known package"),
-        ("api/hf_trainer/job", "import torch.distributed", "must go through the stepped job"),
+        ("hf_trainer/job", "import torch.distributed", "must go through the stepped job"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),
         ("core/units", "from pipeline.legacy.removed import mix", "core may import no other package"),
         ("legacy/renamed", "from pipeline.sync import protocol", "is imported by every layer, and imports sync"),

@@ -22,12 +22,12 @@ FUNCTION_MAKERS = ("partial", "partialmethod", "MethodType", "property", "static
 # File -> attributes that only look like patches.
 NO_PATCHES = {
     # of heturun's own objects
-    "api/hf_trainer/batches.py": "*",
-    "api/hf_trainer/checks.py": "*",
-    "api/hf_trainer/evaluation_steps.py": "*",
+    "hf_trainer/batches.py": "*",
+    "hf_trainer/checks.py": "*",
+    "hf_trainer/evaluation_steps.py": "*",
     "stepped/job.py": "*",
-    "api/hf_trainer/loss_mean.py": "change_trained",
-    "api/hf_trainer/whole/state.py": "serve_lone_call",
+    "hf_trainer/loss_mean.py": "change_trained",
+    "hf_trainer/whole/state.py": "serve_lone_call",
     "cluster/rendezvous.py": "reach",
     "core/actions.py": "_value_",
     "loading/augmented.py": "inputs targets",
@@ -53,8 +53,8 @@ NO_PATCHES = {
     "models/replay/units.py": "*",
     "stage/optim/copies.py": "*",
     # weights and state that are loaded, received from another rank or put back
-    "api/hf_trainer/model_methods.py": "*",
-    "api/hf_trainer/training.py": "*",
+    "hf_trainer/model_methods.py": "*",
+    "hf_trainer/training.py": "*",
     "api/lockstep.py": "*",
     "models/layered.py": "*",
     "models/python_state.py": "*",

@@ -24,7 +24,7 @@ PASSING = ("equal", "sensitive")
 PRELOADED = (  # what else the ranks import is loaded after the first job that needs it
     "pipeline.api.fit",
     "pipeline.api.loop",
-    "pipeline.api.hf_trainer.trainer",
+    "pipeline.hf_trainer.trainer",
     "pipeline.checkpointing.dcp",
 )
 

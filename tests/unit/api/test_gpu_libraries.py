@@ -69,7 +69,7 @@ def test_nccl_that_cannot_start_gets_its_remedy_and_a_lost_peer_does_not():
 def test_cudnns_benchmark_follows_an_unchanged_script(tmp_path, monkeypatch, of_script, flags, expected):
     pytest.importorskip("accelerate")
     transformers = pytest.importorskip("transformers", minversion="5.15")
-    from pipeline.api.hf_trainer import checks
+    from pipeline.hf_trainer import checks
 
     monkeypatch.setattr(checks, "is_trainer_program", lambda: True)
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", of_script)

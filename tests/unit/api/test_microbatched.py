@@ -8,7 +8,7 @@ from torch.testing import assert_close
 
 pytest.importorskip("accelerate")
 
-from pipeline.api.hf_trainer.microbatched import IN_FLOAT32, Microbatched, MicrobatchSizes, Output
+from pipeline.hf_trainer.microbatched import IN_FLOAT32, Microbatched, MicrobatchSizes, Output
 from pipeline.loading.counting import LabelCount
 
 EQUAL = {"labels": torch.arange(1, 16).view(5, 3)}

@@ -17,9 +17,9 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 import heturun
-from pipeline.api.hf_trainer import checks
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
+from pipeline.hf_trainer import checks
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
 
@@ -303,7 +303,7 @@ def test_an_ignored_class_has_no_class_weight(ignored):
 
 
 def test_a_sampler_that_may_divide_the_data_by_rank_gets_a_warning():
-    from pipeline.api.hf_trainer.differing_data import TrainingData, judge
+    from pipeline.hf_trainer.differing_data import TrainingData, judge
 
     def describe(indices):
         trainer = make(transformers.Trainer)

@@ -16,7 +16,7 @@ from pipeline.errors import UserError
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
 
-from pipeline.api.hf_trainer import checks
+from pipeline.hf_trainer import checks
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.unchanged_program import arguments, llama, rows
 
@@ -97,7 +97,7 @@ def test_split_batches_divides_the_batch_among_the_pipelines():
 def test_an_untested_transformers_gets_one_warning(monkeypatch, version, count):
     warnings = []
     monkeypatch.setattr(tested_versions.logger, "warning", warnings.append)
-    monkeypatch.setattr("pipeline.api.hf_trainer.trainer.transformers.__version__", version)
+    monkeypatch.setattr("pipeline.hf_trainer.trainer.transformers.__version__", version)
     for _ in range(2):
         heturun.Trainer(llama(), arguments("out", 8))
     assert [version in warning for warning in warnings] == [True] * count

@@ -14,10 +14,10 @@ import torch.distributed as dist
 
 pytest.importorskip("accelerate")
 
-from pipeline.api.hf_trainer.whole import saving
-from pipeline.api.hf_trainer.whole.call_vote import CallVote
-from pipeline.api.hf_trainer.whole.checksums import Checksums
-from pipeline.api.hf_trainer.whole.save_directory import mark_of, sees_save
+from pipeline.hf_trainer.whole import saving
+from pipeline.hf_trainer.whole.call_vote import CallVote
+from pipeline.hf_trainer.whole.checksums import Checksums
+from pipeline.hf_trainer.whole.save_directory import mark_of, sees_save
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.mapped.store import host_store
 

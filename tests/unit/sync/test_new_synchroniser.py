@@ -128,7 +128,7 @@ def in_own_loop():
 
 def in_trainer():
     pytest.importorskip("transformers")
-    from pipeline.api.hf_trainer.checks import check_options
+    from pipeline.hf_trainer.checks import check_options
 
     check_options(resolve_options({"sync": "half_way"}, []))
 

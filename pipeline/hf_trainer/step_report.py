@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from pipeline.api.hf_trainer.trl_metrics import ByBatch
 from pipeline.core.agreement import Fold
+from pipeline.hf_trainer.trl_metrics import ByBatch
 
 
 class StepReport(NamedTuple):

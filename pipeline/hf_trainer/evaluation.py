@@ -15,12 +15,12 @@ from torch import nn
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.api.hf_trainer.base import TrainerBase
-from pipeline.api.hf_trainer.evaluation_batches import EvaluationBatches
-from pipeline.api.hf_trainer.evaluation_steps import EvaluationSteps
-from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
+from pipeline.hf_trainer.base import TrainerBase
+from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.hf_trainer.evaluation_steps import EvaluationSteps
+from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.models.global_rng import kept_generators
 
 

@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
-from pipeline.api.hf_trainer.batches import microbatch
-from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.hf_trainer.batches import microbatch
+from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.trial import Conditions

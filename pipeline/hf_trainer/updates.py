@@ -8,19 +8,19 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from pipeline.api.hf_trainer.batches import Division, Part, Step, shares
-from pipeline.api.hf_trainer.differing_data import TrainingData, Verdict, judge
-from pipeline.api.hf_trainer.exchange import digest
-from pipeline.api.hf_trainer.forward_passes import ForwardPasses
-from pipeline.api.hf_trainer.gradients import UpdateGradients
-from pipeline.api.hf_trainer.loss import Collected, TrainerLoss
-from pipeline.api.hf_trainer.loss_mean import LossKind, Mean
-from pipeline.api.hf_trainer.records import add_log_calls, mean_log_calls
-from pipeline.api.hf_trainer.step_report import StepReport
-from pipeline.api.hf_trainer.trl_metrics import ByBatch, MetricTerms, sizes_of
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.hf_trainer.batches import Division, Part, Step, shares
+from pipeline.hf_trainer.differing_data import TrainingData, Verdict, judge
+from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.forward_passes import ForwardPasses
+from pipeline.hf_trainer.gradients import UpdateGradients
+from pipeline.hf_trainer.loss import Collected, TrainerLoss
+from pipeline.hf_trainer.loss_mean import LossKind, Mean
+from pipeline.hf_trainer.records import add_log_calls, mean_log_calls
+from pipeline.hf_trainer.step_report import StepReport
+from pipeline.hf_trainer.trl_metrics import ByBatch, MetricTerms, sizes_of
 from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.tensor_access import tensors_in
 from pipeline.stepped.job import SteppedJob

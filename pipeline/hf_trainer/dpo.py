@@ -15,11 +15,11 @@ import torch
 from accelerate.utils import send_to_device
 from torch import Tensor, nn
 
-from pipeline.api.hf_trainer.forward_passes import ForwardPasses, NotInStages
-from pipeline.api.hf_trainer.precision import in_stock_precision
-from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.hf_trainer.forward_passes import ForwardPasses, NotInStages
+from pipeline.hf_trainer.precision import in_stock_precision
+from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.models.global_rng import seeded
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, trial_of

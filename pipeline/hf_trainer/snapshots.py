@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from transformers.trainer import TRAINER_STATE_NAME
 
-from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.errors import UserError
+from pipeline.hf_trainer.job import TrainerJob
 from pipeline.replan.snapshots import Snapshots
 from pipeline.stage import json_state
 from pipeline.stepped.job import LOOP_STATE

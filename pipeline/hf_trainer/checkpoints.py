@@ -17,14 +17,14 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_N
 from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks, resuming
-from pipeline.api.hf_trainer.base import TrainerBase
-from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.api.model_files import learns_prompts, load_exported
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.hf_trainer import checks, resuming
+from pipeline.hf_trainer.base import TrainerBase
+from pipeline.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.replan.attempt_settings import trains_once
 from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 

@@ -11,13 +11,13 @@ from torch import nn
 from typing_extensions import override
 
 from pipeline.api.adapter_files import is_peft_model
-from pipeline.api.hf_trainer.batches import GlobalBatch
-from pipeline.api.hf_trainer.training import TrainingMixin
-from pipeline.api.hf_trainer.whole.rescue import Rescue
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.hf_trainer.batches import GlobalBatch
+from pipeline.hf_trainer.training import TrainingMixin
+from pipeline.hf_trainer.whole.rescue import Rescue
 from pipeline.stepped.calls import JobCall
 
 logger = get_logger(__name__)

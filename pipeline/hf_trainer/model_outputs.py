@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 from transformers.utils.generic import ModelOutput
 
-from pipeline.api.hf_trainer.forward_passes import NotInStages
-from pipeline.api.hf_trainer.microbatched import Output
+from pipeline.hf_trainer.forward_passes import NotInStages
+from pipeline.hf_trainer.microbatched import Output
 
 
 def as_plain(value: Any) -> Any:

@@ -26,10 +26,10 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
-from pipeline.api.hf_trainer.batches import Division, GlobalBatch, microbatch
-from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.hf_trainer.batches import Division, GlobalBatch, microbatch
+from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.labels import IGNORE_INDEX

@@ -12,10 +12,10 @@ from typing import Any
 
 import transformers
 
-from pipeline.api.hf_trainer.exchange import sendable
-from pipeline.api.hf_trainer.trl_metrics import ByBatch, trl_class
 from pipeline.core import patches
 from pipeline.core.log import get_logger
+from pipeline.hf_trainer.exchange import sendable
+from pipeline.hf_trainer.trl_metrics import ByBatch, trl_class
 from pipeline.stepped.peers import Peers
 
 logger = get_logger(__name__)

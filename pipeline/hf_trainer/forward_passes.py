@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from pipeline.api.generation import Call
-from pipeline.api.hf_trainer.side_effects import SideEffects
 from pipeline.api.own_module import replaced
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import UserError
+from pipeline.hf_trainer.side_effects import SideEffects
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.function_recorder import FunctionRecorder
 from pipeline.stepped.job import SteppedJob

@@ -12,7 +12,7 @@ from accelerate.state import GradientState
 from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
-from pipeline.api.hf_trainer.exchange import digest
+from pipeline.hf_trainer.exchange import digest
 from pipeline.stepped.batch_group import BatchGroup
 
 

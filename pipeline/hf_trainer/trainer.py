@@ -20,12 +20,6 @@ from typing import Any, TypeVar
 import transformers
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks
-from pipeline.api.hf_trainer.dpo_precompute import Precomputing
-from pipeline.api.hf_trainer.identity import describe_trainer
-from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.api.hf_trainer.trl_metrics import trl_class
-from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.cluster.hidden_group import group_hidden
@@ -33,6 +27,12 @@ from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
+from pipeline.hf_trainer import checks
+from pipeline.hf_trainer.dpo_precompute import Precomputing
+from pipeline.hf_trainer.identity import describe_trainer
+from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.hf_trainer.trl_metrics import trl_class
+from pipeline.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.replan.job_identity import identify_trainer
 
 T = TypeVar("T", bound=type)

@@ -18,11 +18,11 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from pipeline.api.hf_trainer.dpo import Reference, reference_of
-from pipeline.api.hf_trainer.precision import in_stock_precision
-from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
+from pipeline.hf_trainer.dpo import Reference, reference_of
+from pipeline.hf_trainer.precision import in_stock_precision
+from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
 

@@ -26,9 +26,9 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import DistributedSampler, IterableDataset, Subset
 from transformers.trainer_utils import has_length
 
-from pipeline.api.hf_trainer.exchange import digest
 from pipeline.core.log import get_logger
 from pipeline.core.trainer_program import divided_by_rank
+from pipeline.hf_trainer.exchange import digest
 from pipeline.models.global_rng import seeded
 
 logger = get_logger(__name__)

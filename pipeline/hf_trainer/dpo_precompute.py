@@ -17,13 +17,13 @@ import torch
 from accelerate.utils import send_to_device
 from transformers.utils.logging import tqdm
 
-from pipeline.api.hf_trainer.batches import microbatch
-from pipeline.api.hf_trainer.differing_data import SEED_REMEDY
-from pipeline.api.hf_trainer.dpo import COLUMNS
-from pipeline.api.hf_trainer.job import TrainerJob
-from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.hf_trainer.batches import microbatch
+from pipeline.hf_trainer.differing_data import SEED_REMEDY
+from pipeline.hf_trainer.dpo import COLUMNS
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.trl_metrics import trl_class
 
 MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")

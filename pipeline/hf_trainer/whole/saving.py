@@ -34,7 +34,13 @@ from transformers.utils.hub import PushToHubMixin
 from typing_extensions import override
 
 from pipeline.api.export import export_model, saving_on_this_rank
-from pipeline.api.hf_trainer.whole.save_directory import (
+from pipeline.api.own_module import replaced
+from pipeline.cluster.progress import SharedValues, StoreValues
+from pipeline.cluster.world import World
+from pipeline.core import patches
+from pipeline.core.log import get_logger
+from pipeline.core.trainer_program import is_trainer_program
+from pipeline.hf_trainer.whole.save_directory import (
     SaveMark,
     has_weights_since,
     locked,
@@ -42,12 +48,6 @@ from pipeline.api.hf_trainer.whole.save_directory import (
     sees_save,
     staging_for,
 )
-from pipeline.api.own_module import replaced
-from pipeline.cluster.progress import SharedValues, StoreValues
-from pipeline.cluster.world import World
-from pipeline.core import patches
-from pipeline.core.log import get_logger
-from pipeline.core.trainer_program import is_trainer_program
 from pipeline.settings import Settings
 
 logger = get_logger(__name__)

@@ -14,18 +14,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from pipeline.api.fit import describe_batch
-from pipeline.api.hf_trainer.batches import GlobalBatch, Step, microbatch
-from pipeline.api.hf_trainer.checks import options_of
-from pipeline.api.hf_trainer.differing_data import SEED_REMEDY, TrainingData
-from pipeline.api.hf_trainer.exchange import sendable
-from pipeline.api.hf_trainer.forward_passes import ForwardPasses
-from pipeline.api.hf_trainer.gradients import UpdateGradients
-from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.api.hf_trainer.loss_mean import LossKind, Mean, MeanTest
-from pipeline.api.hf_trainer.model_methods import ModelMethods
-from pipeline.api.hf_trainer.updates import Updates
-from pipeline.api.hf_trainer.whole.saving import Saving
-from pipeline.api.hf_trainer.whole.state import ModelState
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.model_files import ModelFiles
 from pipeline.api.options import resolve_options
@@ -34,6 +22,18 @@ from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, UserError
+from pipeline.hf_trainer.batches import GlobalBatch, Step, microbatch
+from pipeline.hf_trainer.checks import options_of
+from pipeline.hf_trainer.differing_data import SEED_REMEDY, TrainingData
+from pipeline.hf_trainer.exchange import sendable
+from pipeline.hf_trainer.forward_passes import ForwardPasses
+from pipeline.hf_trainer.gradients import UpdateGradients
+from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.hf_trainer.loss_mean import LossKind, Mean, MeanTest
+from pipeline.hf_trainer.model_methods import ModelMethods
+from pipeline.hf_trainer.updates import Updates
+from pipeline.hf_trainer.whole.saving import Saving
+from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.released import Released

@@ -13,10 +13,6 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks
-from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator
-from pipeline.api.hf_trainer.job import TrainerJob
-from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.job import join_job
 from pipeline.api.mapped_loading.moves import settle_models, take_model
 from pipeline.api.options import resolve_options
@@ -25,6 +21,10 @@ from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
+from pipeline.hf_trainer import checks
+from pipeline.hf_trainer.batches import GlobalBatch, KeepingCollator
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.mapped.store import host_store

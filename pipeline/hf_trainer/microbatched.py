@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from pipeline.api.hf_trainer.batches import Division, microbatch, shares
-from pipeline.api.hf_trainer.forward_passes import HasSideEffects, NotInStages
+from pipeline.hf_trainer.batches import Division, microbatch, shares
+from pipeline.hf_trainer.forward_passes import HasSideEffects, NotInStages
 from pipeline.loading.counting import Count
 from pipeline.models.replay.rows import Rows
 

@@ -24,18 +24,18 @@ import transformers
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from pipeline.api.hf_trainer.dpo import NOT_FOR_THE_MODEL
-from pipeline.api.hf_trainer.forward_passes import NotInStages, StoresObjects
-from pipeline.api.hf_trainer.job import TrainerJob
-from pipeline.api.hf_trainer.loss_mean import Mean
-from pipeline.api.hf_trainer.microbatched import IN_16_BITS, IN_FLOAT32, Microbatched, MicrobatchSizes, Output
-from pipeline.api.hf_trainer.model_outputs import as_output, as_plain, from_output
-from pipeline.api.hf_trainer.precision import in_stock_precision
-from pipeline.api.hf_trainer.side_effects import SideEffects
-from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.hf_trainer.dpo import NOT_FOR_THE_MODEL
+from pipeline.hf_trainer.forward_passes import NotInStages, StoresObjects
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.loss_mean import Mean
+from pipeline.hf_trainer.microbatched import IN_16_BITS, IN_FLOAT32, Microbatched, MicrobatchSizes, Output
+from pipeline.hf_trainer.model_outputs import as_output, as_plain, from_output
+from pipeline.hf_trainer.precision import in_stock_precision
+from pipeline.hf_trainer.side_effects import SideEffects
+from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.modes import all_modules

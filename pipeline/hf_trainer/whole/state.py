@@ -15,16 +15,16 @@ import torch
 from torch import nn
 
 from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage
-from pipeline.api.hf_trainer.whole.call_vote import CallVote
-from pipeline.api.hf_trainer.whole.callback_weights import WeightsOnDemand
-from pipeline.api.hf_trainer.whole.checksums import Checksums
-from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.hf_trainer.whole.call_vote import CallVote
+from pipeline.hf_trainer.whole.callback_weights import WeightsOnDemand
+from pipeline.hf_trainer.whole.checksums import Checksums
+from pipeline.hf_trainer.whole.foreign_weights import ForeignWeights
 from pipeline.models.offloading import offload_layers, stop_offloading
 from pipeline.models.quantised import move_attached
 from pipeline.models.replay.released import before_release, give_value

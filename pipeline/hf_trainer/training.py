@@ -20,12 +20,6 @@ from tqdm import tqdm
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks, gradients, records
-from pipeline.api.hf_trainer.batches import GlobalBatch, Step
-from pipeline.api.hf_trainer.checkpoints import CheckpointMixin
-from pipeline.api.hf_trainer.differing_data import TrainingData
-from pipeline.api.hf_trainer.evaluation import EvaluationMixin
-from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
 from pipeline.cluster.hidden_group import group_hidden
@@ -34,6 +28,12 @@ from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.trainer_program import divided_by_rank
 from pipeline.errors import UserError
+from pipeline.hf_trainer import checks, gradients, records
+from pipeline.hf_trainer.batches import GlobalBatch, Step
+from pipeline.hf_trainer.checkpoints import CheckpointMixin
+from pipeline.hf_trainer.differing_data import TrainingData
+from pipeline.hf_trainer.evaluation import EvaluationMixin
+from pipeline.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
