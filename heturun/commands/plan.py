@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -76,6 +77,7 @@ def planned_command(
     cluster: Cluster,
     command: Sequence[str],
     *,
+    env: Mapping[str, str] = os.environ,
     profiles: Sequence[Path] = (),
     out: Path = OUT,
     threads: bool = False,
@@ -89,7 +91,7 @@ def planned_command(
 
     script = require_training_script(command, to="plan")
     at = script.position
-    flags = script_flags(script, command)
+    flags = script_flags(script, command, env)
     script_options = ScriptOptions.parse(flags, {})
     if keeps_sync and script_options.synchroniser == ALLREDUCE and not script_options.kvstore:
         flags += ["--sync", ALLREDUCE]

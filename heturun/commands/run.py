@@ -207,49 +207,97 @@ def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
 
 def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     """Parse a command line and plan its processes; raise `UserError` if that is not possible."""
-    from heturun.launch.script_options import flag_values, with_early_import
+    from heturun.launch.cluster_config import load_cluster
+    from heturun.launch.script_options import ScriptOptions
+
+    options = _launcher_options(argv)
+    allocation = _allocation(options)
+    cluster_file = None if options.config is None else load_cluster(options.config)
+    command = options.command
+    script_options = ScriptOptions.parse(command, _worker_variables(options, cluster_file))
+
+    options.guesses_layout = _guesses_layout(options, script_options)
+    if script_options.placement == "auto" and not options.guesses_layout:
+        _check_auto_placement(options)
+        command = _with_best_plan(options, cluster_file or _cluster(options, script_options, allocation))
+        # The planner has written another command.
+        script_options = ScriptOptions.parse(command, _worker_variables(options, cluster_file))
+
+    command = _with_layout_in_variable(options, command, cluster_file)
+    cluster = cluster_file or _cluster(options, script_options, allocation)
+    return options, _plan(options, command, script_options, cluster, allocation)
+
+
+def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
+    """Return the launcher's options, checked, with those that they imply and with the command that a worker runs."""
+    from heturun.launch.script_options import with_early_import
 
     options = parser().parse_args(argv)
-    own_arguments = argv[: len(argv) - len(options.command)]
+    launcher_flags = argv[: len(argv) - len(options.command)]
     command = with_early_import(worker_command(options, without_dashes(options.command)))
-    options = parser().parse_args(_with_replan_options_first([*own_arguments, "--", *command], command))
-    options.command = list(without_dashes(options.command))
+    if "--replan" in (*launcher_flags, *command):
+        command, replan_flags = _without_replan_flags(command)
+        if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
+            options = parser().parse_args([*replan_flags, *launcher_flags])
+    options.command = command
+
     _apply_invite(options)
     if options.split:
         apply_split(options)
     _check(options)
     _check_replan(options)
     if options.grace is not None:
-        options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
-    switches = {REQUIRE_ENCRYPTION: options.require_encryption, NO_ENCRYPTION: options.no_encryption}
-    options.env = [*options.env, *(f"{name}=1" for name, is_on in switches.items() if is_on)]
-    command = options.command
-    allocation = _allocation(options)
-    script_options = _script_options(options, command)
-    is_auto = script_options.placement == "auto"
-    can_plan = bool(script_options.profile) or ("--emulate-blocks" in flag_values(command) and not options.replan)
-    options.guesses_layout = is_auto and not can_plan and not options.print
-    options.guesses_layout |= is_auto and options.workers == 0
-    if is_auto and not options.guesses_layout:
-        if options.print == "slurm":
-            raise UserError(
-                "--print slurm: --placement auto would plan again after every requeue; run heturun plan, and pass its "
-                "layout file to --placement"
-            )
-        if options.print:
-            raise UserError(
-                f"--print {options.print}: --placement auto writes a file that the pods cannot read; run heturun plan, "
-                "add its layout file to the image and pass that to --placement"
-            )
-        from heturun.commands.plan import planned_command
+        options.env = [*options.env, f"{GRACE_VARIABLE}={options.grace:g}"]
+    if options.require_encryption:
+        options.env = [*options.env, f"{REQUIRE_ENCRYPTION}=1"]
+    if options.no_encryption:
+        options.env = [*options.env, f"{NO_ENCRYPTION}=1"]
+    return options
 
-        cluster = _cluster(options, command, allocation)
-        threads = options.launcher == "threads"
-        report, command, added = planned_command(cluster, command, threads=threads, keeps_sync=bool(options.listen))
-        options.env = [*options.env, *added]
-        print(report, flush=True)
-    command = _with_layout_in_variable(options, command)
-    return options, _plan(options, command, allocation)
+
+def _worker_variables(options: argparse.Namespace, cluster_file: Cluster | None) -> dict[str, str]:
+    """Return the variables in which a worker looks for options: this shell's, the cluster file's and those of --env."""
+    cluster_variables = {} if cluster_file is None else cluster_file.env
+    return {**os.environ, **cluster_variables, **_given_environment(options.env, os.environ)}
+
+
+def _guesses_layout(options: argparse.Namespace, script_options: ScriptOptions) -> bool:
+    """Return whether --placement auto has to do without the planner, for lack of workers or of the model's costs."""
+    if script_options.placement != "auto":
+        return False
+    if options.workers == 0:
+        return True
+    knows_costs = bool(script_options.profile) or (script_options.emulates_blocks and not options.replan)
+    return not knows_costs and not options.print
+
+
+def _check_auto_placement(options: argparse.Namespace) -> None:
+    if options.print == "slurm":
+        raise UserError(
+            "--print slurm: --placement auto would plan again after every requeue; run heturun plan, and pass its "
+            "layout file to --placement"
+        )
+    if options.print:
+        raise UserError(
+            f"--print {options.print}: --placement auto writes a file that the pods cannot read; run heturun plan, "
+            "add its layout file to the image and pass that to --placement"
+        )
+
+
+def _with_best_plan(options: argparse.Namespace, cluster: Cluster) -> list[str]:
+    """Print the planner's report, add the variables of its best plan to --env, and return that plan's command."""
+    from heturun.commands.plan import planned_command
+
+    report, command, variables = planned_command(
+        cluster,
+        options.command,
+        env=_worker_variables(options, cluster),
+        threads=options.launcher == "threads",
+        keeps_sync=bool(options.listen),
+    )
+    options.env = [*options.env, *variables]
+    print(report, flush=True)
+    return command
 
 
 def _apply_invite(options: argparse.Namespace) -> None:
@@ -271,57 +319,54 @@ def _apply_invite(options: argparse.Namespace) -> None:
         options.listen = endpoint.port
 
 
-def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> list[str]:
-    """Move --replan and its options from a training script's flags to the launcher's, unless they are the script's."""
+def _without_replan_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return a training script's command without --replan and its options, and those; its own flags stay."""
     from pipeline.core.training_script import find_training_script
 
-    script = find_training_script(command, Path()) if "--replan" in {*argv} else None
+    script = find_training_script(command, Path())
     if script is None:
-        return list(argv)
+        return list(command), []
     names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - script.own_flags()
-    moved = list[str]()
+    replan_flags: list[str] = []
     remaining = list(command[: script.position + 1])
     words = iter(command[script.position + 1 :])
     for word in words:
         if word.partition("=")[0] not in names:
             remaining.append(word)
             continue
-        moved.append(word)
+        replan_flags.append(word)
         if word in REPLAN_OPTIONS:  # its value is the next word
-            moved += islice(words, 1)
-    return [*moved, *argv[: len(argv) - len(command)], *remaining]
+            replan_flags += islice(words, 1)
+    return remaining, replan_flags
 
 
-def _with_layout_in_variable(options: argparse.Namespace, command: Sequence[str]) -> list[str]:
+def _with_layout_in_variable(
+    options: argparse.Namespace, command: Sequence[str], cluster_file: Cluster | None
+) -> list[str]:
     """Move heturun's flags from the command of a Trainer script to the end of the workers' HETURUN_ARGS."""
-    from heturun.launch.cluster_config import load_cluster
     from heturun.launch.script_options import without_layout_flags
 
-    remaining, taken = without_layout_flags(command)
-    if taken:
-        of_cluster = {} if options.config is None else load_cluster(options.config).env
-        before = arguments_in({**os.environ, **of_cluster, **_given_environment(options.env, os.environ)}, USER_ARGS)
-        options.env = [*options.env, f"{USER_ARGS}={shlex.join([*before, *taken])}"]
+    remaining, layout_flags = without_layout_flags(command)
+    if layout_flags:
+        earlier_flags = arguments_in(_worker_variables(options, cluster_file), USER_ARGS)
+        options.env = [*options.env, f"{USER_ARGS}={shlex.join([*earlier_flags, *layout_flags])}"]
     return remaining
 
 
-def _script_options(options: argparse.Namespace, command: Sequence[str]) -> ScriptOptions:
-    """Return the command's options as far as they are known before the cluster is, whose file may add to them."""
-    from heturun.launch.script_options import ScriptOptions
-
-    return ScriptOptions.parse(command, {**os.environ, **_given_environment(options.env, os.environ)})
-
-
-def _plan(options: argparse.Namespace, command: list[str], allocation: Allocation | None) -> ProcessPlan:
+def _plan(
+    options: argparse.Namespace,
+    command: list[str],
+    script_options: ScriptOptions,
+    cluster: Cluster,
+    allocation: Allocation | None,
+) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
     from heturun.launch.backends.slurm import with_job_steps
     from heturun.launch.cluster_config import this_machine
     from heturun.launch.dryrun import with_predicted_devices
     from heturun.launch.encryption import check_encryption
-    from heturun.launch.script_options import ScriptOptions
 
-    cluster = _cluster(options, command, allocation)
     offered = cluster
     may_lack_workers = options.listen is not None and options.workers is not None  # hosts that join may bring them
     if may_lack_workers:
@@ -336,7 +381,6 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
     )
     if os.isatty(1) and (columns := shutil.get_terminal_size((0, 0)).columns):
         env.setdefault(COLUMNS, str(columns))
-    script_options = ScriptOptions.parse(command, env)
 
     here = [] if allocation else local_hosts(cluster)  # Slurm knows all GPUs, and heturun may run on a login node
     layout: Placement | None
@@ -368,6 +412,7 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
         command,
         directory=directory,
         env=env,
+        options=script_options,
         launching_host=next(iter(here), hosts.LOCAL if allocation is None else cluster.chief.host),
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
@@ -474,17 +519,15 @@ def _cluster_variables(options: argparse.Namespace, plan: ProcessPlan) -> dict[s
     return dict(plan.cluster.env) | ({TUNNEL_VARIABLE: tunnel} if tunnel else {})
 
 
-def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:
-    from heturun.launch.cluster_config import load_cluster, this_machine
+def _cluster(options: argparse.Namespace, script_options: ScriptOptions, allocation: Allocation | None) -> Cluster:
+    """Return the cluster of a launch that has no cluster file."""
+    from heturun.launch.cluster_config import this_machine
     from heturun.launch.process_plan import cluster_for, layout_of
 
-    if options.config is not None:
-        return load_cluster(options.config)
-    script_options = _script_options(options, command)
     if allocation is not None:
         return allocation.cluster(servers=options.servers or 0, use_gpus=script_options.device != "cpu")
     if options.workers is None:  # --print slurm asks for the hosts that the layout needs
-        layout = layout_of(command, script_options, directory=Path(working_directory()))
+        layout = layout_of(options.command, script_options, directory=Path(working_directory()))
         return cluster_for(layout, servers=options.servers or 0)
     return this_machine(workers=options.workers, servers=options.servers or 0)
 

@@ -160,17 +160,20 @@ def plan_job(
     *,
     directory: str,
     env: Mapping[str, str | None],
+    options: ScriptOptions | None = None,
     launching_host: str = LOCAL,
 ) -> ProcessPlan:
     """Assign every process of the job to a host.
 
     Args:
+        options: those of `command` and `env`, if the caller has read them already.
         launching_host: this machine, which runs the coordinator if the cluster has no servers.
 
     Raises:
         UserError: the layout does not fit the cluster, or there are fewer servers than --server-replicas.
     """
-    options = ScriptOptions.parse(command, env)
+    if options is None:
+        options = ScriptOptions.parse(command, env)
     served = options.synchroniser in SERVED
     copies = options.server_replicas if served else 1
     check_server_replicas(copies, max(1, cluster.servers))

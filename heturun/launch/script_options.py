@@ -43,6 +43,7 @@ class ScriptOptions:
 
     Attributes:
         schedule: --pipeline.
+        emulates_blocks: whether the command line itself has --emulate-blocks.
         synchroniser: the name of the one that all options together select.
         resumes: whether --resume is given, with or without a directory.
         resume_from: that directory.
@@ -54,6 +55,7 @@ class ScriptOptions:
     backend: str | None
     schedule: str | None
     profile: str | None
+    emulates_blocks: bool
     synchroniser: str
     kvstore: str | None
     min_replicas: int
@@ -82,14 +84,15 @@ class ScriptOptions:
             for words in call.keywords.values():
                 flags |= flag_values(words)
         flags |= flag_values(arguments_in(env, USER_ARGS))
-        flags |= flag_values(command)
+        command_flags = flag_values(command)
+        flags |= command_flags
         flags |= flag_values(arguments_in(env, ADDED_ARGS))
         if "--placement" in flags and flags["--placement"] is None:
             raise UserError("--placement at the end of the command: give the name of a layout after it")
 
         kvstore = next((flags[name] for name in STORE_OPTIONS if flags.get(name) is not None), None)
 
-        def given(field: str) -> str | bool | None:
+        def value_of(field: str) -> str | bool | None:
             if field in SWITCHES:
                 return option(field) in flags
             if field == "kvstore":
@@ -105,7 +108,8 @@ class ScriptOptions:
             backend=flags.get("--backend"),
             schedule=flags.get("--pipeline"),
             profile=flags.get("--profile"),
-            synchroniser=chosen(given),
+            emulates_blocks="--emulate-blocks" in command_flags,
+            synchroniser=chosen(value_of),
             kvstore=kvstore,
             min_replicas=_count(flags.get("--min-replicas")),
             server_replicas=_count(flags.get("--server-replicas")),
@@ -169,7 +173,7 @@ def with_added_flags(launcher: Sequence[str], command: Sequence[str], flags: Seq
     return [*launcher, "--", *command, *flags]
 
 
-def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
+def script_flags(script: TrainingScript, command: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
     """Return all flags of a script that is read but not run: its literal keyword arguments come first."""
     script_arguments = command[script.position + 1 :]
     if FIT not in script.tasks:
@@ -181,9 +185,9 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
             value = values.get(f"--{name}") or values.get(option(name))
             if value is not None:
                 sizes += [flag, value]
-        return [*sizes, *arguments_in(os.environ, USER_ARGS), *without_layout_flags(command)[1]]
+        return [*sizes, *arguments_in(env, USER_ARGS), *without_layout_flags(command)[1]]
     call = script.api_call()
-    flags = [*arguments_in(os.environ, USER_ARGS), *(script_arguments if call.reads_command_line else ())]
+    flags = [*arguments_in(env, USER_ARGS), *(script_arguments if call.reads_command_line else ())]
     named = {word.partition("=")[0] for word in flags}
     for name in call.unknown:
         if name in SHAPES_THE_RUN and option(name) not in named:
