@@ -46,7 +46,8 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "placement",
             "partition",
         ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
-        ("batch_size", "accumulate"): "another [global batch](#the-global-batch) gives a warning",
+        ("batch_size", "accumulate"): "another [global batch](../guides/checkpoints.md#the-global-batch) gives a "
+        "warning; [with some data](#another-batch-size), `--batch-size` must match within an epoch",
         ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
         ("pipeline", "microbatches"): "they apply from the next batch; `fit` and `Pipeline` keep the "
         "checkpoint's micro-batches unless a number is given",
@@ -67,11 +68,10 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "outer",
             "fragments",
         ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
-        (
-            "data",
-            "image_size",
-            "vocab",
-        ): "if the number of training samples stays the same; [other samples](#other-data) give a warning",
+        ("data",): "the number of training samples must stay the same; "
+        "[other samples](../guides/checkpoints.md#other-data) give a warning",
+        ("image_size", "vocab"): "the samples are then compared only by their number",
+        ("shuffle",): "unless it is given, the checkpoint's order is kept; another within an epoch gives a warning",
     }
 )
 
@@ -319,7 +319,7 @@ def table_as_markdown() -> str:
         if name != "task":
             flags_by_meaning.setdefault(meaning, []).append(f"`{option(name)}`")
     for meaning, flags in flags_by_meaning.items():
-        rows.append(f"| {', '.join(flags)} | must match: {meaning} would not fit |")
+        rows.append(f"| {', '.join(flags)} | must match the checkpoint, or {meaning} would be invalid |")
     for names, effect in MAY_CHANGE.items():
         flags = [f"`{option(name)}`" for name in names]
         rows.append(f"| {', '.join(flags)} | may change: {effect} |")
