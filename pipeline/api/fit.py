@@ -39,12 +39,12 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_subclasses import flattened
-from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
+from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.decisions import Decisions
 from pipeline.train.loop.fit_loop import FitLoop

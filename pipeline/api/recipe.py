@@ -19,8 +19,8 @@ from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
 from pipeline.models.criterion import Criterion
-from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.settings import Settings
+from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task

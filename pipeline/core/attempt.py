@@ -1,7 +1,7 @@
 """What the launcher tells the workers about one attempt of a job under `heturun --replan`.
 
 The description may come from another host, so it holds only numbers and the name of a built-in schedule. The devices
-arrive separately, as in any job. `pipeline/replan/attempt_settings.py` applies it to the script's settings.
+arrive separately, as in any job. `pipeline/train/attempts/attempt_settings.py` applies it to the script's settings.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.mapped.store import host_store
-from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.train.attempts.attempt_settings import for_this_attempt
 from pipeline.train.startup import set_up_device
 
 

@@ -25,8 +25,8 @@ from pipeline.errors import UserError
 from pipeline.hf_trainer import checks, resuming
 from pipeline.hf_trainer.base import TrainerBase
 from pipeline.hf_trainer.snapshots import TrainerSnapshots
-from pipeline.replan.attempt_settings import trains_once
 from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
+from pipeline.train.attempts.attempt_settings import trains_once
 
 logger = get_logger(__name__)
 

@@ -17,7 +17,7 @@ from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.trial import Conditions
 from pipeline.replan.computation import Computation, ModuleForward, describe_computation
-from pipeline.replan.job_identity import COMPARED_SAMPLES
+from pipeline.train.attempts.job_identity import COMPARED_SAMPLES
 
 
 def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) -> Computation:

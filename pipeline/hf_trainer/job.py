@@ -37,13 +37,13 @@ from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.released import Released
-from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.snapshots import Snapshots
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.job import SteppedJob, Vote
 from pipeline.stepped.peers import Peers
+from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.plan import Evaluation
 from pipeline.train.startup import set_up_device
 

@@ -33,7 +33,7 @@ from pipeline.hf_trainer.identity import describe_trainer
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.mixin import WholeModelMixin
-from pipeline.replan.job_identity import identify_trainer
+from pipeline.train.attempts.job_identity import identify_trainer
 
 T = TypeVar("T", bound=type)
 

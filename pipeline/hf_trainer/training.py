@@ -35,10 +35,10 @@ from pipeline.hf_trainer.differing_data import TrainingData
 from pipeline.hf_trainer.evaluation import EvaluationMixin
 from pipeline.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.models.modes import all_modules, are_in_training_mode
-from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
 from pipeline.report.log_format import metrics_line
 from pipeline.stepped.job import Vote
+from pipeline.train.attempts.attempt_settings import for_this_attempt
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
 
 logger = get_logger(__name__)

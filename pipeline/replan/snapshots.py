@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict
 
 from torch import Tensor
 
@@ -37,7 +37,6 @@ from pipeline.core.resume_rule import Resume, choose_resume
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.replicas.collectives import Collectives, main_rank, text_of_one_rank
 from pipeline.settings import Settings
-from pipeline.train.decisions import Decided
 
 if TYPE_CHECKING:
     from pipeline.checkpointing.background import StagingBuffers
@@ -56,6 +55,14 @@ class Contents(NamedTuple):
     values: Mapping[str, Any]
     ask: Callable[[], object]
     finite: Collection[str]
+
+
+class StorageOptions(TypedDict, total=False):
+    """The options that snapshots decide for a run, under their names in `Settings`."""
+
+    checkpoint: str | None
+    checkpoint_every: int
+    resume: str | None
 
 
 class _SeenOnDisk(NamedTuple):
@@ -180,7 +187,7 @@ class Snapshots:
         alike: str | None = self._collectives.broadcast_from_zero(unanimous)
         return alike
 
-    def start(self, settings: Settings, collectives: Collectives) -> Decided:
+    def start(self, settings: Settings, collectives: Collectives) -> StorageOptions:
         """Decide what `fit` or a script resumes, and that it does not save to a --checkpoint that is not shared.
 
         Raises:
@@ -189,7 +196,7 @@ class Snapshots:
         self.connect(collectives, settings.checkpoint)
         self.final_directory = Path(settings.checkpoint or Path(settings.out, "checkpoint"))
         snapshot = self._attempt.resumes or self._distribute(settings)
-        decided = Decided()
+        decided = StorageOptions()
         if not self.is_shared:
             if settings.checkpoint is not None:
                 rank_zero_logger.warning(
@@ -197,7 +204,7 @@ class Snapshots:
                     "checkpoint; until then the hosts keep snapshots, which a repeated command finds only if it has "
                     "the same --key-file"
                 )
-            decided = Decided(checkpoint=None, checkpoint_every=0, resume=None)
+            decided = StorageOptions(checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:
             if collectives.joined_late:
                 directory = self._store.folder(snapshot)

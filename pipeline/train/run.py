@@ -27,14 +27,14 @@ from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.placement import Place
-from pipeline.replan.attempt_settings import attempt_decisions
-from pipeline.replan.job_identity import identify_task
 from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, Done, StaticCollectives
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
+from pipeline.train.attempts.attempt_settings import attempt_decisions
+from pipeline.train.attempts.job_identity import identify_task
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.decisions import Decisions
 from pipeline.train.evaluate import evaluate

@@ -35,9 +35,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import depths_text
-from pipeline.replan.attempt_settings import check_task
 from pipeline.replan.snapshots import Snapshots
-from pipeline.replan.workload_report import report_workload
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.trackers import check_installed
@@ -47,6 +45,8 @@ from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.registry import is_elastic
+from pipeline.train.attempts.attempt_settings import check_task
+from pipeline.train.attempts.workload_report import report_workload
 from pipeline.train.checks.data import check_same_data, stored_fingerprint
 from pipeline.train.checks.encryption import check_encryption
 from pipeline.train.checks.output_paths import check_outputs_writable, rank_outputs

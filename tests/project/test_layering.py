@@ -57,10 +57,7 @@ LAYERS: dict[str, str] = {
     "cli": "*",
     "compat": "*",
     "zoo": "core models",
-    "replan": (
-        "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
-        "checkpointing replicas datasets planning zoo train"
-    ),
+    "replan": "core placement settings cluster schedules models stage checkpointing replicas planning",
 }
 # The adapter reaches the other ranks and the worker only through `stepped`.
 NOT_FOR_THE_ADAPTER = ("pipeline.replicas", "pipeline.train.loop", "pipeline.stepped.rank", "torch.distributed")

@@ -1,7 +1,7 @@
 """Run a host's command once, alone, to compare its model, data and options with the job's and to measure its devices.
 
 The command runs as rank 0 of the attempt that published the job's identity, but contacts no other rank.
-`pipeline.replan.job_identity` answers and exits where training would begin.
+`pipeline.train.attempts.job_identity` answers and exits where training would begin.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ from pipeline.core.extra_arguments import PROBE
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.replay.batch import BatchFormat, default_loss
 from pipeline.models.replay.trial import ON_CPU
-from pipeline.replan import job_identity
 from pipeline.replan.computation import GRADIENT, ModuleForward, describe_computation
+from pipeline.train.attempts import job_identity
 from tests.conftest import thorough
 from tests.helpers import qlora_script
 from tests.helpers.trainer_scripts import tokenizer

@@ -10,8 +10,8 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.attempt import Attempt
 from pipeline.errors import UserError
 from pipeline.loading.epochs import START_OF_DATA
-from pipeline.replan.attempt_settings import decided_by
 from pipeline.settings import Settings, fit_settings
+from pipeline.train.attempts.attempt_settings import decided_by
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.plan import plan_run
 from tests.helpers.tiny_task import tiny_task

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 import heturun
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import DamagedSample
-from pipeline.replan import job_identity
+from pipeline.train.attempts import job_identity
 from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
 from tests.helpers.tiny_task import Column, tiny_task

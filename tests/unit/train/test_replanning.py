@@ -13,8 +13,8 @@ import heturun
 from pipeline.checkpointing.resume import check_same, resume_invariants
 from pipeline.core.attempt import VARIABLE, Attempt, current_attempt
 from pipeline.errors import UserError
-from pipeline.replan.attempt_settings import check_task, decided_by
 from pipeline.settings import Settings
+from pipeline.train.attempts.attempt_settings import check_task, decided_by
 from pipeline.train.decisions import Decisions
 from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.plan import make_sampler, stored_batching

@@ -16,7 +16,7 @@ from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import LOCAL, cpu, gpu, grid
 from pipeline.replan.planner import Offer, predict
 from pipeline.replan.workload import DEVICE, DeviceReport, Layout, Workload
-from pipeline.replan.workload_report import device_report, workload_of
+from pipeline.train.attempts.workload_report import device_report, workload_of
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import benchmark
