@@ -50,9 +50,9 @@ class RandomSplit:
         self.size = size
 
 
-def copy_s(trainer: FitLoop) -> tuple[float, int]:
+def copy_s(worker: FitLoop) -> tuple[float, int]:
     """Return the median time of copying the weights and the optimiser's state to existing buffers, and their bytes."""
-    tensors, _ = trainer.replica_state.state_dict()
+    tensors, _ = worker.replica_state.state_dict()
     copies = {name: tensor.clone() for name, tensor in tensors.items()}
     times = []
     for _ in range(5):
@@ -66,14 +66,14 @@ def copy_s(trainer: FitLoop) -> tuple[float, int]:
 def measure(options: argparse.Namespace, *, in_background: bool) -> str:
     """Train once, and return a row of the table."""
     stalls = list[float]()
-    trainers = list[FitLoop]()
+    workers = list[FitLoop]()
     on_sync_point = FitLoop.on_sync_point
 
-    def timed(trainer: FitLoop, segment: int) -> None:
+    def timed(worker: FitLoop, segment: int) -> None:
         started = time.perf_counter()
-        on_sync_point(trainer, segment)
+        on_sync_point(worker, segment)
         stalls.append(time.perf_counter() - started)
-        trainers[:] = [trainer]
+        workers[:] = [worker]
 
     steps = options.every * (options.rounds + 2)
     model = mlp(inputs=options.width, width=options.width, depth=DEPTH, num_classes=CLASSES)
@@ -88,14 +88,14 @@ def measure(options: argparse.Namespace, *, in_background: bool) -> str:
             checkpoint=f"{folder}/ck", checkpoint_every=options.every, out=f"{folder}/out", runs=f"{folder}/runs",
         )  # fmt: skip
         train(settings, task, join_world(None, timeout_s=300, directory=Path(folder)))
-    (once_s, size), stall_s = copy_s(trainers[0]), statistics.median(stalls[1:-1])  # the last one is waited for
+    (once_s, size), stall_s = copy_s(workers[0]), statistics.median(stalls[1:-1])  # the last one is waited for
     cells = (
         size / 1e6,
         1e3 * once_s,
         1e3 * stalls[0],
         1e3 * stall_s,
         stall_s / once_s,
-        1e3 * trainers[0].seconds / steps,
+        1e3 * workers[0].seconds / steps,
     )
     return (
         f"| {'background' if in_background else 'synchronous'} | " + " | ".join(f"{cell:.1f}" for cell in cells) + " |"

@@ -80,7 +80,7 @@ def cut_for_run(
     """Return the model as the blocks of this run: one, unless it has several stages or measures them.
 
     Args:
-        stored: the result of `prepare_for_trials`. The blocks read it themselves; the trainer must not load it again.
+        stored: the result of `prepare_for_trials`. The blocks read it themselves; the worker must not load it again.
 
     Raises:
         UserError: the model cannot be cut.

@@ -52,7 +52,7 @@ def _copied(weights: Weights, stage: Stage) -> Weights:
     }
 
 
-def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, model: object = None) -> Weights | None:
+def collect_weights(worker: Worker, own: Weights, *, on_disk: bool = False, model: object = None) -> Weights | None:
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
     Args:
@@ -60,9 +60,9 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
         model: if its export is an adapter, the frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
-    world = trainer.world
+    world = worker.world
     if world.num_stages > 1 and exports_adapters_alone(model):
-        state = by_reference(trainer.stage, {f"model.{name}": tensor for name, tensor in own.items()})
+        state = by_reference(worker.stage, {f"model.{name}": tensor for name, tensor in own.items()})
         own = {}
         for name, tensor in state.items():
             suffix = ORIGIN if name.startswith(BASE) else ""
@@ -75,10 +75,10 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
             return {name: host_store().map_or_keep(tensor) for name, tensor in arrivals}
         return dict(arrivals)
 
-    received = run_on_main_pipeline(trainer.collectives, gather_on)
+    received = run_on_main_pipeline(worker.collectives, gather_on)
     if received is None:
         return None
-    return _copied(own, trainer.stage) | received
+    return _copied(own, worker.stage) | received
 
 
 def _empty_on_disk(shape: Sequence[int], dtype: torch.dtype) -> Tensor:

@@ -256,7 +256,7 @@ def _run(
         raise
     finally:
         if not was_frozen:
-            gc.unfreeze()  # the trainer froze all objects, its own among them
+            gc.unfreeze()  # the worker froze all objects, its own among them
     if hooks.module is not None:
         # The module has its buffers already, unless threads have trained copies of it.
         parameters = flattened(dict(hooks.module.named_parameters(remove_duplicate=False)))
@@ -274,12 +274,12 @@ def _run(
     )
 
 
-def _evaluated(trainer: FitLoop) -> dict[str, Any]:
-    monitor = trainer.monitor
-    best = trainer.monitor.best_checkpoint()
+def _evaluated(worker: FitLoop) -> dict[str, Any]:
+    monitor = worker.monitor
+    best = worker.monitor.best_checkpoint()
     return {
-        "metrics": monitor.metrics | trainer.test_output.metrics,
-        "predictions": trainer.test_output.predictions,
+        "metrics": monitor.metrics | worker.test_output.metrics,
+        "predictions": worker.test_output.predictions,
         "best_metric": monitor.best.value,
         "best_global_step": monitor.best.step,
         "best_model_checkpoint": None if best is None else best[0],
@@ -295,7 +295,7 @@ class _FitHooks(RunHooks):
         all: those of the whole model, in the main process.
     """
 
-    writes_export = True  # `Result.export` needs no shared file system, unlike the trainer's export
+    writes_export = True  # `Result.export` needs no shared file system, unlike the worker's export
 
     def __init__(self, model: nn.Module | LayeredModel, task: Task, world: World) -> None:
         self._blocks = task.model
@@ -316,13 +316,13 @@ class _FitHooks(RunHooks):
         share_initial_weights(self._blocks, collectives)
 
     @override
-    def after_load(self, trainer: FitLoop) -> None:
-        share_run(trainer)
-        self.decisions = trainer.plan.decisions
+    def after_load(self, worker: FitLoop) -> None:
+        share_run(worker)
+        self.decisions = worker.plan.decisions
         if self.module is not None:
-            self.generation = Generation(self.module, trainer)
-        if trainer.world.identity.threads and trainer.world.pipeline == 0:
-            self._copies.append(trainer.stage)
+            self.generation = Generation(self.module, worker)
+        if worker.world.identity.threads and worker.world.pipeline == 0:
+            self._copies.append(worker.stage)
 
     def keep_progress(self) -> None:
         """After an interruption, give the module what workers that are threads have trained so far."""
@@ -331,26 +331,26 @@ class _FitHooks(RunHooks):
                 put_weights(self.module, stage_weights(stage))
 
     @override
-    def left_out(self, trainer: FitLoop) -> None:
+    def left_out(self, worker: FitLoop) -> None:
         if not self._one_process:  # else the threads that have finished fill the model
-            text = f"the job has finished without rank {trainer.world.rank}, which lacks the trained weights"
+            text = f"the job has finished without rank {worker.world.rank}, which lacks the trained weights"
             get_logger(__name__).warning(f"{text}; its script ends here")
             raise SystemExit(0)
 
     @override
-    def finish(self, trainer: FitLoop) -> None:
-        self.steps = trainer.step_schedule.updates_after(trainer.batches)
-        validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])
+    def finish(self, worker: FitLoop) -> None:
+        self.steps = worker.step_schedule.updates_after(worker.batches)
+        validations = worker.collectives.from_last_stage(worker.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)
-        if trainer.world.is_last_stage or not self._one_process:  # of threads, only these have the predictions
-            self.evaluated = _evaluated(trainer)
+        if worker.world.is_last_stage or not self._one_process:  # of threads, only these have the predictions
+            self.evaluated = _evaluated(worker)
         if not self._one_process:
-            live = stage_weights(trainer.stage, copy=False)
-            self.all = collect_weights(trainer, live, on_disk=self._on_meta, model=self.module)
+            live = stage_weights(worker.stage, copy=False)
+            self.all = collect_weights(worker, live, on_disk=self._on_meta, model=self.module)
             collected = self.all or {}
             self.own = {name: collected.get(name, tensor) for name, tensor in live.items()}
-        elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
-            self.own.update(stage_weights(trainer.stage))
+        elif worker.world.pipeline == worker.replicas.writer_pipeline:
+            self.own.update(stage_weights(worker.stage))
             self.all = self.own
-        if not self._one_process and max(trainer.world.placement.depths) > 1 and self.module is not None:
+        if not self._one_process and max(worker.world.placement.depths) > 1 and self.module is not None:
             logger.info("each rank keeps only its stage of the model; result.export() writes all weights")

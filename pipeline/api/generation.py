@@ -45,34 +45,34 @@ class CalledAlone(UserError):
 
 
 class Generation:
-    """Generates with a model that `trainer` holds one stage of; all ranks construct it. It outlives the trainer.
+    """Generates with a model that `worker` holds one stage of; all ranks construct it. It outlives the worker.
 
-    Without a trainer, the model is whole, and stays on its device. `for_forward` connects the stages even if the model
+    Without a worker, the model is whole, and stays on its device. `for_forward` connects the stages even if the model
     has no `generate`.
 
     Attributes:
         serve_lone_call: what this rank does when another gets `CalledAlone`.
     """
 
-    def __init__(self, model: object, trainer: Worker | None = None, *, for_forward: bool = False) -> None:
+    def __init__(self, model: object, worker: Worker | None = None, *, for_forward: bool = False) -> None:
         self.serve_lone_call: Callable[[], object] = lambda: None
         self._model = model
         self._link: StageLink | None = None
         self._device: torch.device | None = None
-        if trainer is None:
+        if worker is None:
             return
-        world = trainer.world
+        world = worker.world
         if not world.identity.threads:
             self._device = world.device
-        cut = trainer.task.model
+        cut = worker.task.model
         if isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
             self._plan = cut.recipe.plan
-            self._borrowed = {id(loan.leaf) for loan in trainer.stage.borrowed}
+            self._borrowed = {id(loan.leaf) for loan in worker.stage.borrowed}
             if world.pipeline_group() is not None:
                 self._link = StageLink(world)
             elif not world.placement.is_rectangle:
                 world.barrier(CONNECTING)  # as the deeper pipelines do
-            self._patience_s = patience_s(trainer)
+            self._patience_s = patience_s(worker)
 
     def announce(self, call: Call) -> None:
         """Announce a call other than `generate` to the pipeline's ranks, since one may be waiting in `generate`.
@@ -179,16 +179,16 @@ def main_stage(world: World) -> int:
     return min(stages_on_chief, default=0)
 
 
-def patience_s(trainer: Worker) -> float:
+def patience_s(worker: Worker) -> float:
     """Return how long this rank waits for the others to call `generate`.
 
     The main stage is the one that calls it alone by mistake, so it gives up early. It is also the one that is late for
     a good reason, such as an export, so the others wait for the whole timeout.
     """
-    world = trainer.world
+    world = worker.world
     if world.stage != main_stage(world):
         return world.timeout_s
-    closing_s = CLOSE_S if trainer.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
+    closing_s = CLOSE_S if worker.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
     short_wait_s = max(MIN_PATIENCE_S, world.timeout_s / 10)
     return min(world.timeout_s, short_wait_s + closing_s)
 

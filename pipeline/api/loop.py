@@ -322,9 +322,9 @@ class Pipeline:
                 parts = [(batch, 1)]
             inputs, weights = zip(*data.weigh(parts), strict=True)
             recorder = make_recorder(
-                rank.trainer.task, device=self._job.world.device, ignored=ignore_keys, function=function, keeps=outputs
+                rank.worker.task, device=self._job.world.device, ignored=ignore_keys, function=function, keeps=outputs
             )
-            loss, logits, labels = rank.trainer.forward(inputs, weights, recorder)
+            loss, logits, labels = rank.worker.forward(inputs, weights, recorder)
             return BatchOutput(None if self._inputs.predicts_only else loss, logits, labels)
 
     # --- between two steps under all-reduce, else between two passes
@@ -369,7 +369,7 @@ class Pipeline:
         rank = self._job.started
         self._job.agree(JobCall.PREDICT if action == "predict" else JobCall.EVALUATE)
         check_evaluates(rank.cut, stages=max(self._job.world.placement.depths))
-        return rank.trainer.evaluate(loop_data.split, predicts=action == "predict")
+        return rank.worker.evaluate(loop_data.split, predicts=action == "predict")
 
     def save(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.

@@ -46,18 +46,18 @@ def stored_order(resume: ResumeState | None) -> str | None:
     return dcp.read_values(resume.folder).get("order")
 
 
-def share_run(trainer: FitLoop) -> None:
+def share_run(worker: FitLoop) -> None:
     """Give all ranks of `fit` the leader's order of each epoch that is left."""
-    order = sampler_order(trainer.task.train)
-    collectives = trainer.collectives
-    world = trainer.world
-    if order is None or trainer.settings.evaluate:
+    order = sampler_order(worker.task.train)
+    collectives = worker.collectives
+    world = worker.world
+    if order is None or worker.settings.evaluate:
         return
-    epochs = range(trainer.plan.position.epoch, trainer.step_schedule.epochs)
+    epochs = range(worker.plan.position.epoch, worker.step_schedule.epochs)
     is_alone = world.identity.threads or world.size == 1
     draws = is_alone or (collectives.is_leader and not collectives.joined_late)
     if draws:
-        order.restore(epochs.start, stored_order(trainer.plan.resume))
+        order.restore(epochs.start, stored_order(worker.plan.resume))
     if is_alone:
         with generator_lock():
             order.share(epochs, draws=True, from_drawer=lambda value: value)

@@ -1,4 +1,4 @@
-"""Turn the arguments of `fit` into the `Task` that the trainer takes."""
+"""Turn the arguments of `fit` into the `Task` that the worker takes."""
 
 from __future__ import annotations
 

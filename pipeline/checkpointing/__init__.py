@@ -1,1 +1,1 @@
-"""Checkpoints, initial weights and exports; `train/saving/checkpoint_manager.py` is the trainer's interface to them."""
+"""Checkpoints, initial weights and exports; `train/saving/checkpoint_manager.py` is the worker's interface to them."""

@@ -66,14 +66,14 @@ class LoopCheckpoints:
         self._loaded_batch: _LoadedBatch | None = None  # until the next step
         self._global_batch = 0  # the largest since the start or the last load, since an epoch's last may be short
 
-    def note_step(self, trainer: SteppedWorker, global_batch: int) -> None:
+    def note_step(self, worker: SteppedWorker, global_batch: int) -> None:
         """Record a step's global batch for checkpoints, and warn if one that was just loaded had another."""
         if global_batch > self._global_batch:
             self._global_batch = global_batch
-            trainer.plan = replace(trainer.plan, global_batch=global_batch)
+            worker.plan = replace(worker.plan, global_batch=global_batch)
         loaded = self._loaded_batch
         self._loaded_batch = None
-        follows_options = global_batch == trainer.plan.batch.global_size
+        follows_options = global_batch == worker.plan.batch.global_size
         if loaded is None or not (loaded.is_recorded or follows_options):
             return
         warning = global_batch_warning(loaded.size, global_batch, folder=loaded.folder)
@@ -85,25 +85,25 @@ class LoopCheckpoints:
                     "another number of steps now; to size it anew, load without scheduler= and step it to the position"
                 )
 
-    def note_data(self, trainer: SteppedWorker, train: Split) -> None:
+    def note_data(self, worker: SteppedWorker, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
-        self._data = stored_fingerprint(train) if trainer.world.stage == 0 else None
+        self._data = stored_fingerprint(train) if worker.world.stage == 0 else None
         directory, stored = self._loaded
         self._loaded = "", None
-        if trainer.world.rank == 0:
+        if worker.world.rank == 0:
             check_resumed_data(stored, self._data, directory=directory, run="")
 
-    def save(self, trainer: SteppedWorker, directory: Path, scheduler: LRScheduler | None) -> None:
+    def save(self, worker: SteppedWorker, directory: Path, scheduler: LRScheduler | None) -> None:
         """Write a checkpoint; all ranks call it.
 
         Raises:
             UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
         """
-        trainer.session.raise_on_all(attempt(lambda: self._check_writable(directory)))
+        worker.session.raise_on_all(attempt(lambda: self._check_writable(directory)))
         scheduler_values: dict[str, Any] = {}
         if scheduler is not None:
             scheduler_values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
-        trainer.session.save_to(directory, trainer.steps, scheduler_values, fingerprint=self._data)
+        worker.session.save_to(directory, worker.steps, scheduler_values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
 

@@ -141,7 +141,7 @@ class SteppedJob:
 
     @property
     def worker(self) -> SteppedWorker:
-        return self.started.trainer
+        return self.started.worker
 
     @property
     def stage(self) -> Stage:

@@ -57,7 +57,7 @@ class _ShareWeights(RunHooks):
 
 
 class SteppedRank:
-    """Cuts the model on `data.batches`, connects to the other ranks, and builds this rank's trainer.
+    """Cuts the model on `data.batches`, connects to the other ranks, and builds this rank's worker.
 
     Raises:
         UserError: the model cannot be cut, or does not fit the layout.
@@ -108,9 +108,9 @@ class SteppedRank:
         decisions = decisions.add(snapshot_every=None)  # the caller says when
         decisions, task = prepare_run(decisions, task, world)
         decisions, collectives = join_replicas(decisions, world)
-        self.trainer, machine = open_worker(SteppedWorker, decisions, task, collectives, hooks=_ShareWeights(task))
+        self.worker, machine = open_worker(SteppedWorker, decisions, task, collectives, hooks=_ShareWeights(task))
         self._cleanup.enter_context(machine.until_preempted())
-        self.generation = Generation(model, self.trainer)
+        self.generation = Generation(model, self.worker)
         self._note_parameters()
 
     def _note_parameters(self) -> None:
@@ -148,18 +148,18 @@ class SteppedRank:
             for name, parameter in self._model.named_parameters():
                 if id(parameter) in changed:
                     self._check_may_change(name, is_new=id(parameter) not in known)
-        if self.trainer.collectives.is_elastic:
+        if self.worker.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
         elif self.agree(JobCall.STEP, Vote(rebuild=bool(changed))).rebuild:
-            self.trainer.rebuild(self._new_task)
+            self.worker.rebuild(self._new_task)
             self._note_parameters()
 
     def _check_may_change(self, name: str, is_new: bool) -> None:
         what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first data"
         remedy = "do that before, and give the parameter a group whose learning rate is 0 while it is to stay as it is"
-        ties = self.trainer.plan.all_ties
-        if self.trainer.collectives.is_elastic:
-            raise UserError(f"{what}, which --sync {self.trainer.settings.synchroniser} cannot follow; {remedy}")
+        ties = self.worker.plan.all_ties
+        if self.worker.collectives.is_elastic:
+            raise UserError(f"{what}, which --sync {self.worker.settings.synchroniser} cannot follow; {remedy}")
         if is_new and self.cut.recipe.plan.is_traced:
             raise UserError(f"{what}, when the model was cut into stages; {remedy}")
         if any(self._model.get_parameter(name) is self._model.get_parameter(tie.owner_name) for tie in ties):
@@ -168,17 +168,17 @@ class SteppedRank:
     def _new_task(self) -> Task:
         self._optimizer.find_parameters()
         if self.cut.recipe.plan.is_traced:
-            return self.trainer.task
+            return self.worker.task
         self.cut = self._cut()
         self._cleanup.enter_context(self.cut.recipe.cleanup)
-        share_initial_weights(self.cut, self.trainer.collectives)
-        return replace(self.trainer.task, model=with_all_ties(self.cut))
+        share_initial_weights(self.cut, self.worker.collectives)
+        return replace(self.worker.task, model=with_all_ties(self.cut))
 
     def hide_borrowed_weights(self) -> None:
         """Release the tied weights that another stage trains: their owner sends them again before they are used."""
         if self.keeps_borrowed_weights:
             return
-        stage = self.trainer.stage
+        stage = self.worker.stage
         owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
         for loan in stage.borrowed:
             if loan.owner_name in owners:
@@ -199,11 +199,11 @@ class SteppedRank:
         while True:
             if call is not JobCall.GENERATE:
                 self.generation.announce(Call.EXPORT if call is JobCall.EXPORT else Call.OTHER)
-            vote = self.trainer.session.vote(local_vote)
+            vote = self.worker.session.vote(local_vote)
             if problem := self._wording.mismatch(vote.calls, vote.exports):
                 raise UserError(problem)
             if call is not JobCall.STEP or vote.exports:
-                self.trainer.average_statistics()
+                self.worker.average_statistics()
             if not vote.exports:
                 return vote
             (path,) = vote.exports
@@ -212,28 +212,28 @@ class SteppedRank:
                 return vote
 
     def _export(self, path: Path, *, merge: bool) -> None:
-        trainer = self.trainer
-        weights = stage_weights(trainer.stage, copy=self._world.size == 1)
+        worker = self.worker
+        weights = stage_weights(worker.stage, copy=self._world.size == 1)
         whole: Weights | None = weights
         if self._world.size != 1:
             needs_base = merge or path.suffix == ".safetensors"
             if is_trainer_program() and not self._on_meta and not needs_base:
                 weights = without_base_matrices(self._model, weights)
-            whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
-        result = Result(settings=trainer.plan.decisions.reported, _weights=whole, _model=self._model)
-        trainer.session.raise_on_all(
+            whole = collect_weights(worker, weights, on_disk=self._on_meta, model=self._model)
+        result = Result(settings=worker.plan.decisions.reported, _weights=whole, _model=self._model)
+        worker.session.raise_on_all(
             attempt(lambda: result.export(path, processing_class=self._files.processing_class, merge=merge))
         )
 
     def close(self) -> None:
         """Write the trace, if one was asked for, and leave the job."""
-        trainer = self.trainer
+        worker = self.worker
         self._cleanup.close()
-        trainer.replicas.close()
-        failure = write_trace(trainer)
-        trainer.transport.close()
-        trainer.progress.close()
-        trainer.collectives.close()
+        worker.replicas.close()
+        failure = write_trace(worker)
+        worker.transport.close()
+        worker.progress.close()
+        worker.collectives.close()
         if failure:
             raise UserError(failure)
 

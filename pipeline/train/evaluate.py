@@ -30,17 +30,17 @@ def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks:
     settings = decisions.settings
     decisions = decisions.add(resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)
-    trainer, _ = open_worker(FitLoop, decisions, task, collectives, hooks=hooks, trains=False)
-    trainer.checkpoints.load()
-    hooks.after_load(trainer)
+    worker, _ = open_worker(FitLoop, decisions, task, collectives, hooks=hooks, trains=False)
+    worker.checkpoints.load()
+    hooks.after_load(worker)
     collectives.barrier()
-    has_loaded = trainer.plan.resume is not None or settings.init is not None
+    has_loaded = worker.plan.resume is not None or settings.init is not None
     if not has_loaded and settings.evaluate:  # else the caller has loaded the model
         logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
-    trainer.evaluate()
-    trainer.checkpoints.export(trainer.batches)
-    trainer.transport.close()
-    hooks.finish(trainer)
-    trainer.progress.close()
+    worker.evaluate()
+    worker.checkpoints.export(worker.batches)
+    worker.transport.close()
+    hooks.finish(worker)
+    worker.progress.close()
     collectives.close()
-    trainer.checkpoints.raise_if_failed()
+    worker.checkpoints.raise_if_failed()

@@ -1,4 +1,4 @@
-"""Settings and criteria that release caf1492 accepted, converted to what the trainer expects today."""
+"""Settings and criteria that release caf1492 accepted, converted to what the worker expects today."""
 
 from __future__ import annotations
 

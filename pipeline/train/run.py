@@ -114,19 +114,19 @@ def _catching_signals(settings: Settings, world: World) -> AbstractContextManage
 
 
 @contextmanager
-def _closing_if_preempted(trainer: FitLoop) -> Iterator[None]:
+def _closing_if_preempted(worker: FitLoop) -> Iterator[None]:
     """Close the logs if the body stops on a signal; if the whole job does, no rank exits before all have saved."""
     try:
         yield
     except Preempted as stop:
-        trainer.log.close()
-        trainer.progress.close()
+        worker.log.close()
+        worker.progress.close()
         if stop.whole_job:
             with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
-                trainer.collectives.barrier()
-                trainer.replicas.close()
-                trainer.transport.close()
-                trainer.collectives.close()
+                worker.collectives.barrier()
+                worker.replicas.close()
+                worker.transport.close()
+                worker.collectives.close()
         raise
 
 
@@ -139,44 +139,44 @@ def train_rank(
     hooks: RunHooks = NO_HOOKS,
     snapshots: Snapshots | None = None,
 ) -> None:
-    """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
+    """Plan the run, build the worker, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
-    trainer, machine = open_worker(FitLoop, decisions, task, collectives, transport, hooks=hooks, snapshots=snapshots)
-    checkpoints = trainer.checkpoints
+    worker, machine = open_worker(FitLoop, decisions, task, collectives, transport, hooks=hooks, snapshots=snapshots)
+    checkpoints = worker.checkpoints
     trace_failure = ""
     summary_failure = ""
     finished = False
-    with closing(trainer.monitor), ExitStack() as watched, _closing_if_preempted(trainer), checkpoints.open():
+    with closing(worker.monitor), ExitStack() as watched, _closing_if_preempted(worker), checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
-        hooks.after_load(trainer)
-        position_stream(trainer.plan, trainer.task, collectives)
+        hooks.after_load(worker)
+        position_stream(worker.plan, worker.task, collectives)
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
-        watched.enter_context(ending_if_hung(trainer))  # not before: skipping a stream may take any time
+        watched.enter_context(ending_if_hung(worker))  # not before: skipping a stream may take any time
         started = perf_counter()
-        with machine.until_preempted(), trainer.interruptible():
-            trainer.run()
+        with machine.until_preempted(), worker.interruptible():
+            worker.run()
         warn_if_slowdown_unused(
-            trainer.slowdowns, world.places, perf_counter() - started, f"--hetero {trainer.settings.hetero}"
+            worker.slowdowns, world.places, perf_counter() - started, f"--hetero {worker.settings.hetero}"
         )
-        if not trainer.job_ended:
+        if not worker.job_ended:
             with suppress(Fenced):  # declared lost so late that the job has ended without this pipeline
-                checkpoints.export(trainer.batches)
+                checkpoints.export(worker.batches)
                 checkpoints.rescue()
-                trace_failure = write_trace(trainer)
-                summary_failure = write_summary(trainer)
-                hooks.finish(trainer)
+                trace_failure = write_trace(worker)
+                summary_failure = write_summary(worker)
+                hooks.finish(worker)
                 finished = True
     if finished and collectives.is_elastic and world.control is not None:
         world.control.publish(FINISHED, "")
-    trainer.progress.close()
+    worker.progress.close()
     collectives.close()
     checkpoints.raise_if_failed(trace_failure, summary_failure)
-    if snapshots is not None and finished and world.pipeline == trainer.replicas.writer_pipeline and not world.stage:
+    if snapshots is not None and finished and world.pipeline == worker.replicas.writer_pipeline and not world.stage:
         snapshots.finish()
     if not finished:
-        hooks.left_out(trainer)
+        hooks.left_out(worker)
 
 
 def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], lasted_s: float, name: str) -> None:
@@ -190,46 +190,46 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
         )
 
 
-def write_trace(trainer: Worker) -> str:
+def write_trace(worker: Worker) -> str:
     """Write this rank's recording into the --trace directory, if that is set; return why that failed, or ""."""
-    directory = trainer.settings.trace
-    control = trainer.world.control
-    if directory is None or trainer.was_already_complete:
+    directory = worker.settings.trace
+    control = worker.world.control
+    if directory is None or worker.was_already_complete:
         return ""
     try:
         clock = HostClock() if control is None else control.host_clock()
     except ConnectionError:  # the launcher is gone, so the host's offset is unknown
         clock = HostClock()
-    is_unequal = bool(trainer.plan.unequal) or len(set(trainer.plan.batch.microbatches)) > 1
+    is_unequal = bool(worker.plan.unequal) or len(set(worker.plan.batch.microbatches)) > 1
     try:
-        write_recording(directory, Recording(trainer.report(), clock, trainer.settings.to_values(), is_unequal))
+        write_recording(directory, Recording(worker.report(), clock, worker.settings.to_values(), is_unequal))
     except UserError as error:
         return str(error)
     return ""
 
 
-def write_summary(trainer: FitLoop) -> str:
+def write_summary(worker: FitLoop) -> str:
     """Gather all ranks' reports, print the summary and write it to --out; return why writing failed, or "".
 
     The lowest live rank does this. If it is lost meanwhile, the next one takes over.
     """
-    collectives = trainer.collectives
-    out = trainer.settings.out
-    local_results = {"report": trainer.report(steps=trainer.settings.trace_steps).to_values(), **trainer.log.curves()}
-    trainer.log.close()
-    trainer.transport.close()
+    collectives = worker.collectives
+    out = worker.settings.out
+    local_results = {"report": worker.report(steps=worker.settings.trace_steps).to_values(), **worker.log.curves()}
+    worker.log.close()
+    worker.transport.close()
     written = False
     failure = ""
     while not written:
         gathered = collectives.gather_to_zero(local_results)
-        if gathered is not None and trainer.was_already_complete:
-            updates = trainer.step_schedule.made
+        if gathered is not None and worker.was_already_complete:
+            updates = worker.step_schedule.made
             logger.info(
                 f"the run had already finished, after {updates} updates: nothing was trained, and {out} is unchanged"
             )
         elif gathered is not None:
             try:
-                _write_gathered(gathered, out, plots=trainer.settings.draws_plots)
+                _write_gathered(gathered, out, plots=worker.settings.draws_plots)
             except UserError as error:
                 failure = str(error)
         written = collectives.agree(Done(gathered is not None), patient=True).is_done

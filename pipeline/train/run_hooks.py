@@ -12,7 +12,7 @@ class RunHooks:
     All ranks make the same calls, so they may use collectives.
 
     Attributes:
-        writes_export: whether the caller writes --export, in place of the trainer.
+        writes_export: whether the caller writes --export, in place of the worker.
     """
 
     writes_export = False
@@ -20,13 +20,13 @@ class RunHooks:
     def before_build(self, collectives: Collectives) -> None:
         """Called when the ranks are connected, before the stage is built."""
 
-    def after_load(self, trainer: FitLoop) -> None:
+    def after_load(self, worker: FitLoop) -> None:
         """Called when the stage has its weights, those of --init or --resume included."""
 
-    def finish(self, trainer: FitLoop) -> None:
+    def finish(self, worker: FitLoop) -> None:
         """Called at the end on the ranks that are still in the job; all replicas have the same weights."""
 
-    def left_out(self, trainer: FitLoop) -> None:
+    def left_out(self, worker: FitLoop) -> None:
         """Called last on a rank that has not completed `finish`, because the job has ended without its pipeline."""
 
 

@@ -31,30 +31,30 @@ def die() -> None:
 
 
 class FaultInjector:
-    """Patches the trainer's methods so that a worker fails at its pipeline's fault point."""
+    """Patches the worker's methods so that a worker fails at its pipeline's fault point."""
 
     def __init__(self, faults: dict[str, str]) -> None:
         self._faults = faults
-        self._trainer: Any = None
+        self._worker: Any = None
 
     def hits(self, world: Any, where: str) -> bool:
         return world.is_last_stage and not world.incarnation and self._faults.get(str(world.pipeline)) == where
 
     def install(self) -> None:
-        trainer: Any = FitLoop
+        loop_class: Any = FitLoop
         manager: Any = CheckpointManager
         collectives: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
         connect = collectives.connect
-        begin = trainer.__init__
+        begin = loop_class.__init__
         average = replicas._average
-        validate = trainer._validate
+        validate = loop_class._validate
         give = replicas._serve_state
         may_write = replicas.check_may_write
         export = manager._export
 
         def beginning(self_: FitLoop, *arguments: Any, **more: Any) -> None:
-            self._trainer = self_
+            self._worker = self_
             begin(self_, *arguments, **more)
 
         def connecting(self_: ElasticCollectives) -> None:
@@ -63,7 +63,7 @@ class FaultInjector:
             connect(self_)
 
         def averaging(self_: Any, mine: Any) -> Any:
-            if self.hits(self._trainer.world, "final"):
+            if self.hits(self._worker.world, "final"):
                 self_._group.client.final(self_.segment).result()
                 die()
             return average(self_, mine)
@@ -74,28 +74,28 @@ class FaultInjector:
             return validate(self_, **more)
 
         def giving(self_: Any, position: int) -> Any:
-            if self.hits(self._trainer.world, "giving") and self._trainer.samples:
+            if self.hits(self._worker.world, "giving") and self._worker.samples:
                 die()
             return give(self_, position)
 
         def writing(self_: Any) -> None:
-            trainer = self._trainer
-            if self.hits(trainer.world, "saving") and trainer.batches == trainer.step_schedule.total_batches:
+            worker = self._worker
+            if self.hits(worker.world, "saving") and worker.batches == worker.step_schedule.total_batches:
                 die()
-            if self.hits(trainer.world, "standing"):
+            if self.hits(worker.world, "standing"):
                 self._faults.clear()
                 self_._group.event_log.note("stands", pid=os.getpid())
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 
         def exporting(self_: Any, receiver: int) -> None:
-            if self.hits(self._trainer.world, "exporting"):
+            if self.hits(self._worker.world, "exporting"):
                 die()
             export(self_, receiver)
 
         collectives.connect = connecting
-        trainer.__init__ = beginning
-        trainer._validate = validating
+        loop_class.__init__ = beginning
+        loop_class._validate = validating
         replicas._average = averaging
         replicas._serve_state = giving
         replicas.check_may_write = writing

@@ -20,12 +20,12 @@ from tests.helpers.tiny_task import ROOT, count_gloo_groups, tiny_settings
 
 
 class Record(RunHooks):
-    def after_load(self, trainer):
-        self.shared = trainer.replicas.reducer.uses_shared_memory
+    def after_load(self, worker):
+        self.shared = worker.replicas.reducer.uses_shared_memory
 
-    def finish(self, trainer):
-        weights = {name.removeprefix("model."): value.clone() for name, value in trainer.stage.model_state().items()}
-        torch.save({"weights": weights, "shared": self.shared}, Path(sys.argv[1]) / f"rank{trainer.world.rank}.pt")
+    def finish(self, worker):
+        weights = {name.removeprefix("model."): value.clone() for name, value in worker.stage.model_state().items()}
+        torch.save({"weights": weights, "shared": self.shared}, Path(sys.argv[1]) / f"rank{worker.world.rank}.pt")
 
 
 def main():

@@ -35,9 +35,9 @@ def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, pr
     settings = resolve_options(options).settings
     weights = [{} for _ in range(pipelines)]
 
-    def collect(trainer):
-        state = trainer.stage.model_state().items()
-        weights[trainer.world.pipeline].update({name.removeprefix("model."): each.clone() for name, each in state})
+    def collect(worker):
+        state = worker.stage.model_state().items()
+        weights[worker.world.pipeline].update({name.removeprefix("model."): each.clone() for name, each in state})
 
     with mock.patch("pipeline.train.run.write_trace", collect):
         task = task_for_threads(model, data, settings, val=val, loss=loss, processing_class=processing_class)

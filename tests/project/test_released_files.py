@@ -68,9 +68,9 @@ def run_again(run, folder, monkeypatch, *options):
     settings, task, _ = seen["train"].call_args.args
     weights = {}
 
-    def collect(trainer):
-        if trainer.world.pipeline == 0:
-            state = trainer.stage.model_state()
+    def collect(worker):
+        if worker.world.pipeline == 0:
+            state = worker.stage.model_state()
             weights.update({name.removeprefix("model."): tensor.detach().clone() for name, tensor in state.items()})
 
     with mock.patch("pipeline.train.run.write_trace", collect):

@@ -7,7 +7,7 @@ from typing import Any
 
 from pipeline.errors import UserError
 
-# Of summary.json, which the trainer writes and the launcher reads. In format 1, "mixing" may lack "replicas_s".
+# Of summary.json, which the worker writes and the launcher reads. In format 1, "mixing" may lack "replicas_s".
 SUMMARY_FORMAT = 2
 
 

@@ -32,7 +32,7 @@ class BoundOptimizer:
 
     Args:
         parameters: per slot of `weights`, the object by which the optimiser knows the parameter.
-        scheduler: the optimiser's; the trainer steps it.
+        scheduler: the optimiser's; the worker steps it.
         lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
 
     Attributes:

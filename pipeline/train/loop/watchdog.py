@@ -48,17 +48,17 @@ def wait_for_hang(newest: Callable[[], Started], warm: Callable[[], bool], ended
 
 
 @contextmanager
-def ending_if_hung(trainer: FitLoop) -> Iterator[None]:
+def ending_if_hung(worker: FitLoop) -> Iterator[None]:
     """Under a launcher, end this process with the stack of the calling thread if the body hangs."""
-    world = trainer.world
-    started = trainer.executor.flight_recorder.started
+    world = worker.world
+    started = worker.executor.flight_recorder.started
     ended = threading.Event()
     training_thread = threading.get_ident()
 
     def watch() -> None:
         timeouts = wait_for_hang(
             lambda: started[-1] if started else (None, 0.0),
-            lambda: trainer.samples > 0,
+            lambda: worker.samples > 0,
             lambda: ended.wait(min(world.timeout_s / CHECKS, threading.TIMEOUT_MAX)),
         )
         if timeouts is None:
