@@ -1,7 +1,7 @@
 """Recovery from killed and frozen processes: the survivors' stall, the time to rejoin, and throughput under faults.
 
-    python bench/recovery_time.py                          all, 20 rounds each and 5 minutes of faults: about 15 minutes
-    python bench/recovery_time.py --only kill --rounds 5   only one of kill, freeze, coordinator, throughput
+    python bench/recovery_time.py                          all, 20 rounds each and 5 minutes of faults: about 30 minutes
+    python bench/recovery_time.py --only kill --rounds 5   only one of kill, freeze, coordinator, server, throughput
     python bench/recovery_time.py --minutes 1              a shorter throughput run
 
 Jobs run under heturun with emulated stages and the real schedule, transport, coordinator and synchroniser. Faults are
@@ -11,6 +11,7 @@ stall         the longest interval between two updates of any worker of the othe
               (freeze: heartbeat timeout + 3 s) after the fault; it includes one normal step
 coordinator   the longest interval between two updates of any worker, from the fault until all update again; for a
               frozen coordinator it includes the time to notice the silence
+server        the same, when one of two parameter servers with copies of each shard is lost under HetPipe
 restart       from the start of the restarted pipeline's last process to its first update on all stages
 state source  the replica that sends its state: how long it pauses for the copy, and its longest step in the half
               second around it
@@ -38,7 +39,8 @@ from bench.fault_injection import FaultyJob, longest_pause, process_start
 
 ENDLESS = 1_000_000  # more updates than any run reaches
 COORDINATOR = "pipeline.coordination.server"
-PARTS = ("kill", "freeze", "coordinator", "throughput")
+SERVER = "pipeline.replicas.parameter_server.main"
+PARTS = ("kill", "freeze", "coordinator", "server", "throughput")
 WATCH_S = 3.0
 CALM_S = 1.0
 TIMEOUT_S = 180.0
@@ -47,16 +49,19 @@ ALIVE_S = 3.0  # a pipeline that has updated within this time may be the next vi
 
 @contextmanager
 def job(
-    *, stages: int, pipelines: int, step_ms: float, heartbeat_s: float, sync: Sequence[str], steps: int = ENDLESS
+    *, stages: int, pipelines: int, step_ms: float, heartbeat_s: float, sync: Sequence[str], servers: int = 0
 ) -> Iterator[FaultyJob]:
     """A running job of emulated replicas whose batches take `step_ms`."""
     with tempfile.TemporaryDirectory(prefix="chaos-") as folder:
         options = [
             "--emulate", f"{step_ms / 2:g},{step_ms / 2:g},1", "--batch-size", "1", "--epochs", "1", "--max-steps",
-            str(steps), "--pipeline", "pipedream" if stages > 1 else "dp", "--disp-batches", "1000",
+            str(ENDLESS), "--pipeline", "pipedream" if stages > 1 else "dp", "--disp-batches", "1000",
             "--heartbeat-timeout", f"{heartbeat_s:g}", *sync,
         ]  # fmt: skip
-        with FaultyJob(Path(folder), stages=stages, pipelines=pipelines, options=options, restarts=99) as running:
+        launcher_options = ["-s", str(servers)] if servers else []
+        with FaultyJob(
+            Path(folder), stages=stages, pipelines=pipelines, options=options, restarts=99, more=launcher_options
+        ) as running:
             running.wait_for_updates(20, within_s=TIMEOUT_S)
             yield running
 
@@ -160,6 +165,22 @@ def measure_coordinator(rounds: int, seed: int, *, heartbeat_s: float, **shape: 
     yield row(f"stall after SIGSTOP of the coordinator, heartbeat {heartbeat_s:g} s", stalls[signal.SIGSTOP], "s")
 
 
+def measure_servers(rounds: int, *, heartbeat_s: float, **shape: object) -> Iterator[str]:
+    """One of two servers is killed or frozen, each time in a new job."""
+    shape["sync"] = ["--pipeline", "hetpipe", "--server-replicas", "2"]
+    for fault in (signal.SIGKILL, signal.SIGSTOP):
+        stalls = []
+        for _ in range(rounds):
+            with job(heartbeat_s=heartbeat_s, servers=2, **shape) as running:  # type: ignore[arg-type]
+                victim, _ = running.running(SERVER)
+                began = time.time()
+                os.kill(victim, fault)
+                running.wait_for_updates(20, after=began + heartbeat_s)
+                stalls.append(survivors_stall(running, None, began, time.time() - began))
+            print(f"server, {fault.name}: {stalls[-1]:.2f} s", file=sys.stderr, flush=True)
+        yield row(f"stall after {fault.name} of a server, heartbeat {heartbeat_s:g} s", stalls, "s")
+
+
 def active_pipelines(running: FaultyJob, now: float) -> set[int]:
     """The pipelines that have made an update lately."""
     return {p for p in range(running.pipelines) if running.entries("update", pipeline=p, after=now - ALIVE_S)}
@@ -255,6 +276,8 @@ def main() -> None:
         lines += measure_freezes(options.rounds, options.seed, **shape)
     if "coordinator" in wanted:
         lines += measure_coordinator(options.rounds, options.seed, **shape)
+    if "server" in wanted:
+        lines += measure_servers(options.rounds, **shape)
     if "throughput" in wanted:
         row_shape = {"stages": 1, "pipelines": options.replicas, **common}
         lines += measure_throughput(options.minutes, options.faults, options.seed, **row_shape)
