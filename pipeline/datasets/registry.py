@@ -6,10 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
-from pipeline.legacy.renamed import renamed_fields
 
 
-@renamed_fields(home="entry_point", photos="imagenet_style")
 @dataclass(frozen=True, kw_only=True)
 class DatasetEntry(RegistryEntry):
     """A registered data set. `imagenet_style` files get loader processes and ImageNet's LR schedule."""

@@ -1,4 +1,4 @@
-"""The import hook that serves the old module paths of `modules.py` and the old names of `names.py`.
+"""The import hook that serves the old module paths of `modules.py`, and the old names of `names.py` and `arguments.py`.
 
 Old names are looked up when they are asked for, so the hook imports nothing that a program does not use.
 """
@@ -15,6 +15,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from pipeline.legacy.arguments import OLD_FIELDS, OLD_KEYWORDS, add_old_arguments
 from pipeline.legacy.modules import MOVED_MODULES
 from pipeline.legacy.names import OLD_NAMES
 
@@ -27,7 +28,9 @@ class LegacyFinder:
     ) -> ModuleSpec | None:
         if fullname in MOVED_MODULES and not _belongs_to_other_datasets(fullname):
             return ModuleSpec(fullname, _MovedModuleLoader(MOVED_MODULES[fullname].split()))  # type: ignore[arg-type]
-        spec = PathFinder.find_spec(fullname, path) if fullname in OLD_NAMES else None
+        if not any(fullname in table for table in (OLD_NAMES, OLD_FIELDS, OLD_KEYWORDS)):
+            return None
+        spec = PathFinder.find_spec(fullname, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _OldNamesLoader(spec.loader.name, spec.loader.path)
         return spec
@@ -83,7 +86,9 @@ class _OldNamesLoader(SourceFileLoader):
     @override
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _add_old_names(module, OLD_NAMES[self.name])
+        add_old_arguments(module)
+        if self.name in OLD_NAMES:
+            _add_old_names(module, OLD_NAMES[self.name])
 
 
 def _add_old_names(module: ModuleType, names: Mapping[str, str]) -> None:

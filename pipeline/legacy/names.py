@@ -194,7 +194,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "own_shares": "partitioned_order",
         "samples_at_once": "microbatch_size",
     },
-    "pipeline.train.run": {"say_on_rank_zero": "log_on_rank_zero"},
+    "pipeline.train.run": {"say_on_rank_zero": "log_on_rank_zero", "print_line": "pipeline.core.io.stdout:print_line"},
     "pipeline.training": {
         "Trainer": "FitLoop",
         "EVEN": "NO_SLOWDOWNS",

@@ -33,7 +33,6 @@ from typing_extensions import override
 from pipeline.core.shares import proportional_shares
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.legacy.renamed import renamed_fields
 from pipeline.loading.epochs import START_OF_DATA, DataPosition
 from pipeline.loading.shard_shuffle import ShardShuffle
 
@@ -113,7 +112,6 @@ class Tail(NamedTuple):
     multiple: int
 
 
-@renamed_fields(least="min_samples", begun="start_position")
 @dataclass(frozen=True, kw_only=True)
 class TrainSampler:
     """The training samples of one pipeline, by a batch number that runs on across epochs.

@@ -17,7 +17,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from pipeline.legacy.renamed import renamed_fields
 from pipeline.models.labels import IGNORE_INDEX, as_targets, first_positions
 from pipeline.models.layered import Tensors
 
@@ -78,7 +77,6 @@ class Criterion(Protocol):
         """Compute "loss" and the other logged metrics from accumulated sums; they are NaN without samples."""
 
 
-@renamed_fields(wording="log_format")
 class Classification:
     """Softmax cross entropy, averaged as `F.cross_entropy` does over the labels that are not ignored.
 
@@ -151,7 +149,6 @@ class Classification:
         return result | {f"acc{k}": mean_of(sums, f"correct{k}", samples) for k in self.top_k}
 
 
-@renamed_fields(wording="log_format")
 class BertPretraining:
     """Masked language model plus next sentence (Devlin et al. 2018, arXiv:1810.04805).
 
@@ -213,7 +210,6 @@ class BertPretraining:
         return {"loss": lm + ns, "lm": lm, "ns": ns, **hits}
 
 
-@renamed_fields(wording="log_format")
 class NextWord:
     """Softmax cross entropy of the next word, averaged over the words of the batch.
 

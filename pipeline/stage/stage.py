@@ -24,7 +24,6 @@ from torch import Tensor, nn
 from pipeline.core.host_data import is_host_data
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.legacy.renamed import renamed_fields
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.models.origins import Origins
@@ -72,7 +71,6 @@ class _RunningSums:
         return result
 
 
-@renamed_fields(snapshot="copy_state")
 class Stage:
     """One worker's part of a model, with its weights and optimiser: one or more runs of consecutive blocks.
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry
-from pipeline.legacy.renamed import renamed_fields
 
 ALLREDUCE = "allreduce"
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
@@ -22,7 +21,6 @@ ONE_VECTOR = Footprint(1, 1, 1)
 Given = Callable[[str], "str | bool | None"]  # settings field -> its value, if one was given
 
 
-@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class SynchroniserEntry(RegistryEntry):
     """What is known of a synchroniser without importing it; `entry_point` names its factory function.

@@ -24,7 +24,6 @@ from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.legacy.renamed import renamed_fields, renamed_keywords, wrapped_field
 from pipeline.loading.augmented import MicrobatchAugmentation
 from pipeline.loading.damaged import readable_samples
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
@@ -126,7 +125,6 @@ class Evaluation:
         return handles(self.callbacks, "on_log")
 
 
-@renamed_fields(photos="imagenet_style", pace="emulated_timing", listen="make_writer", keep="on_epoch_end")
 @dataclass(frozen=True, kw_only=True)
 class Task:
     """What to train: a model as blocks, its criterion and its data.
@@ -243,8 +241,6 @@ class BatchPlan:
         return max(self.microbatches)
 
 
-@wrapped_field("settings", "decisions", Decisions)
-@renamed_fields(shape="spec", least="min_samples")
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
     """All that start-up has decided: the `batch`, the layout (`schedule`, `partitions`), and what to `resume`.
@@ -748,7 +744,6 @@ def partitioned_order(
     return InterleavedOrder(partitions, batch_size=settings.batch_size * team)
 
 
-@renamed_keywords(least="min_samples", begun="start_position")
 def make_sampler(
     settings: ScheduleConfig,
     size: int,

@@ -20,7 +20,6 @@ from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
-from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
 from pipeline.core.log import STDOUT, get_logger, logging_rank
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.hetero.slowdowns import Slowdowns

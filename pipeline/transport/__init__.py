@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.errors import UserError
-from pipeline.legacy.renamed import renamed_keywords
 from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import Transport, WorkerId
 
@@ -27,7 +26,6 @@ __all__ = ["Edge", "Transport", "WorkerId", "choose_transport", "device_waiter",
 Edge = tuple[int, int, str]  # source, destination, channel
 
 
-@renamed_keywords(laps="stages_per_worker")
 def choose_transport(
     backend: str,
     world: World,

@@ -13,10 +13,8 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from pipeline.core.registry import FilteredNames, RegistryEntry
-from pipeline.legacy.renamed import renamed_fields
 
 
-@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class Model(RegistryEntry):
     """A model; `entry_point` is called with the name, the properties of the data, and the model's `options`.

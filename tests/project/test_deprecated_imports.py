@@ -1,7 +1,7 @@
 """Module paths, public names and `python -m` entry points of earlier releases keep working.
 
-tests/releases/public_names.json lists every module of the releases, with the names that their docs, `__all__`, scripts,
-data sets and examples show.
+tests/releases/public_names.json lists the names that the releases' docs, `__all__`, scripts, data sets and examples show,
+by module. It also has internal modules of the early releases, without names. Those stay, and no more are added.
 """
 
 from __future__ import annotations
@@ -11,9 +11,12 @@ import subprocess
 import sys
 from dataclasses import dataclass, replace
 from importlib import import_module
+from inspect import signature
+from operator import attrgetter
 
 import pytest
 
+from pipeline.legacy.arguments import OLD_KEYWORDS
 from pipeline.legacy.modules import MOVED_MODULES
 from pipeline.legacy.names import OLD_NAMES
 from tests.conftest import ROOT, thorough
@@ -99,3 +102,11 @@ def test_renamed_fields_and_keywords_keep_their_old_names():
     assert (entry.entry_point, entry.home, entry.imagenet_style) == ("a:b", "a:b", True)
     assert TrainSampler(size=8, batch_size=4, least=2).min_samples == 2
     assert Classification(wording=LogFormat("a", "b", "c")).log_format == LogFormat("a", "b", "c")
+
+
+def test_every_old_keyword_stands_for_one_that_exists():
+    for path, functions in OLD_KEYWORDS.items():
+        for name, new_names in functions.items():
+            function = attrgetter(name)(import_module(path))
+            assert hasattr(function, "__wrapped__"), name
+            assert set(new_names.values()) <= signature(function).parameters.keys(), name

@@ -61,7 +61,7 @@ LAYERS: dict[str, str] = {
 }
 # The adapter reaches the other ranks and the worker only through `stepped`.
 NOT_FOR_THE_ADAPTER = ("pipeline.replicas", "pipeline.train.loop", "pipeline.stepped.rank", "torch.distributed")
-# Every package may import these, so they import no other module of `pipeline`.
+# `sync` imports these for the old names of its members, so they import no other module of `pipeline`.
 RENAMING = names("legacy.members legacy.renamed")
 # Modules that do no I/O and read no clock, environment or global random state. A package stands for all its modules.
 PURE = names(
@@ -173,10 +173,10 @@ def violation(module: str, name: str) -> str | None:
     target = package_of(name)
     if is_in(name, "heturun"):
         return "pipeline does not know heturun"
-    if listed(name, RENAMING):
+    if listed(name, RENAMING) and package in ("sync", "legacy"):
         return None
     if listed(module, RENAMING) and target:
-        return f"{module} is imported by every layer, and imports {target}"
+        return f"{module} is imported by a low layer, and imports {target}"
     if target and target not in LAYERS:
         return f"{target} is not a known package; add it to LAYERS"
     if (
@@ -276,7 +276,7 @@ def test_the_lists_name_only_existing_modules() -> None:
         ("hf_trainer/job", "import torch.distributed", "must go through the stepped job"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),
         ("core/units", "from pipeline.legacy.removed import mix", "core may import no other package"),
-        ("legacy/renamed", "from pipeline.sync import protocol", "is imported by every layer, and imports sync"),
+        ("legacy/renamed", "from pipeline.sync import protocol", "is imported by a low layer, and imports sync"),
         ("attic", "", "pipeline/attic.py: attic is not a known package; add it to LAYERS"),
     ],
 )

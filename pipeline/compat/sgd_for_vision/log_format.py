@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from pipeline.legacy.renamed import renamed_keywords
 from pipeline.report.writers import ScalarWriter
 
 COLUMNS: Mapping[str, tuple[str, str]] = {  # metric -> (label, format)
@@ -80,7 +79,6 @@ class VisionLogger:
         beside: another writer that receives the same events.
     """
 
-    @renamed_keywords(wording="line_format")
     def __init__(
         self,
         rank: int,

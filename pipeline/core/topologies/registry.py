@@ -8,10 +8,8 @@ from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.registry import RegistryEntry, did_you_mean
 from pipeline.errors import UserError
-from pipeline.legacy.renamed import renamed_fields
 
 
-@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class TopologyEntry(RegistryEntry):
     """A topology; `entry_point` maps the number of replicas to its mixing matrices, or to None if it has no such size.

@@ -9,10 +9,8 @@ from dataclasses import dataclass
 
 from pipeline.core.registry import RegistryEntry, did_you_mean
 from pipeline.errors import UserError
-from pipeline.legacy.renamed import renamed_fields
 
 
-@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class CompressorEntry(RegistryEntry):
     """What is known of a compressor without importing it; `entry_point` names its class or factory function.
