@@ -11,10 +11,11 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from pipeline.datasets.base import Split
-from pipeline.datasets.user_batches import EXAMPLE_SAMPLES, BatchSource, UserData
 from pipeline.errors import UserError
+from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.columns import text_labels_remedy
+from pipeline.loading.split import Split
+from pipeline.loading.user_batches import EXAMPLE_SAMPLES, UserData
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.outputs import Labels, stand_in_loss
 from pipeline.models.replay.run import run_trial

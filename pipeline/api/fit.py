@@ -32,7 +32,7 @@ from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
-from pipeline.loading.user_sampler import Loaded, unwrap_loader
+from pipeline.loading.user_data import Loaded, unwrap_loader
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.batch import Loss

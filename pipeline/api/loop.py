@@ -34,7 +34,7 @@ from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
-from pipeline.loading.user_sampler import Loaded, unwrap_loader
+from pipeline.loading.user_data import Loaded, unwrap_loader
 from pipeline.models.replay.batch import Loss
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options

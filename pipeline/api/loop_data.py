@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import torch
 
 from pipeline.cluster.world import World
-from pipeline.datasets.base import Split
-from pipeline.datasets.user_batches import BatchSource, Keys
 from pipeline.errors import UserError
 from pipeline.loading.batch_assignment import SegmentBatches
+from pipeline.loading.batch_source import BatchSource, Keys
 from pipeline.loading.loader import Batch, Key, MicrobatchFeed
+from pipeline.loading.split import Split
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.rows import Rows, Samples
 from pipeline.train.loop.stepped import WholeBatches

@@ -18,12 +18,13 @@ from pipeline.api.generation import labelled_prompt
 from pipeline.api.loop_data import LoopData, split_batch
 from pipeline.api.loop_passes import Passes
 from pipeline.core.log import get_logger
-from pipeline.datasets.base import Split
-from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
 from pipeline.errors import UserError
+from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.counting import Count
 from pipeline.loading.seeding import TRAIN, VALIDATION
+from pipeline.loading.split import Split
+from pipeline.loading.user_batches import UserData, prepare_data, prepare_own_batches
 from pipeline.models.replay.batch import Loss
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob

@@ -11,7 +11,7 @@ from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
-from pipeline.loading.user_sampler import Loaded
+from pipeline.loading.user_data import Loaded
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob

@@ -10,7 +10,8 @@ from typing import Any
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.loading.seeding import generator_lock
-from pipeline.loading.user_sampler import Loaded, SamplerOrder
+from pipeline.loading.user_data import Loaded
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.replicas.collectives import Collectives, text_of_one_rank
 from pipeline.settings import Settings
 from pipeline.train.loop.fit_loop import FitLoop

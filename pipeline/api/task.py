@@ -13,14 +13,13 @@ from torch import nn
 from pipeline.api.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
-from pipeline.datasets.base import Split
-from pipeline.datasets.user_batches import UserData, prepare_data
-from pipeline.datasets.user_dataset import PairComponent, PairReader
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
+from pipeline.loading.pairs import open_pairs
 from pipeline.loading.seeding import TRAIN, VALIDATION
-from pipeline.loading.user_sampler import held_out_samples, unwrap_loader
+from pipeline.loading.split import Split
+from pipeline.loading.user_batches import UserData, prepare_data
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.layered import LayeredModel
@@ -140,22 +139,8 @@ def _task_of_blocks(
             "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; for a function "
             "(model, batch) -> loss, give an nn.Module"
         )
-    train = _pairs(data, seed, TRAIN)
+    train = open_pairs(data, seed=seed, split=TRAIN)
     task = Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=None)
-    val_splits = {name: _pairs(dataset, seed, VALIDATION) for name, dataset in sets.items()}
-    test_split = None if test is None else _pairs(test, seed, VALIDATION)
+    val_splits = {name: open_pairs(dataset, seed=seed, split=VALIDATION) for name, dataset in sets.items()}
+    test_split = None if test is None else open_pairs(test, seed=seed, split=VALIDATION)
     return _with_evaluation(task, given, val_splits, test_split)
-
-
-def _pairs(data: Any, seed: int, split: int) -> Split:
-    if isinstance(data, Split):
-        return data
-    data = held_out_samples(unwrap_loader(data, name="val"), seed)
-    is_indexed = hasattr(data, "__len__") and hasattr(data, "__getitem__") and len(data) > 0
-    first_sample = data[0] if is_indexed else None
-    if not isinstance(first_sample, tuple | list) or len(first_sample) != 2:
-        raise UserError(
-            "hand-written blocks need a map-style data set of (input, label) samples; for other data, give an nn.Module"
-        )
-    reader = PairReader(data, seed, split)
-    return Split(inputs=PairComponent(reader, 0), targets=PairComponent(reader, 1), size=len(data))

@@ -20,39 +20,11 @@ from torch import Tensor
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.loading.loader import Batch, Key, Samples
-from pipeline.loading.shard_shuffle import ShardShuffle
-from pipeline.loading.streams import StreamReader
-from pipeline.loading.user_sampler import SamplerOrder
+from pipeline.loading.loader import Batch, Key
+from pipeline.loading.split import Split as Split
+from pipeline.loading.split import epoch_and_index as epoch_and_index
 
 logger = get_logger(__name__)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Split:
-    """`size` samples. Image sets give `num_classes`; token sets give `vocab_size` and `sequence_length`.
-
-    Attributes:
-        places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
-        stream: whether the samples come from an iterable data set, and so are read in order by the training process.
-        reader: the reader of that iterable data set.
-        order: the user's sampler, which draws `size` samples in an epoch.
-        max_predictions: the most masked tokens of a sample of BERT's, if that is known.
-        shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
-    """
-
-    inputs: Samples
-    targets: Samples
-    size: int
-    num_classes: int | None = None
-    vocab_size: int | None = None
-    sequence_length: int | None = None
-    max_predictions: int | None = None
-    places: int = 0
-    stream: bool = False
-    reader: StreamReader | None = None
-    order: SamplerOrder | None = None
-    shard_shuffle: ShardShuffle | None = None
 
 
 @dataclass(frozen=True)
@@ -101,10 +73,6 @@ class Options:
             value = getattr(self, name)
             if value is not None and value < 1:
                 raise UserError(f"{name.replace('_', ' ')} is {value}; give 1 or more")
-
-
-def epoch_and_index(key: Key) -> tuple[int, int]:
-    return (0, key) if isinstance(key, int) else key
 
 
 def generator_for(*numbers: int) -> torch.Generator:

@@ -20,7 +20,6 @@ from pipeline.api.options import resolve_options
 from pipeline.cluster.script_barriers import ending_with_the_group
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, UserError
 from pipeline.hf_trainer.batches import GlobalBatch, Step, microbatch
 from pipeline.hf_trainer.checks import options_of
@@ -35,6 +34,7 @@ from pipeline.hf_trainer.updates import Updates
 from pipeline.hf_trainer.whole.saving import Saving
 from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
+from pipeline.loading.user_batches import UserData, prepare_own_batches
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.released import Released
 from pipeline.replan.snapshots import Snapshots

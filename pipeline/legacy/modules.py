@@ -527,4 +527,5 @@ MOVED_MODULES = {
     "pipeline.api.hf_trainer.trainer": "pipeline.hf_trainer.trainer",
     "pipeline.api.loop_checkpoints": "pipeline.stepped.checkpoints",
     "pipeline.api.loop_rank": "pipeline.stepped.rank",
+    "pipeline.datasets.user_batches": "pipeline.loading.user_batches pipeline.loading.batch_source",
 }

@@ -1,4 +1,9 @@
 """How any data set is read: samplers, the step schedule, streams, collation and the loader.
 
-The data sets themselves are in `pipeline.datasets`.
+A user's data become a `Split` (split.py) here:
+
+    any form ──► user_data.py ──► samples by index ─┬─► batch_source.py ──► user_batches.py    for a cut model
+                                                    └─► pairs.py                               for hand-written blocks
+
+The built-in data sets, and the loading of `--dataset FILE.py:NAME`, are in `pipeline.datasets`.
 """

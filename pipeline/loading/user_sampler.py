@@ -1,4 +1,4 @@
-"""A user's sampler or DataLoader as the order of each epoch, the same on all ranks.
+"""A user's sampler as the order of each epoch, the same on all ranks.
 
 One rank draws the orders and sends them to the others, and a checkpoint keeps that of the epoch in progress. Beyond
 `SHARED_INDICES`, every rank draws for itself under the same seeds, so the sampler must then be repeatable.
@@ -9,123 +9,22 @@ from __future__ import annotations
 import base64
 import math
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from itertools import chain
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, Subset, default_collate
 
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.loading.collate import Collate
 from pipeline.loading.seeding import generator_lock, seeded_for_loading
-from pipeline.loading.streams import is_stream
 
 SHARED_INDICES = 1 << 21  # of all epochs together; the coordinator keeps them for pipelines that join later
 _MESSAGE_CHARACTERS = 1 << 19  # half of what the coordinator accepts
 _CHANCE = 0.01  # below which two ranks' disjoint draws are taken for shards
 _SEED_STREAM = 2  # beside those of the two splits
-_UNSHARDED = "the pipelines divide the samples among themselves, so give a sampler over the whole data set"
-
-
-@dataclass(frozen=True)
-class Loaded:
-    """A data set, and what its DataLoader says about reading it.
-
-    Attributes:
-        sampler: None for a random order.
-        options: the loader's `batch_size` and `workers`, under the names of our options.
-    """
-
-    data: Any
-    collate: Collate | None = None
-    sampler: Any = None
-    drop_last: bool = False
-    options: Mapping[str, int] = field(default_factory=dict)
-
-
-def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
-    """Take a DataLoader apart; any other data set is returned with `sampler`.
-
-    Raises:
-        UserError: the sampler is none, shards by rank, or conflicts with the data.
-    """
-    if not isinstance(data, DataLoader):
-        if sampler is not None:
-            _check_sampler(sampler)
-            if is_stream(data):
-                raise UserError("sampler= needs a map-style data set, and this one is iterable; shuffle it itself")
-        return Loaded(data, sampler=sampler)
-    if sampler is not None:
-        raise UserError(f"sampler= was given, but {name} is a DataLoader, which has its own; give it to the DataLoader")
-    batches = data.batch_sampler
-    if batches is None:
-        raise UserError(f"{name} is a DataLoader with batch_size=None; give one that collates single samples")
-    _check_sampler(batches)
-    if type(batches) is BatchSampler:
-        sampler = batches.sampler
-        size = batches.batch_size
-        drop_last = batches.drop_last
-    else:
-        sampler = _FlatBatches(batches)
-        size = sampler.batch_size
-        drop_last = False
-    is_shuffled = type(sampler) is RandomSampler and not sampler.replacement and sampler.generator is None
-    if is_stream(data.dataset) or (is_shuffled and not drop_last and len(sampler) == len(data.dataset)):  # type: ignore[arg-type]
-        sampler = None
-    options = {"batch_size": size} | ({"workers": data.num_workers} if data.num_workers else {})
-    return Loaded(
-        data.dataset, None if data.collate_fn is default_collate else data.collate_fn, sampler, drop_last, options
-    )
-
-
-def held_out_samples(loaded: Loaded, seed: int) -> Any:
-    """Return the samples that a validation's DataLoader reads; a random subset of them comes in a fixed order."""
-    sampler = loaded.sampler
-    if sampler is None or (type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(loaded.data)):
-        return loaded.data
-    with seeded_for_loading(seed):
-        return Subset(loaded.data, [int(index) for index in getattr(sampler, "indices", sampler)])
-
-
-def _check_sampler(sampler: Any) -> None:
-    if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
-        raise UserError(f"sampler is {sampler!r:.60}; give a torch Sampler, or a list of indices")
-    for name in ("num_replicas", "num_processes", "world_size"):
-        if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
-            raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {_UNSHARDED}")
-    for inner in (getattr(sampler, name, None) for name in ("sampler", "batch_sampler")):
-        if isinstance(inner, Iterable) and not isinstance(inner, Iterator):
-            _check_sampler(inner)
-
-
-class _FlatBatches:
-    """The indices of a batch sampler's batches, which must have one size, apart from a shorter one."""
-
-    def __init__(self, batches: Any) -> None:
-        self._batches = batches
-        with seeded_for_loading(0):
-            sizes = sorted(len(batch) for batch in batches)
-        if not sizes or len(set(sizes[1:])) > 1:
-            raise UserError(
-                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; expected one size, apart "
-                "from the last batch; give the order as sampler=, with batch_size="
-            )
-        self.batch_size = sizes[-1]
-        self._size = sum(sizes)
-
-    def set_epoch(self, epoch: int) -> None:
-        getattr(self._batches, "set_epoch", lambda epoch: None)(epoch)
-
-    def __len__(self) -> int:
-        return self._size
-
-    def __iter__(self) -> Iterator[int]:
-        return chain.from_iterable(sorted(self._batches, key=len, reverse=True))  # stable: only a short one moves
+UNSHARDED = "the pipelines divide the samples among themselves, so give a sampler over the whole data set"
 
 
 class SamplerOrder:
@@ -250,7 +149,7 @@ class SamplerOrder:
             are_disjoint = max(mine.max(), theirs.max()) < self._samples and not torch.isin(mine, theirs).any()
             by_chance = math.prod(max(0.0, 1 - self.size / (self._samples - n)) for n in range(self.size))
             if are_disjoint and by_chance < _CHANCE:
-                return f"{self._name} gives each rank other samples, so it shards the data by rank; {_UNSHARDED}"
+                return f"{self._name} gives each rank other samples, so it shards the data by rank; {UNSHARDED}"
         return None
 
 

@@ -32,8 +32,8 @@ from pipeline.checkpointing.pretrained import fill_module
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.log import logging_rank
-from pipeline.datasets.user_batches import UserData
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.loading.user_batches import UserData
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss

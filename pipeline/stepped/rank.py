@@ -23,8 +23,8 @@ from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.api.result import Result
 from pipeline.cluster.world import World
 from pipeline.core.trainer_program import is_trainer_program
-from pipeline.datasets.user_batches import UserData
 from pipeline.errors import PeerLost, UserError, attempt
+from pipeline.loading.user_batches import UserData
 from pipeline.models.modes import all_modules
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean

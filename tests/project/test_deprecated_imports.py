@@ -1,7 +1,7 @@
 """Module paths, public names and `python -m` entry points of earlier releases keep working.
 
-tests/releases/public_names.json lists the names that the releases' docs, `__all__`, scripts, data sets and examples show,
-by module. It also has internal modules of the early releases, without names. Those stay, and no more are added.
+tests/releases/public_names.json lists the names that the releases' docs, `__all__`, scripts, data sets and examples
+show, by module. It also has internal modules of the early releases, without names. Those stay, and no more are added.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ import transformers as hf
 from torch.testing import assert_close
 
 import heturun
-from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collator
+from pipeline.loading.user_batches import prepare_data
 from tests.helpers.tiny_llama import train_threads
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
 

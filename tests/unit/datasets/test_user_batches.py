@@ -14,11 +14,11 @@ from torch.utils.data import IterableDataset
 
 from pipeline.cluster.world import join_world
 from pipeline.datasets.base import Splits
-from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
 from pipeline.loading import streams
 from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.streams import StreamReader
+from pipeline.loading.user_batches import prepare_data
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import cut
 from pipeline.train.checks.data import fingerprint, same_labels

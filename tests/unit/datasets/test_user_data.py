@@ -17,7 +17,6 @@ import torch
 from torch.utils.data import random_split
 
 from pipeline import datasets
-from pipeline.datasets import user_dataset
 from pipeline.errors import UserError
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler
@@ -180,7 +179,7 @@ def test_inputs_and_targets_share_one_read_through_a_bounded_cache(monkeypatch):
     before = int(train.inputs[9, 0][0])
     values(train.targets)
     assert values(train.inputs) == list(range(before + 1, before + 25))
-    monkeypatch.setattr(user_dataset, "KEPT_BYTES", 3500)  # three halves
+    monkeypatch.setattr("pipeline.loading.pairs.KEPT_BYTES", 3500)  # three halves
     values(train.targets)
     assert [int(train.inputs[index][0]) - before for index in (23, 21, 20)] == [48, 46, 49]
 

@@ -13,9 +13,9 @@ import torch
 from PIL import Image
 
 from pipeline.datasets.image_io import read_rgb
-from pipeline.datasets.user_batches import BatchSource
 from pipeline.errors import SampleReadError, UserError
 from pipeline.loading import read_retry
+from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.collate import Collator
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import ValidationSampler

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from pipeline.api.loop_data import collated, split_batch
-from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
+from pipeline.loading.user_batches import prepare_data
 from pipeline.models.replay.batch import BatchFormat
 
 Pair = namedtuple("Pair", "x n")

@@ -10,7 +10,6 @@ masks. Where the loss is a mean over samples, the last stage reads nothing.
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -19,21 +18,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import DataLoader, TensorDataset, get_worker_info
+from torch.utils.data import get_worker_info
 
 from pipeline.core.log import get_logger
-from pipeline.core.stateless_rng import draw
-from pipeline.datasets.base import Split, epoch_and_index
-from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
 from pipeline.errors import UserError
+from pipeline.loading.batch_source import BatchSource, Keys
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
 from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
 from pipeline.loading.loader import Batch, Key
-from pipeline.loading.read_retry import read_sample
-from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_loading, seeded_for_sample
-from pipeline.loading.streams import StreamReader, is_stream, validation_samples
-from pipeline.loading.user_sampler import held_out_samples, unwrap_loader
+from pipeline.loading.pairs import KeptHalves, same_values
+from pipeline.loading.seeding import generator_lock, seeded_for_loading
+from pipeline.loading.split import Split, epoch_and_index
 from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
 from pipeline.models.replay.outputs import Labels
 from pipeline.models.replay.run import run_trial
@@ -41,134 +37,9 @@ from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 EXAMPLE_SAMPLES = 2
 EXAMPLE_TRIES = 100  # batches that are searched for one with something to count
 LARGE_INPUT = 4096  # elements; hosts may decode and resize an image slightly differently
-
-
-class BatchSource:
-    """Reads and collates a user's samples; a batch depends on the seed and its keys alone.
-
-    Attributes:
-        stream: whether the samples must be read in order.
-
-    Raises:
-        UserError: `data` is not a data set.
-    """
-
-    def __init__(self, data: Any, collator: Collator, *, seed: int = 0, split: int = TRAIN) -> None:
-        name = "data" if split == TRAIN else "val"
-        if isinstance(data, DataLoader):  # one for validation: the caller has taken that for training apart
-            loaded = unwrap_loader(data, name=name)
-            data = held_out_samples(loaded, seed)
-            collator = collator.with_function(loaded.collate)
-        data = _as_dataset(data, name)
-        if is_stream(data):
-            data = StreamReader(data, seed) if split == TRAIN else validation_samples(data, seed)
-        self._data = data
-        self._collator = collator
-        self._seed = seed
-        self._split = split
-        self.stream = isinstance(data, StreamReader)
-        self.reader = data if self.stream else None
-
-    def __len__(self) -> int:
-        return len(self._data)
-
-    @property
-    def data(self) -> Any:
-        return self._data
-
-    @property
-    def text_columns(self) -> Sequence[str]:
-        """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
-        return self._collator.text_columns
-
-    def without_padding(self) -> BatchSource:
-        """Return this source, but refusing to put samples of different lengths in one batch."""
-        twin = copy.copy(self)
-        twin._collator = self._collator.without_padding()
-        return twin
-
-    def like(self, data: Any, name: str) -> BatchSource:
-        """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
-        return BatchSource(_as_dataset(data, name), self._collator, seed=self._seed, split=VALIDATION)
-
-    def in_tuples(self) -> BatchSource:
-        """Return this source with each batch as the only item of a tuple."""
-        twin: Any = copy.copy(self)
-        twin._collator = lambda samples, indices: (self._collator(samples, indices),)
-        return twin  # type: ignore[no-any-return]
-
-    def batch(self, keys: Keys) -> Any:
-        """Return the batch of these samples, as the loss function takes it."""
-        return self.collate([self.sample(key) for key in keys], keys)
-
-    def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
-        """Return the batch of the samples that were read under these keys."""
-        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
-            return self._collator(samples, [index for _, index in keys])
-
-    def sample(self, key: tuple[int, int]) -> Any:
-        """Return a sample as the data set has it."""
-        return read_sample(lambda: self._read(key), lambda: f"sample {key[1]}")
-
-    def _read(self, key: tuple[int, int]) -> Any:
-        if self.stream:
-            return self._data.read(*key)
-        with seeded_for_sample(self._seed, self._split, key):
-            return self._data[key[1] % len(self)]  # see `SamplerOrder`
-
-    def singles(self) -> Iterator[Any]:
-        """Yield batches of one sample from all over the data set, and of its last; none of a stream."""
-        if not self.stream:
-            for key in (*self.probed_keys(), (0, len(self) - 1)):
-                yield self.batch([key])
-
-    def probed_keys(self) -> Keys:
-        """Return a few keys from all over the data set, or from the start of a stream."""
-        size = min(len(self), REPEATED_SAMPLES) if self.stream else len(self)
-        return [(0, index) for index in range(0, size, math.ceil(size / REPEATED_SAMPLES))]
-
-
-def _as_dataset(data: Any, name: str) -> Any:
-    """Return a data set as it is, and a tuple of tensors or a dict of columns as the data set of their rows."""
-    if isinstance(data, Mapping):
-        return _Columns(data, name)
-    if isinstance(data, tuple) and data and all(isinstance(tensor, Tensor) and tensor.dim() for tensor in data):
-        if len({len(tensor) for tensor in data}) > 1:
-            raise UserError(
-                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; give each one row per sample"
-            )
-        return TensorDataset(*data)
-    if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
-        raise UserError(
-            f"{name} is a pandas DataFrame, which is indexed by column and not by sample; give "
-            f"{name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
-        )
-    if isinstance(data, str | bytes) or not (is_stream(data) or hasattr(data, "__len__")):
-        raise UserError(f"{name} is {data!r:.60}; give a list of samples, or a map-style or iterable data set")
-    return data
-
-
-class _Columns:
-    """The rows of a dict of equally long columns, such as a tokenizer returns."""
-
-    def __init__(self, columns: Mapping[str, Any], name: str) -> None:
-        plain = all(isinstance(column, list) or getattr(column, "ndim", 0) for column in columns.values())
-        if "train" in columns or not plain or len({len(column) for column in columns.values()}) != 1:
-            raise UserError(
-                f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; give one data set, such as "
-                f"{name}['train'], or a dict of equally long columns"
-            )
-        self._columns = columns
-
-    def __len__(self) -> int:
-        return len(next(iter(self._columns.values())))
-
-    def __getitem__(self, index: int) -> dict[str, Any]:
-        return {key: column[index] for key, column in self._columns.items()}
 
 
 @dataclass

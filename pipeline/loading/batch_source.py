@@ -1,0 +1,100 @@
+"""Read and collate the samples of a user's data set, under seeds that follow from their keys."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from pipeline.core.stateless_rng import draw
+from pipeline.loading.collate import Collator
+from pipeline.loading.pairs import REPEATED_SAMPLES
+from pipeline.loading.read_retry import read_sample
+from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
+from pipeline.loading.streams import StreamReader
+from pipeline.loading.user_data import open_samples
+
+Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
+
+
+class BatchSource:
+    """Reads and collates a user's samples; a batch depends on the seed and its keys alone.
+
+    Attributes:
+        stream: whether the samples must be read in order.
+
+    Raises:
+        UserError: `data` is not a data set.
+    """
+
+    def __init__(
+        self, data: Any, collator: Collator, *, seed: int = 0, split: int = TRAIN, name: str | None = None
+    ) -> None:
+        if name is None:
+            name = "data" if split == TRAIN else "val"
+        loaded = open_samples(data, name=name, seed=seed, split=split)
+        self._data = loaded.data
+        self._collator = collator.with_function(loaded.collate)
+        self._seed = seed
+        self._split = split
+        self.stream = isinstance(self._data, StreamReader)
+        self.reader = self._data if self.stream else None
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    @property
+    def data(self) -> Any:
+        return self._data
+
+    @property
+    def text_columns(self) -> Sequence[str]:
+        """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
+        return self._collator.text_columns
+
+    def without_padding(self) -> BatchSource:
+        """Return this source, but refusing to put samples of different lengths in one batch."""
+        twin = copy.copy(self)
+        twin._collator = self._collator.without_padding()
+        return twin
+
+    def like(self, data: Any, name: str) -> BatchSource:
+        """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
+        return BatchSource(data, self._collator, seed=self._seed, split=VALIDATION, name=name)
+
+    def in_tuples(self) -> BatchSource:
+        """Return this source with each batch as the only item of a tuple."""
+        twin: Any = copy.copy(self)
+        twin._collator = lambda samples, indices: (self._collator(samples, indices),)
+        return twin  # type: ignore[no-any-return]
+
+    def batch(self, keys: Keys) -> Any:
+        """Return the batch of these samples, as the loss function takes it."""
+        return self.collate([self.sample(key) for key in keys], keys)
+
+    def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
+        """Return the batch of the samples that were read under these keys."""
+        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
+            return self._collator(samples, [index for _, index in keys])
+
+    def sample(self, key: tuple[int, int]) -> Any:
+        """Return a sample as the data set has it."""
+        return read_sample(lambda: self._read(key), lambda: f"sample {key[1]}")
+
+    def _read(self, key: tuple[int, int]) -> Any:
+        if self.stream:
+            return self._data.read(*key)
+        with seeded_for_sample(self._seed, self._split, key):
+            return self._data[key[1] % len(self)]  # see `SamplerOrder`
+
+    def singles(self) -> Iterator[Any]:
+        """Yield batches of one sample from all over the data set, and of its last; none of a stream."""
+        if not self.stream:
+            for key in (*self.probed_keys(), (0, len(self) - 1)):
+                yield self.batch([key])
+
+    def probed_keys(self) -> Keys:
+        """Return a few keys from all over the data set, or from the start of a stream."""
+        size = min(len(self), REPEATED_SAMPLES) if self.stream else len(self)
+        return [(0, index) for index in range(0, size, math.ceil(size / REPEATED_SAMPLES))]

@@ -1,0 +1,41 @@
+"""A data set as training reads it: the inputs for the first stage, and the targets for the last."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.loading.loader import Key, Samples
+from pipeline.loading.shard_shuffle import ShardShuffle
+from pipeline.loading.streams import StreamReader
+from pipeline.loading.user_sampler import SamplerOrder
+
+
+@dataclass(frozen=True, kw_only=True)
+class Split:
+    """`size` samples. Image sets give `num_classes`; token sets give `vocab_size` and `sequence_length`.
+
+    Attributes:
+        places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
+        stream: whether the samples come from an iterable data set, and so are read in order by the training process.
+        reader: the reader of that iterable data set.
+        order: the user's sampler, which draws `size` samples in an epoch.
+        max_predictions: the most masked tokens of a sample of BERT's, if that is known.
+        shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
+    """
+
+    inputs: Samples
+    targets: Samples
+    size: int
+    num_classes: int | None = None
+    vocab_size: int | None = None
+    sequence_length: int | None = None
+    max_predictions: int | None = None
+    places: int = 0
+    stream: bool = False
+    reader: StreamReader | None = None
+    order: SamplerOrder | None = None
+    shard_shuffle: ShardShuffle | None = None
+
+
+def epoch_and_index(key: Key) -> tuple[int, int]:
+    return (0, key) if isinstance(key, int) else key

@@ -1,0 +1,189 @@
+"""The forms in which a user gives data, each turned into samples that are read by index.
+
+DataLoader            its data set; its sampler, `collate` and batch size are taken over
+tuple of tensors      their rows
+dict of columns       a dict per row
+iterable data set     a `StreamReader` for training, a list for validation
+map-style data set    itself
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    TensorDataset,
+    default_collate,
+)
+
+from pipeline.errors import UserError
+from pipeline.loading.collate import Collate
+from pipeline.loading.seeding import TRAIN, seeded_for_loading
+from pipeline.loading.streams import StreamReader, is_stream, validation_samples
+from pipeline.loading.user_sampler import UNSHARDED
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """A data set, and what its DataLoader says about reading it.
+
+    Attributes:
+        sampler: None for a random order.
+        options: the loader's `batch_size` and `workers`, under the names of our options.
+    """
+
+    data: Any
+    collate: Collate | None = None
+    sampler: Any = None
+    drop_last: bool = False
+    options: Mapping[str, int] = field(default_factory=dict)
+
+
+def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
+    """Take a DataLoader apart; any other data set is returned with `sampler`.
+
+    Raises:
+        UserError: the sampler is none, shards by rank, or conflicts with the data.
+    """
+    if not isinstance(data, DataLoader):
+        if sampler is not None:
+            _check_sampler(sampler)
+            if is_stream(data):
+                raise UserError("sampler= needs a map-style data set, and this one is iterable; shuffle it itself")
+        return Loaded(data, sampler=sampler)
+    if sampler is not None:
+        raise UserError(f"sampler= was given, but {name} is a DataLoader, which has its own; give it to the DataLoader")
+    batches = data.batch_sampler
+    if batches is None:
+        raise UserError(f"{name} is a DataLoader with batch_size=None; give one that collates single samples")
+    _check_sampler(batches)
+    if type(batches) is BatchSampler:
+        sampler = batches.sampler
+        size = batches.batch_size
+        drop_last = batches.drop_last
+    else:
+        sampler = _FlatBatches(batches)
+        size = sampler.batch_size
+        drop_last = False
+    is_shuffled = type(sampler) is RandomSampler and not sampler.replacement and sampler.generator is None
+    if is_stream(data.dataset) or (is_shuffled and not drop_last and len(sampler) == len(data.dataset)):  # type: ignore[arg-type]
+        sampler = None
+    options = {"batch_size": size} | ({"workers": data.num_workers} if data.num_workers else {})
+    return Loaded(
+        data.dataset, None if data.collate_fn is default_collate else data.collate_fn, sampler, drop_last, options
+    )
+
+
+def open_samples(data: Any, *, name: str, seed: int, split: int) -> Loaded:
+    """Return data of any form as samples that are read by index, with the `collate` of their DataLoader.
+
+    Args:
+        name: what errors call the data.
+
+    Raises:
+        UserError: `data` is not a data set.
+    """
+    loaded = without_loader(data, name=name, seed=seed)
+    samples = _as_dataset(loaded.data, name)
+    if is_stream(samples):
+        samples = StreamReader(samples, seed) if split == TRAIN else validation_samples(samples, seed)
+    return Loaded(samples, loaded.collate)
+
+
+def without_loader(data: Any, *, name: str, seed: int) -> Loaded:
+    """Return the samples that a validation's DataLoader reads, and its `collate`; any other data set as it is.
+
+    A random subset of the samples comes in a fixed order. A DataLoader for training never arrives here, since its
+    batch size is an option of the run: `fit` and `Pipeline` call `unwrap_loader` first.
+    """
+    loaded = unwrap_loader(data, name=name)
+    sampler = loaded.sampler
+    if sampler is None or (type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(loaded.data)):
+        return Loaded(loaded.data, loaded.collate)
+    with seeded_for_loading(seed):
+        indices = [int(index) for index in getattr(sampler, "indices", sampler)]
+    return Loaded(Subset(loaded.data, indices), loaded.collate)
+
+
+def _as_dataset(data: Any, name: str) -> Any:
+    """Return a data set as it is, and a tuple of tensors or a dict of columns as the data set of their rows."""
+    if isinstance(data, Mapping):
+        return _Columns(data, name)
+    if isinstance(data, tuple) and data and all(isinstance(tensor, Tensor) and tensor.dim() for tensor in data):
+        if len({len(tensor) for tensor in data}) > 1:
+            raise UserError(
+                f"{name} has tensors of {[len(tensor) for tensor in data]} rows; give each one row per sample"
+            )
+        return TensorDataset(*data)
+    if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
+        raise UserError(
+            f"{name} is a pandas DataFrame, which is indexed by column and not by sample; give "
+            f"{name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
+        )
+    if isinstance(data, str | bytes) or not (is_stream(data) or hasattr(data, "__len__")):
+        raise UserError(f"{name} is {data!r:.60}; give a list of samples, or a map-style or iterable data set")
+    return data
+
+
+class _Columns:
+    """The rows of a dict of equally long columns, such as a tokenizer returns."""
+
+    def __init__(self, columns: Mapping[str, Any], name: str) -> None:
+        plain = all(isinstance(column, list) or getattr(column, "ndim", 0) for column in columns.values())
+        if "train" in columns or not plain or len({len(column) for column in columns.values()}) != 1:
+            raise UserError(
+                f"{name} is a dict of {', '.join(map(str, columns)) or 'nothing'}; give one data set, such as "
+                f"{name}['train'], or a dict of equally long columns"
+            )
+        self._columns = columns
+
+    def __len__(self) -> int:
+        return len(next(iter(self._columns.values())))
+
+    def __getitem__(self, index: int) -> dict[str, Any]:
+        return {key: column[index] for key, column in self._columns.items()}
+
+
+def _check_sampler(sampler: Any) -> None:
+    if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
+        raise UserError(f"sampler is {sampler!r:.60}; give a torch Sampler, or a list of indices")
+    for name in ("num_replicas", "num_processes", "world_size"):
+        if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
+            raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {UNSHARDED}")
+    for inner in (getattr(sampler, name, None) for name in ("sampler", "batch_sampler")):
+        if isinstance(inner, Iterable) and not isinstance(inner, Iterator):
+            _check_sampler(inner)
+
+
+class _FlatBatches:
+    """The indices of a batch sampler's batches, which must have one size, apart from a shorter one."""
+
+    def __init__(self, batches: Any) -> None:
+        self._batches = batches
+        with seeded_for_loading(0):
+            sizes = sorted(len(batch) for batch in batches)
+        if not sizes or len(set(sizes[1:])) > 1:
+            raise UserError(
+                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; expected one size, apart "
+                "from the last batch; give the order as sampler=, with batch_size="
+            )
+        self.batch_size = sizes[-1]
+        self._size = sum(sizes)
+
+    def set_epoch(self, epoch: int) -> None:
+        getattr(self._batches, "set_epoch", lambda epoch: None)(epoch)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[int]:
+        return chain.from_iterable(sorted(self._batches, key=len, reverse=True))  # stable: only a short one moves
