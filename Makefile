@@ -32,6 +32,7 @@
 # TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci and test-all 3)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
 # SHARDS='1 2'        runs only these of the four shards of test-all
+# PASSED=FILE         the list of passed tests from which test-all resumes, also after an edit of the code
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
 
 PYTHON ?= python3

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from heturun.commands.export import main as export
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs, merging_script, tiny_diffusers
 from tests.helpers.model_families import FAMILIES
 
@@ -58,6 +58,7 @@ def test_a_merged_model_computes_what_its_base_and_adapter_do(trained, name, mon
         assert_close(merged(merging_script.TOKENS).logits, expected)
 
 
+@thorough
 def test_a_pipeline_loads_the_lora_of_the_diffusion_example(tmp_path):
     pipe = tiny_diffusers.stable_diffusion()
     pipe.save_pretrained(tmp_path / "tiny")

@@ -97,6 +97,7 @@ def test_an_example_has_fewer_than_40_lines(example):
     assert len((ROOT / "examples" / f"{example}.py").read_text().splitlines()) < 40
 
 
+@thorough
 def test_gpt2_learns_and_transformers_confirms_the_export(tmp_path, text):
     save_tiny(tmp_path, tiny_gpt2())
     flags = ("--pretrained", "tiny", "--length", 8, "--learning-rate", 0.01, "--epochs", 2)

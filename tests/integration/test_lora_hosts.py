@@ -62,7 +62,7 @@ def job(request, tmp_path_factory):
         )
 
 
-@thorough(except_cases=["trainer"])
+@thorough
 def test_a_host_with_another_lora_alpha_is_refused(job):
     job.mistyped_host.ends_with(2, "what the model computes differs")
 
