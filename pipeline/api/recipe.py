@@ -100,12 +100,7 @@ class _KeepWeights(RunHooks):
         settings = trainer.settings
         is_measurement = settings.dataset == "synthetic" or is_switched_on(os.environ, TRIAL)
         is_saved = settings.saves_state or settings.export is not None or trainer.was_already_complete
-        if is_measurement or is_saved or settings.evaluate:
-            return
-        if trainer.world.identity.threads and max(trainer.world.placement.depths) > 1:
-            trainer.log.info("stages that are threads cannot export, so this run keeps no weights")
-        else:
-            trainer.checkpoints.exports_into_out = True
+        trainer.checkpoints.exports_into_out = not (is_measurement or is_saved or settings.evaluate)
 
 
 def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterion, **model_options: Any) -> Task:

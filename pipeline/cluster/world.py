@@ -52,6 +52,7 @@ from pipeline.cluster.rendezvous import (
     stop_sharing_progress,
 )
 from pipeline.cluster.slurm_env import unused_tasks
+from pipeline.cluster.stage_threads import StageThreads
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, bind_to_tunnel
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
@@ -215,6 +216,7 @@ class World:
         self.has_connected = False  # stays true after `close`: its keys in the store are used up
         self._spans_job = False  # whether torch.distributed spans the whole job
         self._pipeline_group: Any = None
+        self.stage_threads: StageThreads | None = None  # in place of `pipeline_group`, under --launcher threads
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
         share_progress(me, control)

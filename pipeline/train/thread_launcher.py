@@ -13,6 +13,7 @@ from functools import partial
 import torch
 
 from pipeline.cluster.exit_handler import is_secondary
+from pipeline.cluster.stage_threads import StageThreads
 from pipeline.cluster.world import World
 from pipeline.core.log import logging_rank
 from pipeline.errors import Fenced, GroupBroken, TooFewReplicas, UserError
@@ -34,11 +35,16 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
     Raises:
         UserError: the settings need separate processes.
     """
-    if (settings.checkpoint or settings.export) and max(world.placement.depths) > 1:
-        raise UserError("--checkpoint and --export of several stages need processes; leave out --launcher threads")
+    if settings.checkpoint and max(world.placement.depths) > 1:
+        raise UserError(
+            "--checkpoint of several stages needs processes; give --export, or leave out --launcher threads"
+        )
     torch.set_num_threads(1)
     placement = world.placement
     worlds = [_world_of(world, rank) for rank in range(placement.size)]
+    stage_threads = [StageThreads(depth, timeout_s=world.timeout_s) for depth in placement.depths]
+    for worker in worlds:
+        worker.stage_threads = stage_threads[worker.pipeline]
     # A schedule that is still to be chosen may be a V, with two stages per worker.
     stages_per_worker = 2 if task.chooses_schedule else settings.num_stages_per_worker
     transports: list[Transport] = []

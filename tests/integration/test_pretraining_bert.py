@@ -131,9 +131,11 @@ def test_the_readmes_bert_command_trains_validates_and_saves_by_steps(directory,
 @pytest.mark.forkable(transformers=True)
 def test_two_stages_draw_the_same_dynamic_masks_and_keep_their_weights_unasked(directory, shards):
     flags = "--data DIR --dynamic-masking --pipeline 1f1b --optimizer sgd --learning-rate 0.1"
-    for stages, name in ((1, "model"), (2, "model-2")):
-        command = f"heturun -w {stages} python3 train_bert.py {flags} --placement {stages}x1"
+    launches = {"model": (1, "auto"), "model-2": (2, "auto"), "model-3": (2, "threads")}
+    for name, (stages, launcher) in launches.items():
+        command = f"heturun -w {stages} --launcher {launcher} python3 train_bert.py {flags} --placement {stages}x1"
         printed = run(command, directory, "--batch-size 8 --epochs 3 --max-steps 99 --eval-steps 99")
         assert f"exported out/{name}/model.safetensors, with its tokenizer" in printed
-    one, two = (load_file(directory / "out" / name / "model.safetensors") for name in ("model", "model-2"))
-    torch.testing.assert_close(one, two)
+    one, two, threads = (load_file(directory / "out" / name / "model.safetensors") for name in launches)
+    torch.testing.assert_close(two, one)
+    torch.testing.assert_close(threads, one)

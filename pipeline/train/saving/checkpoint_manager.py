@@ -11,6 +11,7 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 from __future__ import annotations
 
 import os
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -546,16 +547,26 @@ class CheckpointManager:
         state = self._stage.model_state()
         stages = dcp.WriterGroup(world.pipeline_group())
         target = "the final weights" if self.exports_into_out else f"--export {self._settings.export}"
+
+        def check() -> None:
+            if not self.exports_into_out:  # there, no good weights are replaced
+                stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
+
+        def write(live: Mapping[str, torch.Tensor], received: Mapping[str, torch.Tensor]) -> UserError | None:
+            stages.check_all(self._replicas.check_may_write)
+            return attempt(lambda: self._write_export(live, received)) if is_receiver else None
+
+        # Each way ends by raising the receiver's failure on all stages.
         try:
             with stages.reporting(target):
-                if not self.exports_into_out:  # there, no good weights are replaced
-                    stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
-                received = dict(gather_weights(state, world, wants=lambda _: is_receiver))
-                stages.check_all(self._replicas.check_may_write)
-                failure = None
-                if is_receiver:
-                    failure = attempt(lambda: self._write_export(state, received))
-                broadcast_value(failure, stages.group, source=receiver)  # raises it on all stages
+                threads = world.stage_threads
+                if threads is None:
+                    check()
+                    received = dict(gather_weights(state, world, wants=lambda _: is_receiver))
+                    broadcast_value(write(state, received), stages.group, source=receiver)
+                else:
+                    states = threads.gather(world.stage, attempt(check) or state)
+                    threads.gather(world.stage, write(ChainMap(*states), {}))
         except UserError as error:
             self._export_failure = str(error)
 
