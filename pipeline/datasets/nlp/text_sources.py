@@ -30,6 +30,7 @@ from pipeline.errors import UserError
 
 FORMATS = "plain text, JSON Lines or Parquet"
 MAX_MARKUP = 0.3  # of a file's characters
+NEGLIGIBLE_MARKUP = 0.01  # of all characters read so far
 JUDGED_AFTER = 1 << 20  # characters; a shorter file is judged at its end
 ROWS_AT_ONCE = 256
 
@@ -102,6 +103,7 @@ class ArticleReader:
         self.formats: Counter[str] = Counter()
         self.markup = 0
         self.overlong = 0
+        self._characters = 0
 
     def read(self, path: Path) -> Iterator[list[str]]:
         """Yield a file's articles; raise `UserError` if it is damaged, of another format, or largely markup."""
@@ -138,20 +140,22 @@ class ArticleReader:
                     prose.append(paragraph)
             length = sum(map(len, article))
             characters += length
+            self._characters += length
             self.overlong += length >= LONGEST_ARTICLE
             if characters > JUDGED_AFTER:
-                _check_markup(markup_characters / characters, example, name)
+                self._check_markup(markup_characters, characters, example, name)
             if prose:
                 yield prose
-        _check_markup(markup_characters / max(1, characters), example, name)
+        self._check_markup(markup_characters, characters, example, name)
 
-
-def _check_markup(share: float, example: str, name: str) -> None:
-    if share > MAX_MARKUP:
-        raise UserError(
-            f"{name}: {min(share, 1):.0%} of its text has markup or JSON in it, such as {quoted(example)}; "
-            f"expected prose; {_EXTRACT}"
-        )
+    def _check_markup(self, markup_characters: int, characters: int, example: str, name: str) -> None:
+        """Refuse a file that is largely markup, but not a few articles of tables in the middle of a whole Wikipedia."""
+        share = markup_characters / max(1, characters)
+        if share > MAX_MARKUP and markup_characters > NEGLIGIBLE_MARKUP * self._characters:
+            raise UserError(
+                f"{name}: {min(share, 1):.0%} of its text has markup or JSON in it, such as {quoted(example)}; "
+                f"expected prose; {_EXTRACT}"
+            )
 
 
 def _without_escapes(paragraph: str) -> str:

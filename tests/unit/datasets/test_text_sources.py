@@ -147,6 +147,14 @@ def test_a_stray_paragraph_of_markup_is_left_out_and_counted(tmp_path):
     assert reader.markup == 1
 
 
+def test_a_file_of_markup_is_refused_unless_it_is_a_negligible_part_of_the_text(tmp_path):
+    reader = ArticleReader()
+    read(tmp_path, "A line of prose.\n" * 200, reader)
+    assert read(tmp_path, "A list.\n1 || Ceres || 1801", reader) == [["A list."]]
+    with pytest.raises(UserError, match="has markup"):
+        read(tmp_path, "1 || Ceres || 1801\n" * 20, reader)
+
+
 @pytest.mark.parametrize("first", ["[1] is a note.", '"Yes," he said.', "<unk> is a word.", "Text, text and text."])
 def test_prose_may_begin_like_another_format(tmp_path, first):
     assert read(tmp_path, first) == [[first]]
