@@ -11,11 +11,13 @@ directory or still a .tar.gz.
 
 from __future__ import annotations
 
+import csv
 import io
 import os
 import re
 import tarfile
 import zlib
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -24,7 +26,8 @@ import numpy as np
 
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import MAX_CONFIG_BYTES, quoted
-from pipeline.datasets.vision.listing import ClassLabels
+from pipeline.datasets.image_io import is_image_name
+from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels
 from pipeline.errors import UserError
 
 KAGGLE_LABELS = "LOC_val_solution.csv"
@@ -41,7 +44,12 @@ KNOWN_NAMES = (
 )
 REMEDY = f"put {DEVKIT}.tar.gz or Kaggle's {KAGGLE_LABELS} into --data DIR, or give --val-labels FILE"
 _IMAGE_NUMBER = re.compile(r"_val_(\d{8})")
-_SEPARATORS = re.compile(r"[\s,;\"]+")
+_DELIMITED = re.compile(r'("[^"]*"|[^\s,;]*) *(?P<delimiter>[,;\t])')
+_HEADING = re.compile(r"[^\d.]+")  # its first cell, such as Kaggle's ImageId, is no image's name
+_HEADING_ROWS = 5  # with a title above it
+_NUMBER = re.compile(r"-?\d+", re.ASCII)
+_SPREADSHEET_NUMBER = re.compile(r"\d{1,9}(\.\d+)?(E\+0\d)?")
+_BEFORE_BOXES = re.compile(r"n\d{8}(?=\s)|\d+(?=\s[\s\d]+$)")
 
 
 class _LabelFile(NamedTuple):
@@ -110,34 +118,85 @@ def _read(path: Path) -> _LabelFile:
 
 
 def _read_text_file(path: Path) -> _LabelFile:
-    lines = read_text(path, remedy=REMEDY).splitlines()
-    rows = []
-    for line in lines:
-        words = [word for word in _SEPARATORS.split(line) if word]
-        if words:
-            rows.append(words)
-    if rows and rows[0][0] == "ImageId":  # Kaggle's heading
-        del rows[0]
+    rows = _rows(path)
     if not rows:
         raise UserError(f"{path}: no labels in it; {REMEDY}")
-    is_named = len(rows[0]) > 1
+    is_named = len(rows[len(rows) // 2]) > 1
+    if is_named:
+        headings = [number for number, row in enumerate(rows[:_HEADING_ROWS], 1) if _HEADING.fullmatch(row[0])]
+        rows = rows[max(headings, default=0) :]
     for row in rows:
         if (len(row) > 1) != is_named:
             expected = "an image's name and its class" if is_named else "one class"
             raise UserError(f"{path}: expected {expected} in every line, found {quoted(' '.join(row))}; correct it")
     if is_named:
-        return _LabelFile({PurePosixPath(row[0]).stem: row[1] for row in rows}, [], _kaggle_classes(path.parent))
-    labels = [row[0] for row in rows]
+        return _LabelFile(_by_image(rows, path), [], _kaggle_classes(path.parent))
+    labels = [_class_in(row[0], path) for row in rows]
+    _check_one_kind(labels, path)
     if labels[0].isdecimal():
         return _through_devkit(labels, _meta_beside(path), path)
     return _LabelFile({}, labels, labels)
 
 
+def _rows(path: Path) -> list[list[str]]:
+    """Return the cells of each line that is not blank or a comment. Without a delimiter, a line has at most two."""
+    rows = []
+    for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
+        delimited = _DELIMITED.match(line)
+        if delimited:
+            cells = next(csv.reader([line], delimiter=delimited["delimiter"], skipinitialspace=True))
+        else:
+            cells = line.split(maxsplit=1)
+        row = [text for cell in cells if (text := cell.strip().strip('"'))]
+        if row and not line.startswith("#"):
+            rows.append(row)
+    return rows
+
+
+def _by_image(rows: Sequence[Sequence[str]], path: Path) -> dict[str, str]:
+    """Return the class of each image's stem, from rows that begin with its name and its class."""
+    by_image: dict[str, str] = {}
+    for name, text, *_ in rows:
+        label = _class_in(text, path)
+        earlier = by_image.setdefault(PurePosixPath(name).stem, label)
+        if earlier != label:
+            raise UserError(f"{path}: {quoted(name)} has two classes, {quoted(earlier)} and {quoted(label)}; keep one")
+    _check_one_kind(list(by_image.values()), path)
+    return by_image
+
+
+def _class_in(cell: str, path: Path) -> str:
+    """Return the class that a cell states.
+
+    >>> [_class_in(cell, Path()) for cell in ("n03995372 85 1 499 272", "65.0", "3 toed sloth")]
+    ['n03995372', '65', '3 toed sloth']
+    """
+    if is_image_name(cell):
+        raise UserError(f"{path}: expected a class, found {quoted(cell)}; give an image's name and then its class")
+    if _SPREADSHEET_NUMBER.fullmatch(cell) and not _NUMBER.fullmatch(cell) and float(cell).is_integer():
+        return str(int(float(cell)))
+    before_boxes = _BEFORE_BOXES.match(cell)
+    return before_boxes[0] if before_boxes else cell
+
+
+def _check_one_kind(labels: Sequence[str], path: Path) -> None:
+    """Refuse a stray word among numbers or WordNet IDs: as a class or a line of its own, it would shift the others."""
+    for kind, pattern in (("class numbers", _NUMBER), ("WordNet IDs such as n01440764", WORDNET_ID)):
+        others = Counter(label for label in labels if not pattern.fullmatch(label))
+        strays = [label for label, count in others.items() if count == 1]
+        if strays and others.total() < len(labels) / 2:
+            raise UserError(f"{path}: expected {kind} in every line, found {quoted(strays[0])}; correct or remove it")
+
+
 def _kaggle_classes(directory: Path) -> list[str]:
     """Return the names of all classes, if Kaggle's list of them is in `directory`."""
     path = directory / KAGGLE_CLASSES
-    lines = read_text(path).splitlines() if path.is_file() else []
-    return [line.split()[0] for line in lines if line.strip()]
+    names = [_class_in(row[0], path) for row in _rows(path)] if path.is_file() else []
+    _check_one_kind(names, path)
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise UserError(f"{path}: {count} lines begin with {quoted(name)}; begin each with the name of its class")
+    return names
 
 
 def _meta_beside(ground_truth: Path) -> bytes:

@@ -21,6 +21,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from typing_extensions import override
 
+from pipeline.core.limits import quoted
 from pipeline.core.startup import report_progress
 from pipeline.datasets.image_io import EncodedImages, unreadable
 from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing
@@ -46,6 +47,27 @@ class _RowGroup(NamedTuple):
     rows: int
     size_bytes: int
     column: str
+
+
+class _Labelling(NamedTuple):
+    """How a file labels its images: by name or by number, and what it calls those numbers, if anything."""
+
+    path: Path
+    is_text: bool
+    class_names: list[str]
+
+    def joined(self, other: _Labelling) -> _Labelling:
+        """Return the labelling of both files; raises `UserError` if a label would mean another class in each."""
+        remedy = "write all files of a split with the same classes"
+        if self.is_text != other.is_text:
+            raise UserError(f"{self.path} and {other.path.name}: one names its classes, one numbers them; {remedy}")
+        for number, (name, other_name) in enumerate(zip(self.class_names, other.class_names, strict=False)):
+            if name != other_name:
+                raise UserError(
+                    f"{other.path}: class {number} is {quoted(other_name)}, but {quoted(name)} in {self.path.name}; "
+                    f"{remedy}"
+                )
+        return other if len(other.class_names) > len(self.class_names) else self
 
 
 @dataclass(frozen=True, eq=False)
@@ -83,22 +105,23 @@ def list_parquet(paths: Sequence[Path], *, shuffled: bool, warn: Callable[[str],
         shuffled: whether they are for training, and so are not read in that order.
 
     Raises:
-        UserError: a file is damaged, or has no images or no labels.
+        UserError: a file is damaged, has no images or no labels, or numbers its classes unlike the others.
     """
     groups: list[_RowGroup] = []
     texts: list[bytes] = []
-    class_names: list[str] = []
+    common = None
     for path in paths:
         report_progress()
         with _opened(path) as file:
             groups += _row_groups(file, path)
             label_column = _column(file, LABEL_COLUMNS, path)
             labels = file.read(columns=[label_column], use_threads=False).column(0)
-            class_names = _class_names(file, label_column) or class_names
+            labelling = _Labelling(path, _is_text(labels.type), _class_names(file, label_column))
         if labels.null_count or not (pa.types.is_integer(labels.type) or _is_text(labels.type)):
             raise UserError(f"{path}: expected a class number or name in every row of the column {label_column!r}")
+        common = labelling if common is None else common.joined(labelling)
         texts += [os.fsencode(str(label)) for label in labels.to_pylist()]
-    if not groups:
+    if not groups or common is None:
         raise UserError(f"{paths[0]}: no rows in it; give Parquet files with images")
 
     largest_bytes = max(group.size_bytes for group in groups)
@@ -109,7 +132,7 @@ def list_parquet(paths: Sequence[Path], *, shuffled: bool, warn: Callable[[str],
     images = ParquetImages(groups, shards, RowGroupCache(len(groups), max(capacity, 3 * largest_bytes)))
     if not images.encoded(0).read(1):
         raise UserError(f"{images.place(0)}: the image is not embedded; give the folders of the images instead")
-    class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), class_names)
+    class_labels = _with_class_names(ClassLabels.of_texts(np.array(texts)), common.class_names)
     if not shuffled or len(groups) <= window:  # all fit into the cache
         return Listing(paths[0].parent, images, class_labels)
     _warn_of_few_classes(class_labels, shards, paths[0], warn)

@@ -42,6 +42,7 @@ SHARD_SUFFIXES = (".tar", ".parquet")
 COMPRESSED = (".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tar.zst")
 _OTHER_DOWNLOADS = re.compile(r"ILSVRC\d+_(bbox|img_train_t3)")  # boxes, and the dogs of another task
 _SHARD_COUNT = re.compile(r"-of-(\d+)")
+_SHARD_NUMBER = re.compile(r"(?P<series>.*[-_])?(?P<number>\d+)")
 
 
 class Source(NamedTuple):
@@ -152,12 +153,24 @@ def _refuse_label_file(source: Source, options: Options, is_training: bool) -> N
 
 
 def _warn_of_missing_shards(source: Source, options: Options) -> None:
-    match = _SHARD_COUNT.search(source.shards[0].name) if source.shards else None
-    if match and len(source.shards) != int(match[1]):
+    count = _count_in_names(source.shards) if source.shards else None
+    if count is not None and len(source.shards) != count:
         options.warn(
             f"warning: {source.directory} has {len(source.shards)} files like {source.shards[0].name}, not "
-            f"{int(match[1])}; is the download complete?"
+            f"{count}; is the download complete?"
         )
+
+
+def _count_in_names(shards: Sequence[Path]) -> int | None:
+    """Return the number of shards that their names state, or that their numbers span."""
+    stated = _SHARD_COUNT.search(shards[0].name)
+    if stated:
+        return int(stated[1])
+    numbered = [match for path in shards if (match := _SHARD_NUMBER.fullmatch(path.stem))]
+    if len(numbered) < len(shards) or len({match["series"] for match in numbered}) > 1:
+        return None
+    numbers = [int(match["number"]) for match in numbered]
+    return max(numbers) - min(numbers) + 1
 
 
 def _list_class_folders(folder: Path, options: Options) -> Listing:

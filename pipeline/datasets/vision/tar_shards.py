@@ -16,7 +16,8 @@ import json
 import os
 import tarfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
@@ -68,7 +69,7 @@ class TarImages(EncodedImages):
 
 
 def open_tars(paths: Sequence[Path], *, environment: Mapping[str, str], warn: Callable[[str], None]) -> TarImages:
-    """Return the images of these files, in the order in which they are stored.
+    """Return the images of these files.
 
     Raises:
         UserError: a file is not a whole tar, or none has an image.
@@ -170,10 +171,13 @@ class _Member(NamedTuple):
 def _index(path: Path) -> Index:
     try:
         with path.open("rb") as file:
-            members = list(_members(file, 0))
-            by_name = {member.name: member for member in members}
-            images = [member for member in members if is_image_name(os.path.basename(member.name))]
-            labels = [os.fsencode(_label(image.name, by_name, file)) for image in images]
+            images = []
+            labels = []
+            for members in _by_occurrence(_members(file, 0)):
+                for member in members.values():
+                    if is_image_name(os.path.basename(member.name)):
+                        images.append(member)
+                        labels.append(os.fsencode(_label(member.name, members, file)))
     except tarfile.TarError as error:
         raise UserError(f"{path}: not a whole, uncompressed tar file ({error}); download it again") from error
     except OSError as error:
@@ -182,6 +186,16 @@ def _index(path: Path) -> Index:
     columns = [("offset", "<i8"), ("size", "<i8"), ("name", _text_type(names)), ("label", _text_type(labels))]
     rows = [(image.offset, image.size, name, label) for image, name, label in zip(images, names, labels, strict=True)]
     return np.array(rows, dtype=columns)
+
+
+def _by_occurrence(members: Iterable[_Member]) -> list[dict[str, _Member]]:
+    """Return the first member of each name, then the second ones, and so on: WebDataset's keys may repeat in a tar."""
+    occurrences: Counter[str] = Counter()
+    by_name: defaultdict[int, dict[str, _Member]] = defaultdict(dict)
+    for member in members:
+        by_name[occurrences[member.name]][member.name] = member
+        occurrences[member.name] += 1
+    return list(by_name.values())
 
 
 def _text_type(texts: Sequence[bytes]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import tarfile
 
 import pytest
 import torch
@@ -121,6 +122,48 @@ def test_other_label_files_are_given_by_name(tmp_path, text):
     assert contents(load(tmp_path, val_labels=tmp_path / "labels.txt").val) == expected(VAL)
 
 
+@pytest.mark.parametrize(
+    ("heading", "line"),
+    [
+        ("Labels of 2012,,\n\nfile,label\n", "{name},{words}\n"),
+        ("Image ID\tClass\n", "{name}\t{words}\t0.9\n"),
+        ("# by hand\n", "{name} {words}\n"),
+        ("", "{name};{number}.0\n"),
+    ],
+)
+def test_headings_and_classes_of_several_words_shift_no_class_number(tmp_path, heading, line):
+    words = ("sea lion", "sea otter", "tree frog", "wolf")
+    lines = [line.format(name=photo.name, words=words[photo.label], number=photo.label) for photo in VAL]
+    forms.write_files(tmp_path / "val", forms.flat(VAL))
+    (tmp_path / "labels").write_text(heading + "".join(lines))
+    splits = load(tmp_path, val_labels=tmp_path / "labels", training=False)
+    assert contents(splits.val) == expected(VAL) and splits.train.num_classes == 4
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        (["synset", *(CLASSES[photo.label] for photo in VAL)], "expected WordNet IDs .* found 'synset'"),
+        ([*(f"{photo.name} {photo.label}" for photo in VAL), "1.jpg N/A"], "expected class numbers .* found 'N/A'"),
+        ([*(f"{photo.name} {photo.label}" for photo in VAL), f"{VAL[0].name} 0"], "has two classes, '3' and '0'"),
+        ([photo.name for photo in VAL], "expected a class, found 'ILSVRC2012_val_00000001.JPEG'"),
+    ],
+    ids=["heading", "word", "twice", "no classes"],
+)
+def test_a_label_file_with_a_stray_line_is_refused(tmp_path, lines, message):
+    forms.write_files(tmp_path / "val", forms.flat(VAL))
+    (tmp_path / "labels").write_text("\n".join(lines))
+    assert_refused(tmp_path, message, val_labels=tmp_path / "labels", training=False)
+
+
+def test_images_of_one_name_in_a_tar_keep_their_own_labels(tmp_path):
+    with tarfile.open(tmp_path / "val-0.tar", "w") as archive:
+        for photo in VAL:
+            forms.write_files(tmp_path / "sample", {"1.jpg": photo.data, "1.cls": str(photo.label).encode()})
+            archive.add(tmp_path / "sample", "sample")
+    assert contents(load(tmp_path, training=False).val) == expected(VAL)
+
+
 def test_the_official_labels_are_refused_without_the_devkits_class_names(tmp_path):
     forms.official_unpacked(tmp_path, TRAIN, VAL)
     devkit = tmp_path / "ILSVRC2012_devkit_t12"
@@ -187,6 +230,17 @@ def test_validation_folders_that_parquet_files_do_not_name_are_refused(tmp_path,
     assert_refused(tmp_path, message)
 
 
+def test_parquet_files_of_one_split_must_number_their_classes_alike(tmp_path):
+    forms.parquet(tmp_path / "hub", TRAIN, VAL, names=ANIMALS)
+    forms.parquet(tmp_path / "other", TRAIN, VAL, names=sorted(ANIMALS))
+    forms.parquet(tmp_path / "named", [photo._replace(label=ANIMALS[photo.label]) for photo in TRAIN], [])
+    second = "data/train-00001-of-00002.parquet"
+    shutil.copy(tmp_path / "other" / second, tmp_path / "hub" / second)
+    assert_refused(tmp_path / "hub", f"{second}: class 0 is 'ant', but 'dog' in train-00000")
+    shutil.copy(tmp_path / "named" / second, tmp_path / "hub" / second)
+    assert_refused(tmp_path / "hub", "one names its classes, one numbers them")
+
+
 @pytest.mark.parametrize(
     ("form", "name", "length", "message"),
     [
@@ -208,6 +262,10 @@ def test_missing_and_compressed_shards_are_reported(tmp_path):
     warnings = []
     assert load(tmp_path / "hub", warn=warnings.append).train.num_classes == 4
     assert len(warnings) == 1 and "is the download complete?" in warnings[0]
+    forms.webdataset(tmp_path / "tars", TRAIN, VAL)
+    (tmp_path / "tars" / "imagenet1k-train-0002.tar").unlink()
+    load(tmp_path / "tars", warn=warnings.append)
+    assert len(warnings) == 2 and "has 6 files like imagenet1k-train-0000.tar, not 7" in warnings[1]
     forms.write_files(tmp_path / "old", {"train_images_0.tar.gz": forms.tar_of(forms.flat(TRAIN), "w:gz")})
     assert_refused(tmp_path / "old", "decompress it")
 
