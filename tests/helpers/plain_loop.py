@@ -58,7 +58,8 @@ def samples(size=44, *, ignored=True):
     x[1, -1] = 1
     x[30, -1] = 2
     if ignored:
-        labels[8:15] = labels[17:20] = -100
+        labels[8:15] = -100
+        labels[17:20] = -100
     return x, labels
 
 
@@ -66,15 +67,18 @@ def task_of(x, labels, weights, *, criterion=None):
     """Return a task that reads samples in order and copies each stage's weights into `weights` after every epoch."""
     blocks = tuple(Block(str(index), f"{index}.", build) for index, build in enumerate(BUILDERS))
     data = Points(Column(x), Column(labels), len(x))
+
+    def copy_weights(epoch, state):
+        for name, tensor in state.items():
+            weights[name.removeprefix("model.")] = tensor.clone()
+
     return Task(
         model=LayeredModel("experts", blocks, 0, 0, lambda batch: (torch.zeros(batch, 7),), None, {}),
         criterion=criterion or Classification(),
         train=data,
         val=data,
         order=lambda size, *, epoch, seed: torch.arange(size),
-        on_epoch_end=lambda epoch, state: weights.update(
-            {k.removeprefix("model."): v.clone() for k, v in state.items()}
-        ),
+        on_epoch_end=copy_weights,
     )
 
 
@@ -86,7 +90,7 @@ def plain_loop(x, labels, *, batch=16):
     """Train with plain PyTorch. Return the model and the loss of every update."""
     model = initial_model()
     losses = []
-    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.01)
     for _ in range(EPOCHS):
         for inputs, targets in zip(x.split(batch), labels.split(batch), strict=True):
             optimizer.zero_grad()

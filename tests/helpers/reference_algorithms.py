@@ -28,11 +28,11 @@ RATE = 0.05
 
 def gradients(x: Rows, step: int) -> Rows:
     """Return each replica's gradient at its own weights."""
-    found = []
-    for replica, own in enumerate(x):
+    rows = []
+    for replica, weights in enumerate(x):
         curvature, offset = _objective(replica)
-        found.append(curvature @ own / WEIGHTS - offset + _noise(replica, step))
-    return np.stack(found)
+        rows.append(curvature @ weights / WEIGHTS - offset + _noise(replica, step))
+    return np.stack(rows)
 
 
 @cache
@@ -59,12 +59,12 @@ def scaled_sign(x: Rows) -> Rows:
     return scale * np.where(x >= 0, 1.0, -1.0)
 
 
-def top_k(part: float) -> Compressing:
+def top_k(fraction: float) -> Compressing:
     def largest(x: Rows) -> Rows:
-        order = np.argsort(-np.abs(x), axis=1)[:, : round(part * x.shape[1])]
-        kept = np.zeros_like(x)
-        np.put_along_axis(kept, order, np.take_along_axis(x, order, 1), 1)
-        return kept
+        order = np.argsort(-np.abs(x), axis=1)[:, : round(fraction * x.shape[1])]
+        sparse = np.zeros_like(x)
+        np.put_along_axis(sparse, order, np.take_along_axis(x, order, 1), 1)
+        return sparse
 
     return largest
 

@@ -14,22 +14,22 @@ def int8(x: Tensor) -> Tensor:
 
 
 def top_k(x: Tensor, fraction: float = 1 / 64, values: Callable[[Tensor], Tensor] = torch.clone) -> Tensor:
-    kept = x.abs().topk(max(1, round(fraction * len(x)))).indices.sort().values
-    return torch.zeros_like(x).index_copy(0, kept, values(x[kept]))
+    largest = x.abs().topk(max(1, round(fraction * len(x)))).indices.sort().values
+    return torch.zeros_like(x).index_copy(0, largest, values(x[largest]))
 
 
 def fragments_of(parameters: Sequence[Tensor], count: int) -> list[list[tuple[int, slice]]]:
     """Return the (parameter, elements) of each fragment; a parameter or a row is where its middle is."""
-    total = sum(each.numel() for each in parameters)
+    total = sum(parameter.numel() for parameter in parameters)
     start = 0
-    found = [{} for _ in range(count)]
+    fragments = [{} for _ in range(count)]
     for index, parameter in enumerate(parameters):
         width = parameter[0].numel() if parameter.numel() > total / count else parameter.numel()
         for first in range(0, parameter.numel(), width):
-            spans = found[int((start + first + width / 2) * count / total)]
+            spans = fragments[int((start + first + width / 2) * count / total)]
             spans[index] = slice(spans[index].start if index in spans else first, first + width)
         start += parameter.numel()
-    return [list(spans.items()) for spans in found]
+    return [list(spans.items()) for spans in fragments]
 
 
 class StreamingLoop:
@@ -55,10 +55,11 @@ class StreamingLoop:
     ):
         self.outer_momentum = outer_momentum
         self.outer_rate = outer_rate
-        self.x = [[each.data.view(-1) for each in parameters] for parameters in replicas]
+        self.x = [[parameter.data.view(-1) for parameter in parameters] for parameters in replicas]
         self.fragments = fragments_of(replicas[0], fragments)
-        self.anchor, self.momentum = [each.clone() for each in self.x[0]], [each * 0 for each in self.x[0]]
-        self.errors = [[each * 0 for each in x] for x in self.x]
+        self.anchor = [weights.clone() for weights in self.x[0]]
+        self.momentum = [torch.zeros_like(weights) for weights in self.x[0]]
+        self.errors = [[torch.zeros_like(weights) for weights in x] for x in self.x]
         self.steps = steps
         self.overlap = overlap
         self.compress = compress
@@ -98,10 +99,10 @@ class StreamingLoop:
         for index, span in self.fragments[number]:
             sent = [x[index][span].clone() for x in self.x]
             mean = 0
-            for own, errors, weight in zip(sent, self.errors, weights, strict=True):
+            for sent_weights, errors, weight in zip(sent, self.errors, weights, strict=True):
                 if not weight:
                     continue
-                change = self.anchor[index][span] - own
+                change = self.anchor[index][span] - sent_weights
                 if self.sparse:
                     change = 0.95 * errors[index][span] + change
                     errors[index][span] = change - self.compress(change)
@@ -116,5 +117,5 @@ class StreamingLoop:
             else:
                 self.momentum[index][span] = self.outer_momentum * self.momentum[index][span] + mean
                 self.anchor[index][span] -= self.outer_rate * (mean + self.outer_momentum * self.momentum[index][span])
-            for x, own in zip(self.x, sent, strict=True):
-                x[index][span] += self.anchor[index][span] - own
+            for x, sent_weights in zip(self.x, sent, strict=True):
+                x[index][span] += self.anchor[index][span] - sent_weights

@@ -26,11 +26,12 @@ def make_job(name, schedule, *, dropout=False, stages=3, **more):
     """Return the model, its micro-batches of changing size and length, and the job that trains them."""
     family = FAMILIES[name]
     model = family.model()
-    for module in () if dropout else model.modules():
-        if isinstance(module, nn.Dropout):
-            module.p = 0.0
-        elif isinstance(getattr(module, "dropout", None), float):
-            module.dropout = 0.0
+    if not dropout:
+        for module in model.modules():
+            if isinstance(module, nn.Dropout):
+                module.p = 0.0
+            elif isinstance(getattr(module, "dropout", None), float):
+                module.dropout = 0.0
     batches = [family.batch(2 + index % 2, index % 3 == 1) for index in range(6)]
     layered = heturun.cut(model, batches[0], loss=family.loss)
 

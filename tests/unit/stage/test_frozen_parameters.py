@@ -23,7 +23,8 @@ from tests.helpers.tiny_task import join_world, tiny_settings, tiny_task
 from tests.integration.test_jobs import final
 
 ROOT = Path(__file__).resolve().parents[3]
-FROZEN, DOUBLE = (1, 5), 3  # blocks
+FROZEN = (1, 5)  # blocks
+DOUBLE = 3  # a block
 MODEL = mlp(inputs=12, width=16, depth=8, num_classes=5, activation="tanh")
 
 

@@ -102,7 +102,8 @@ def test_all_stages_unscale_by_the_same_factor_while_the_scale_falls_and_grows(s
     loop, expected = recurrence(job)
     assert {2.0, 0.5} <= {new / old for old, new in zip(loop.scales, loop.scales[1:], strict=False)}
     assert_equal(state, expected, tolerance=0)
-    assert {(each.stage.scaler.scale, each.stage.scaler.good_steps) for each in executors} == {(loop.scale, loop.good)}
+    scalers = [executor.stage.scaler for executor in executors]
+    assert {(scaler.scale, scaler.good_steps) for scaler in scalers} == {(loop.scale, loop.good_steps)}
 
 
 def test_one_stage_gives_the_exact_rule():

@@ -100,7 +100,9 @@ class ScaledOptimizer:
     def step(self) -> None:
         gradients = [p.grad for group in self.inner.param_groups for p in group["params"]]
         if not all(gradient.isfinite().all() for gradient in gradients):
-            self.scale, self.good, self.skipped = self.scale / 2, 0, self.skipped + 1
+            self.scale = self.scale / 2
+            self.good = 0
+            self.skipped += 1
             return
         for gradient in gradients:
             gradient /= self.scale

@@ -58,22 +58,27 @@ def reference_dgc(
     global clipping threshold.
     """
     x = np.zeros(SIZE)
-    u = np.zeros((3, SIZE))
-    v = np.zeros((3, SIZE))
+    velocity = np.zeros((3, SIZE))  # the paper's u
+    accumulated = np.zeros((3, SIZE))  # the paper's v
     for step in range(1, steps + 1):
         sent = np.zeros((3, SIZE))
-        kept = 0.25 if warm and step <= 10 else DENSITY
+        density = 0.25 if warm and step <= 10 else DENSITY
         for worker in range(3):
-            g = gradient_of(torch.from_numpy(x), worker, step).numpy()
-            g = g * min(1.0, norm / np.sqrt(3) / np.linalg.norm(g))
-            u[worker] = M * u[worker] + g
-            v[worker] += M * u[worker] + g if nesterov else u[worker]
+            gradient = gradient_of(torch.from_numpy(x), worker, step).numpy()
+            gradient = gradient * min(1.0, norm / np.sqrt(3) / np.linalg.norm(gradient))
+            velocity[worker] = M * velocity[worker] + gradient
+            if nesterov:
+                accumulated[worker] += M * velocity[worker] + gradient
+            else:
+                accumulated[worker] += velocity[worker]
             for _, shape, start in PARTS:
                 count = shape.numel()
-                for place in start + np.argsort(-np.abs(v[worker, start : start + count]))[: round(kept * count)]:
-                    sent[worker, place] = v[worker, place]
-                    u[worker, place] = 0 if masks else u[worker, place]
-                    v[worker, place] = 0
+                magnitudes = np.abs(accumulated[worker, start : start + count])
+                largest = start + np.argsort(-magnitudes)[: round(density * count)]
+                sent[worker, largest] = accumulated[worker, largest]
+                accumulated[worker, largest] = 0
+                if masks:
+                    velocity[worker, largest] = 0
         x = x - rate * sent.mean(0)
     return x
 
@@ -128,9 +133,11 @@ def test_single_replica_equals_sgd_with_momentum() -> None:
     syncs, replicas = replicas_of(1)
     x = torch.zeros(SIZE, dtype=torch.float64)
     plain = torch.zeros(SIZE, dtype=torch.float64)
-    ours, theirs = (torch.optim.SGD([each], lr=0.01, momentum=M) for each in (x, plain))
+    ours = torch.optim.SGD([x], lr=0.01, momentum=M)
+    theirs = torch.optim.SGD([plain], lr=0.01, momentum=M)
     for step in range(1, 20):
-        (x.grad,), plain.grad = replicas.combine(syncs, [gradient_of(x, 0, step)], step), gradient_of(plain, 0, step)
+        (x.grad,) = replicas.combine(syncs, [gradient_of(x, 0, step)], step)
+        plain.grad = gradient_of(plain, 0, step)
         ours.step()
         theirs.step()
     torch.testing.assert_close(x, plain, rtol=0, atol=1e-9)

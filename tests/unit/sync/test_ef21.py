@@ -20,11 +20,13 @@ ETA = 0.1
 def reference_ef21(compress: Compressing) -> Rows:
     """Fatkhullin et al. 2023, algorithm 1, with the first gradients sent uncompressed."""
     x = start()
-    v = h = gradients(x, 1)
+    momentum = gradients(x, 1)  # the paper's v
+    estimate = momentum  # of it, which all replicas know
     for step in range(1, STEPS + 1):
-        v = v if step == 1 else (1 - ETA) * v + ETA * gradients(x, step)
-        h = h + compress(v - h)
-        x = x - RATE * h.mean(0)
+        if step > 1:
+            momentum = (1 - ETA) * momentum + ETA * gradients(x, step)
+        estimate = estimate + compress(momentum - estimate)
+        x = x - RATE * estimate.mean(0)
     return x
 
 

@@ -62,7 +62,8 @@ def choco(compress: Compressing, stepsize: float = 0.4) -> Rows:
     public = np.zeros_like(start())
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
-        public = public + (x if step == 1 else compress(x - public))
+        message = x if step == 1 else compress(x - public)
+        public = public + message
         x = x + stepsize * (W @ public - public)
     return x
 
@@ -97,13 +98,18 @@ def test_local_steps_skip_exchanges(name: str) -> None:
         .run_steps(range(1, STEPS + 1))
         .x
     )
-    x = mixed = start()
+    x = start()
+    after_last_exchange = x
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
-        if step <= 3 or step % 4 == 0:
-            late = name in ("dcd_psgd", "ecd_psgd") and step > 1  # the first message is their weights
-            x = W @ mixed + (x - mixed) if late else x if name in ("dcd_psgd", "ecd_psgd") else W @ x
-            mixed = x
+        if step > 3 and step % 4 != 0:
+            continue
+        if name not in ("dcd_psgd", "ecd_psgd"):
+            x = W @ x
+        elif step > 1:  # their first message only tells the neighbours their weights
+            local_progress = x - after_last_exchange
+            x = W @ after_last_exchange + local_progress
+        after_last_exchange = x
     np.testing.assert_allclose(ours, x, atol=1e-6)
 
 

@@ -51,19 +51,20 @@ def dcd_psgd(compress: Compressing) -> Rows:
     x = start()
     for step in range(1, STEPS + 1):
         z = W @ x - RATE * gradients(x, step) - x
-        x = x + (z if step == 1 else compress(z))
+        message = z if step == 1 else compress(z)
+        x = x + message
     return x
 
 
 def ecd_psgd(compress: Compressing) -> Rows:
     """Tang et al. 2018, algorithm 2, starting after a first step that is sent uncompressed."""
     x = start() - RATE * gradients(start(), 1)
-    known = x
+    estimate = x
     for t in range(1, STEPS):
         before = x
-        x = W @ known - RATE * gradients(x, t + 1)
+        x = W @ estimate - RATE * gradients(x, t + 1)
         z = (1 - t / 2) * before + t / 2 * x
-        known = (1 - 2 / t) * known + 2 / t * compress(z)
+        estimate = (1 - 2 / t) * estimate + 2 / t * compress(z)
     return x
 
 
@@ -73,9 +74,9 @@ def deep_squeeze(compress: Compressing) -> Rows:
     error = np.zeros_like(start())
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
-        told = compress(x + error)
-        error = x + error - told
-        x = x + STEPSIZE * (W @ told - told)
+        message = compress(x + error)
+        error = x + error - message
+        x = x + STEPSIZE * (W @ message - message)
     return x
 
 
@@ -109,7 +110,10 @@ def test_fifty_steps_of_d2_match_the_reference() -> None:
     x = v @ (before - RATE * g_before)
     for step in range(2, STEPS + 1):
         g = gradients(x, step)
-        x, before, g_before = v @ (2 * x - before - RATE * g + RATE * g_before), x, g
+        half_step = 2 * x - before - RATE * g + RATE * g_before
+        before = x
+        g_before = g
+        x = v @ half_step
     np.testing.assert_allclose(ours, x, atol=1e-12)
     assert np.abs(x - start()).max() > 0.1, "it has learnt something"
 

@@ -30,23 +30,26 @@ W = ring()
 def reference_motef(compress: Compressing, follow: float) -> Rows:
     """Islamov et al. 2025, algorithm 1, with the first messages uncompressed."""
     x = start()
-    m = v = k = follow * gradients(x, 1)
-    h = x = x - RATE * v
+    momentum = follow * gradients(x, 1)
+    tracker = momentum  # of the mean gradient
+    x = x - RATE * tracker
+    public_tracker = tracker
+    public_x = x
     for step in range(2, STEPS + 1):
-        before = m
-        m = (1 - follow) * m + follow * gradients(x, step)
-        v = v + GAMMA * (W @ k - k) + m - before
-        x = x - RATE * v + GAMMA * (W @ h - h)
-        h = h + compress(x - h)
-        k = k + compress(v - k)
+        earlier_momentum = momentum
+        momentum = (1 - follow) * momentum + follow * gradients(x, step)
+        tracker = tracker + GAMMA * (W @ public_tracker - public_tracker) + momentum - earlier_momentum
+        x = x - RATE * tracker + GAMMA * (W @ public_x - public_x)
+        public_x = public_x + compress(x - public_x)
+        public_tracker = public_tracker + compress(tracker - public_tracker)
     return x
 
 
 def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) -> Trained:
     """Run steps in the order of a job: combine gradients, update, mix weights."""
     for step in steps:
-        found = torch.from_numpy(gradients(trained.x, step if noise else 1))
-        moves = trained.replicas.combine(trained.syncs, list(found), step)
+        local_gradients = torch.from_numpy(gradients(trained.x, step if noise else 1))
+        moves = trained.replicas.combine(trained.syncs, list(local_gradients), step)
         trained.replicas.models = {n: x - rate * moves[n] for n, x in trained.replicas.models.items()}
         trained.replicas.mix(trained.syncs, step, rate)
     return trained

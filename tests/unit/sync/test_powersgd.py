@@ -53,14 +53,14 @@ def reference_powersgd(q: dict[str, Any], steps: int, rate: float) -> Any:
     x = np.zeros(SIZE)
     errors = np.zeros((3, SIZE))
     for step in range(1, steps + 1):
-        given = np.stack([gradient_of(torch.from_numpy(x), worker, step).numpy() for worker in range(3)])
+        gradients = np.stack([gradient_of(torch.from_numpy(x), worker, step).numpy() for worker in range(3)])
         update = np.zeros(SIZE)
         for name, shape, start in PARTS:
             place = slice(start, start + shape.numel())
             if name not in q:
-                update[place] = given[:, place].mean(0)
+                update[place] = gradients[:, place].mean(0)
                 continue
-            m = (given + errors)[:, place].reshape(3, shape[0], -1)
+            m = (gradients + errors)[:, place].reshape(3, shape[0], -1)
             p, _ = np.linalg.qr((m @ q[name]).mean(0))
             q[name] = (m.transpose(0, 2, 1) @ p).mean(0)
             update[place] = (p @ q[name].T).ravel()
@@ -73,7 +73,8 @@ def test_fifty_steps_match_the_reference() -> None:
     rng = np.random.default_rng(0)
     q = {"conv": rng.standard_normal((8, RANK)), "linear": rng.standard_normal((9, RANK))}
     start = torch.zeros(SIZE, dtype=torch.float64)
-    start[:16], start[64:82] = torch.from_numpy(q["conv"].T.ravel()), torch.from_numpy(q["linear"].T.ravel())
+    start[:16] = torch.from_numpy(q["conv"].T.ravel())
+    start[64:82] = torch.from_numpy(q["linear"].T.ravel())
     syncs = three_synchronisers()
     x = torch.zeros(SIZE, dtype=torch.float64)
     rate = 0.02
@@ -86,9 +87,9 @@ def test_fifty_steps_match_the_reference() -> None:
         x = x - rate * combined[0]
     expected, errors = reference_powersgd(q, 50, rate)
     torch.testing.assert_close(x, torch.from_numpy(expected), rtol=0, atol=1e-9)
-    own = torch.stack([sync.state()[ERROR] for sync in syncs])
-    torch.testing.assert_close(own.mean(0), torch.from_numpy(errors.mean(0)), rtol=0, atol=1e-8)
-    assert float(x.norm()) > 0.1 and float(own.norm()) < np.linalg.norm(errors), "each memory stays small"
+    our_errors = torch.stack([sync.state()[ERROR] for sync in syncs])
+    torch.testing.assert_close(our_errors.mean(0), torch.from_numpy(errors.mean(0)), rtol=0, atol=1e-8)
+    assert float(x.norm()) > 0.1 and float(our_errors.norm()) < np.linalg.norm(errors), "each memory stays small"
 
 
 def test_error_feedback_conserves_the_gradient_sum() -> None:

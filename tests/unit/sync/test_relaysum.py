@@ -17,24 +17,30 @@ STEPS = 50
 
 def reference_relaysum(trees: list[list[list[int]]]) -> Rows:
     """Vogels et al. 2021, algorithm 1, edge by edge, with the weights split evenly between the trees."""
-    n = REPLICAS
     x = start()
     parts = np.array_split(np.arange(x.shape[1]), len(trees))
-    m = [
-        {(k, i): np.zeros(len(part)) for i in range(n) for k in tree[i]}
-        for tree, part in zip(trees, parts, strict=True)
-    ]
-    c = [dict.fromkeys(sums, 0) for sums in m]
+    # For each tree, by (sender, receiver): the sum of weights that was sent last, and of how many replicas it is.
+    sums = []
+    counts = []
+    for tree, part in zip(trees, parts, strict=True):
+        edges = [(sender, receiver) for receiver in range(REPLICAS) for sender in tree[receiver]]
+        sums.append({edge: np.zeros(len(part)) for edge in edges})
+        counts.append(dict.fromkeys(edges, 0))
+
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
-        for t, (tree, part) in enumerate(zip(trees, parts, strict=True)):
-            m[t], c[t] = (
-                {(i, j): x[i, part] + sum(m[t][k, i] for k in tree[i] if k != j) for i, j in m[t]},
-                {(i, j): 1 + sum(c[t][k, i] for k in tree[i] if k != j) for i, j in c[t]},
-            )
-            for i, near in enumerate(tree):
-                own = (n - sum(c[t][k, i] for k in near)) * x[i, part]
-                x[i, part] = (own + sum(m[t][k, i] for k in near)) / n
+        for tree, part, sent_sums, sent_counts in zip(trees, parts, sums, counts, strict=True):
+            earlier_sums = dict(sent_sums)
+            earlier_counts = dict(sent_counts)
+            for sender, receiver in earlier_sums:
+                relayed = [(neighbour, sender) for neighbour in tree[sender] if neighbour != receiver]
+                sent_sums[sender, receiver] = x[sender, part] + sum(earlier_sums[edge] for edge in relayed)
+                sent_counts[sender, receiver] = 1 + sum(earlier_counts[edge] for edge in relayed)
+            for replica, neighbours in enumerate(tree):
+                received_sum = sum(sent_sums[neighbour, replica] for neighbour in neighbours)
+                received_count = sum(sent_counts[neighbour, replica] for neighbour in neighbours)
+                # Its own weights stand in for the replicas that it has not heard of yet.
+                x[replica, part] = ((REPLICAS - received_count) * x[replica, part] + received_sum) / REPLICAS
     return x
 
 

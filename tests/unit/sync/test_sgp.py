@@ -72,13 +72,13 @@ def test_fifty_steps_match_the_reference(graph: str, tmp_path: Path) -> None:
 def run_delayed_steps(trained: Trained, steps: range, tau: int) -> Trained:
     """Train with each push applied tau updates late, adding the local updates made in between."""
     for first in steps[::tau]:
-        held = dict(trained.replicas.models)
+        before = dict(trained.replicas.models)
         x = trained.x
         for step in range(first, first + tau):
             x = x - RATE * gradients(x, step)
         trained.replicas.mix(trained.syncs, first, RATE)
         mixed = trained.replicas.models
-        trained.replicas.models = {n: mixed[n] + (torch.from_numpy(x[n]) - held[n]) for n in held}
+        trained.replicas.models = {n: mixed[n] + (torch.from_numpy(x[n]) - before[n]) for n in before}
     return trained
 
 
@@ -92,7 +92,10 @@ def test_osgp_matches_the_reference_with_a_delay_of_tau_steps(graph: str, tau: i
         moves = np.zeros_like(x)
         for step in range(1 + push * tau, 1 + (push + 1) * tau):
             moves = moves - RATE * gradients(z + moves, step)
-        x, w, z = a @ x + moves, a @ w, (a @ x) / (a @ w) + moves
+        pushed = a @ x
+        w = a @ w
+        x = pushed + moves
+        z = pushed / w + moves
     ours = make_replicas(sync="osgp", overlap_steps=tau, topology=topology(graph, tmp_path))
     assert (ours.syncs[0].timing, ours.syncs[0].every) == ("alongside", tau)
     run_delayed_steps(ours, range(1, 1 + 16 * tau), tau)

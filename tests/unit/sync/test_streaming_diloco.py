@@ -50,7 +50,8 @@ class Weights(FakeWeights):
         self._pipeline = pipeline
 
     def update(self, rate: float) -> None:
-        self.x, self.updates = self.x + step_of(self.x, self._pipeline, self.updates), self.updates + 1
+        self.x = self.x + step_of(self.x, self._pipeline, self.updates)
+        self.updates += 1
 
 
 def simulate(options: dict[str, Any], *, batches: int, **job: Any) -> JobRun:
@@ -151,7 +152,8 @@ def test_anchors_agree_two_rounds_after_a_kill_and_after_the_return(outer: str, 
         settled = set()
         for (run, *_), seen in sorted(rounds.items()):
             if run == runs:
-                members, since = seen[0][0], since + 1 if seen[0][0] == members else 0
+                since = since + 1 if seen[0][0] == members else 0
+                members = seen[0][0]
                 agree = len({found for _, found in seen}) == 1
                 assert agree or since < 2 * options["fragments"]
                 differed += not agree

@@ -22,7 +22,8 @@ from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
-CHECKPOINT_STEP, UPDATES = 5, 10  # the checkpoint falls within the warm-up schedules and between two averages
+CHECKPOINT_STEP = 5  # falls within the warm-up schedules and between two averages
+UPDATES = 10
 OPTIONS: dict[str, dict[str, Any]] = {  # options that maximise a synchroniser's state
     "adpsgd": {"adpsgd_matching": "sync"},
     "local_sgd": {"local_steps": 3, "initial_steps": 7, "outer": "slowmo"},
