@@ -98,13 +98,8 @@ def search(problem: Problem, *, most: int = KEPT) -> list[Proposal]:
     for _, task in promising:
         for assignment in _free_assignments(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
             best.take(even(task.tables, assignment))
-            best.take(_best_partition(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
+            best.take(best_partition(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
     return best.sorted()
-
-
-def best_partition(problem: Problem, strategy: Strategy, assignment: Assignment) -> Proposal | None:
-    """Return the fastest partition for a given assignment of devices, or None if the model does not fit."""
-    return _best_partition(CostTables(problem, strategy), assignment, above=0.0, max_pairs=1 << 20)
 
 
 def _tasks(problem: Problem) -> list[_LayoutSize]:
@@ -148,7 +143,9 @@ def even(tables: CostTables, assignment: Assignment) -> Proposal | None:
     return None if ends is None else _proposal(tables.strategy, assignment, ends, times)
 
 
-def _best_partition(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
+def best_partition(
+    tables: CostTables, assignment: Assignment, *, above: float = 0.0, max_pairs: int = 1 << 20
+) -> Proposal | None:
     """Return the fastest partition if it beats `above`. It may be unbalanced if pipelines run independently."""
     times = tables.stage_times(assignment)
     speed = speeds_of(len(assignment[0]), shared=tables.strategy.shared)

@@ -53,10 +53,8 @@ def _ties(
     ties = []
     for shared in parameters:
         owner = workers[shared.uses[0].block]
-        borrowers = {workers[use.block]: use.name for use in reversed(shared.uses) if workers[use.block] != owner}
-        ties += [
-            Tie(owner, borrower, shared.owner.name, name, shared.frozen) for borrower, name in sorted(borrowers.items())
-        ]
+        borrowers = {workers[use.block] for use in shared.uses} - {owner}
+        ties += [Tie(owner, borrower, shared.owner.name, shared.frozen) for borrower in sorted(borrowers)]
     return tuple(ties)
 
 

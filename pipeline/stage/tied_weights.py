@@ -30,12 +30,11 @@ MAX_SEPARATE_BYTES = 32 << 20  # of a tied parameter whose gradient each stage o
 
 @dataclass(frozen=True)
 class Tie:
-    """A parameter of `owner` of which `borrower` holds a copy, with its name in checkpoints and the copy's name."""
+    """A parameter of `owner` of which `borrower` holds a copy, with its name in checkpoints."""
 
     owner: int
     borrower: int
     owner_name: str
-    borrower_name: str
     frozen: bool = False
 
 

@@ -29,6 +29,7 @@ from pipeline.models.profile_file import (
 )
 from pipeline.models.profiler import blocks_and_sizes, conditions_of, profile_blocks
 from pipeline.placement import AvailableDevice, Placement, grid, rcpu
+from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.problem import MIN_GAIN
 from pipeline.planning.search import best_partition
 from pipeline.train.choices.layout_costs import layout_costs
@@ -165,7 +166,7 @@ def test_training_simulate_and_plan_choose_the_same_partition(tmp_path):
     problem = build_problem(
         options, argv, offers, [profile], speed_between=lambda *hosts: link_speed(options, profile, *hosts)
     )
-    planned = best_partition(problem, problem.strategies[0], ((0, 1), (2, 3)))
+    planned = best_partition(CostTables(problem, problem.strategies[0]), ((0, 1), (2, 3)))
     assert trained == profiled_costs(options, layout, profile).counts == planned.counts == (7, 3)
 
 

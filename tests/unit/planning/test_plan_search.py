@@ -175,7 +175,10 @@ def test_search_is_at_least_as_fast_as_hetpipe_policies(between_hosts_s: float) 
     asked = problem([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
     asked = replace(asked, message_s=message_s)
     best = search(asked)[0].batches_per_s
-    drawn = {policy: best_partition(asked, FREE, hetpipe_layout(policy)) for policy in ("node", "equal", "hybrid")}
+    drawn = {
+        policy: best_partition(CostTables(asked, FREE), hetpipe_layout(policy))
+        for policy in ("node", "equal", "hybrid")
+    }
     assert all(cut is not None and 0 < cut.batches_per_s <= best * (1 + 1e-9) for cut in drawn.values()), (best, drawn)
 
 

@@ -106,7 +106,7 @@ def test_a_cpu_averages_while_its_link_is_busy():
     strategy = replace(SHARED, synchroniser="local_sgd")
     asked = problem([4.0], [1.0, 1.0], [strategy], hosts=2)
     asked = replace(asked, kinds=(replace(asked.kinds[0], cores=SharedCores(0.0, 20.0)),), message_s=four_bytes_per_s)
-    searched = best_partition(asked, strategy, ((0, 1),))
+    searched = best_partition(CostTables(asked, strategy), ((0, 1),))
     assert 2 / searched.batches_per_s == pytest.approx(14)
     assert 8 / LayoutTimes(asked, strategy).speed(searched.pipelines) == pytest.approx(14)
 
@@ -115,7 +115,7 @@ def test_pipelines_between_the_same_hosts_share_the_link():
     """An activation of 100 bytes takes 25 s, however many pipelines there are to send one."""
     strategy = replace(FREE, compressed=True)
     asked = replace(problem([1.0, 1.0], [1.0] * 4, [strategy], hosts=2), message_s=four_bytes_per_s)
-    searched = best_partition(asked, strategy, ((0, 1), (2, 3)))
+    searched = best_partition(CostTables(asked, strategy), ((0, 1), (2, 3)))
     times = LayoutTimes(asked, strategy)
     assert searched.batches_per_s == pytest.approx(1 / 25)
     assert times.speed(searched.pipelines) == pytest.approx(1 / 25)
@@ -127,7 +127,7 @@ def test_a_tied_weight_costs_the_same_in_a_layout_and_in_its_programs(frozen, se
     """A batch takes five steps of 0.5 s, and the weight a second each way."""
     asked = problem([1.0] * 4, [1.0, 1.0], [SHARED])
     asked = replace(asked, tied=(TiedSize("b0", "b3", 10**9, frozen=frozen),), stage_bytes_per_s=1e9)
-    searched = best_partition(asked, SHARED, ((0,), (1,)))
+    searched = best_partition(CostTables(asked, SHARED), ((0,), (1,)))
     assert 4 / LayoutTimes(asked, SHARED).speed(searched.pipelines) == pytest.approx(seconds)
     assert StepTimes(asked, SHARED, searched.assignment).seconds(searched.counts) == pytest.approx(seconds)
 
