@@ -227,13 +227,19 @@ def split_layout_flags(words: Sequence[str], own: Collection[str] = ()) -> tuple
     while rest:
         name, equals, _ = rest[0].partition("=")
         flag = flags.get(name)
-        has_value = (
-            flag is not None and flag.convert is not None and not equals and not "".join(rest[1:2]).startswith("--")
-        )
-        found = rest[: 1 + has_value]
-        rest = rest[1 + has_value :]
-        is_ours = "," in found[-1] if name == "--batch-size" else flag is not None and name not in own
-        (ours if is_ours else others).extend(found)
+        takes_value = flag is not None and flag.convert is not None and not equals
+        has_value = takes_value and len(rest) > 1 and not rest[1].startswith("--")
+        argument = [rest.pop(0)]
+        if has_value:
+            argument.append(rest.pop(0))
+        if name == "--batch-size":
+            is_ours = "," in argument[-1]
+        else:
+            is_ours = flag is not None and name not in own
+        if is_ours:
+            ours += argument
+        else:
+            others += argument
     return ours, others
 
 
@@ -247,10 +253,10 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
     with only_rank_zero_warns():
         try:
             words = [*arguments_in(os.environ, USER_ARGS), *argv]
-            given = vars(parser.parse_args(words, Namespace(pipeline=None)))
-            set_log_level(given["log_level"])
-            given["pipeline"] = given["pipeline"] or _default_schedule(given, parser.get_default("pipeline"))
-            return Settings(task=task, **given)
+            values = vars(parser.parse_args(words, Namespace(pipeline=None)))
+            set_log_level(values["log_level"])
+            values["pipeline"] = values["pipeline"] or _default_schedule(values, parser.get_default("pipeline"))
+            return Settings(task=task, **values)
         except UserError as error:
             parser.error(str(error))
 

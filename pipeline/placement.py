@@ -137,7 +137,7 @@ class Placement:
     def of_pipelines(name: str, devices: Sequence[Sequence[Device]]) -> Placement:
         """Return the layout with these devices in each pipeline."""
         depths = tuple(map(len, devices))
-        rows = tuple(tuple(each[s] for each in devices if s < len(each)) for s in range(max(depths, default=0)))
+        rows = tuple(tuple(column[s] for column in devices if s < len(column)) for s in range(max(depths, default=0)))
         return Placement(name, rows, listed_depths=depths)
 
     @property
@@ -301,13 +301,15 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
         return of_depths([int(depth) for depth in spec.split("+")])
     path, name = _locate(spec, directory)
     tables = _run_device_list(path)
-    given = f"--placement {spec}" if spec else f"layout {name}"
+    source = f"--placement {spec}" if spec else f"layout {name}"
     layouts = {key: value for key, value in tables.items() if not key.startswith("_") and _is_table(value)}
     if name not in tables:
-        raise UserError(f"{given}: {path} has no {name}; it has {', '.join(layouts) or 'no layouts'}")
+        raise UserError(f"{source}: {path} has no {name}; it has {', '.join(layouts) or 'no layouts'}")
     if not _is_table(tables[name]):
-        raise UserError(f"{given}: {name} in {path} is not a table of devices; write rows of devices, as in [[gpu(0)]]")
-    _check_size(given, sum(map(len, tables[name])))
+        raise UserError(
+            f"{source}: {name} in {path} is not a table of devices; write rows of devices, as in [[gpu(0)]]"
+        )
+    _check_size(source, sum(map(len, tables[name])))
     canonical_name = next((key for key, value in layouts.items() if value is tables[name]), name)
     siblings = tuple(
         _valid(key, table) for key, table in layouts.items() if key not in (canonical_name, name, DEFAULT_NAME)
@@ -448,8 +450,8 @@ def _locate(spec: str | None, directory: Path) -> tuple[Path, str]:
         file = DEFAULT_FILE
         name = DEFAULT_NAME if spec is None else spec
         directories = (directory,)
-    given = f"--placement {spec}" if spec else "no --placement"
-    return find(file, directories, given=given, option="--placement"), name
+    source = f"--placement {spec}" if spec else "no --placement"
+    return find(file, directories, given=source, option="--placement"), name
 
 
 def _is_table(value: object) -> bool:

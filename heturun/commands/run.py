@@ -232,7 +232,7 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     """Return the launcher's options, checked, with those that they imply and with the command that a worker runs."""
     from heturun.launch.script_options import with_early_import
 
-    options = parser().parse_args(argv)
+    options: argparse.Namespace = parser().parse_args(argv)
     launcher_flags = argv[: len(argv) - len(options.command)]
     command = with_early_import(worker_command(options, without_dashes(options.command)))
     if "--replan" in (*launcher_flags, *command):

@@ -79,12 +79,12 @@ def _times(value: float | None, factor: float) -> float | None:
 def draw_charts(aggregates: Sequence[Aggregate], theme: Theme) -> dict[str, bytes]:
     """Return the PNG of each chart that has data, by name."""
     rows = {"speed": [SPEED], "costs": COSTS}
-    drawn = {name: [bars for bars in each if any(map(bars.length, aggregates))] for name, each in rows.items()}
-    found = {name: draw_bars(aggregates, each, theme) for name, each in drawn.items() if each}
+    drawn = {name: [bars for bars in panels if any(map(bars.length, aggregates))] for name, panels in rows.items()}
+    images = {name: draw_bars(aggregates, panels, theme) for name, panels in drawn.items() if panels}
     for chart in (*_target_charts(aggregates), *LOSS_CHARTS):
         if any(chart.curves(aggregate) for aggregate in aggregates):
-            found[chart.name] = draw_losses(aggregates, theme, chart)
-    return found
+            images[chart.name] = draw_losses(aggregates, theme, chart)
+    return images
 
 
 def _target_charts(aggregates: Sequence[Aggregate]) -> list[LossChart]:

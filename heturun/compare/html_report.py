@@ -68,7 +68,9 @@ def page(sections: Sequence[Section]) -> str:
 
 def _section(section: Section) -> str:
     columns, _ = table_cells(section.aggregates)
-    meanings = [f"<dt>{escape(each.title)}</dt><dd>{escape(each.meaning)}</dd>" for each in columns if each.meaning]
+    meanings = [
+        f"<dt>{escape(column.title)}</dt><dd>{escape(column.meaning)}</dd>" for column in columns if column.meaning
+    ]
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.aggregates)),
@@ -87,7 +89,7 @@ def _section(section: Section) -> str:
 def _table(aggregates: Sequence[Aggregate]) -> str:
     columns, rows = table_cells(aggregates)
     kinds = [' class="number"' if column.numbers else "" for column in columns]
-    head = "".join(f"<th{kind}>{escape(each.title)}</th>" for kind, each in zip(kinds, columns, strict=True))
+    head = "".join(f"<th{kind}>{escape(column.title)}</th>" for kind, column in zip(kinds, columns, strict=True))
     body = "\n".join(
         f"<tr>{''.join(f'<td{kind}>{escape(cell)}</td>' for kind, cell in zip(kinds, row, strict=True))}</tr>"
         for row in rows

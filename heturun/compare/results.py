@@ -108,15 +108,15 @@ class Comparison:
     def with_result(self, result: Result) -> Comparison:
         """Return a copy with `result` added, replacing an earlier result of the same trial."""
         # a replaced result keeps its position
-        results = {each.trial: each for each in self.results} | {result.trial: result}
+        results = {earlier.trial: earlier for earlier in self.results} | {result.trial: result}
         return replace(self, results=tuple(results.values()))
 
     def to_values(self) -> dict[str, Any]:
         """Return the content of results.json."""
         results: list[dict[str, Any]] = [
-            {**each.trial.variant._asdict(), "hetero": each.trial.hetero, "round": each.trial.round,
-             "why": each.why, "folder": each.folder, "idle": each.idle, "figures": dict(vars(each.figures))}
-            for each in self.results
+            {**result.trial.variant._asdict(), "hetero": result.trial.hetero, "round": result.trial.round,
+             "why": result.why, "folder": result.folder, "idle": result.idle, "figures": dict(vars(result.figures))}
+            for result in self.results
         ]  # fmt: skip
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results}
         if self.target is None:
@@ -135,13 +135,13 @@ class Comparison:
         """
         results = tuple(
             Result(
-                trial=Trial(Variant(each["label"], tuple(each["options"])), each["hetero"], each["round"]),
-                figures=RunMetrics.from_values(each["figures"]),
-                why=each["why"],
-                folder=each["folder"],
-                idle=each.get("idle", ""),
+                trial=Trial(Variant(entry["label"], tuple(entry["options"])), entry["hetero"], entry["round"]),
+                figures=RunMetrics.from_values(entry["figures"]),
+                why=entry["why"],
+                folder=entry["folder"],
+                idle=entry.get("idle", ""),
             )
-            for each in values["results"]
+            for entry in values["results"]
         )
         commands = {name: tuple(values[name]) for name in ("command", "launcher")}
         target = Target(*values["target"]) if values.get("target") else None
@@ -178,11 +178,11 @@ def resume_comparison(
     if (stored.target is None) != (requested.target is None):
         kind = "without" if stored.target is None else "with"
         raise UserError(f"--out {where} has a comparison {kind} --target; give another --out, or remove it")
-    for name, given in MUST_MATCH.items():
+    for name, option in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
-            raise UserError(f"--out {where} has a comparison with another {given}; give another --out, or remove it")
+            raise UserError(f"--out {where} has a comparison with another {option}; give another --out, or remove it")
     known = {result.trial.variant.label: result.trial.variant for result in stored.results}
-    for each in variants:
-        if known.get(each.label, each) != each:
-            raise UserError(f"--run {each.label}: in {where} it stands for other options; give it another name")
+    for variant in variants:
+        if known.get(variant.label, variant) != variant:
+            raise UserError(f"--run {variant.label}: in {where} it stands for other options; give it another name")
     return replace(stored, target=requested.target)

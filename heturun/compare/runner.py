@@ -64,8 +64,8 @@ def exit_on_signal() -> Iterator[None]:
     handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
 
     def leave(number: int, _: object) -> None:
-        for each in handled:
-            signal.signal(each, signal.SIG_IGN)
+        for ignored in handled:
+            signal.signal(ignored, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
     before = {number: signal.signal(number, leave) for number in handled}

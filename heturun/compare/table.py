@@ -56,19 +56,19 @@ class Aggregate:
 
 def aggregate_results(results: Sequence[Result], target: Target | None = None) -> list[Aggregate]:
     """Return the table's rows, by scenario and then by variant, each in order of first appearance."""
-    found = []
+    rows = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
         here = [result for result in results if result.trial.hetero == hetero]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
-        found += [_aggregate(label, labels[0], here, target) for label in labels]
-    return found
+        rows += [_aggregate(label, labels[0], here, target) for label in labels]
+    return rows
 
 
 def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None) -> Aggregate:
     rounds = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
     base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
     ends = {number: _first_end(here, number) for number in rounds}
-    each = rounds.values()
+    all_figures = rounds.values()
     equal_losses = _known({number: loss_at(figures.curve, ends[number]) for number, figures in rounds.items()})
     to_target = None
     if target is not None:
@@ -79,15 +79,17 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         to_target=to_target,
         label=label,
         hetero=here[0].trial.hetero,
-        figures=_medians(list(each)),
+        figures=_medians(list(all_figures)),
         speed_by_round=_known({number: figures.samples_per_s for number, figures in rounds.items()}),
         equal_loss_by_round=equal_losses,
         speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
-        loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in each if figures.curve),
+        loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in all_figures if figures.curve),
         equal_loss=_median(equal_losses.values()),
-        curves=tuple(figures.curve for figures in each if figures.curve),
+        curves=tuple(figures.curve for figures in all_figures if figures.curve),
         costs=tuple(
-            _costs(figures.curve, figures.sent_bytes / 1e6) for figures in each if figures.curve and figures.sent_bytes
+            _costs(figures.curve, figures.sent_bytes / 1e6)
+            for figures in all_figures
+            if figures.curve and figures.sent_bytes
         ),
         why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
         idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
@@ -122,10 +124,10 @@ def _median(values: Iterable[float | None]) -> float | None:
     return median(known) if known else None
 
 
-def _medians(each: Sequence[RunMetrics]) -> RunMetrics:
+def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in ("curve", "validations")]
-    found: dict[str, Any] = {name: _median(getattr(figures, name) for figures in each) for name in names}
-    return RunMetrics(**found)
+    medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
+    return RunMetrics(**medians)
 
 
 class Column(NamedTuple):

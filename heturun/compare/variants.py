@@ -42,22 +42,21 @@ def parse_variants(texts: Sequence[str], command: Sequence[str] = ()) -> list[Va
     Raises:
         UserError: as `parse_variant`.
     """
-    found: list[Variant] = []
+    variants: list[Variant] = []
     for text in texts:
-        found += _all_synchronisers(command) if text == ALL else [parse_variant(text)]
-    return found
+        variants += _all_synchronisers(command) if text == ALL else [parse_variant(text)]
+    return variants
 
 
 def _all_synchronisers(command: Sequence[str]) -> list[Variant]:
-    given = _names(command)
-    required = [(name, sync.recommended_flags) for name, sync in SYNCHRONISERS.items()]
-    return [
-        Variant(
-            name,
-            ("--sync", name, *(() if recommended_flags[:1] and recommended_flags[0] in given else recommended_flags)),
-        )
-        for name, recommended_flags in required
-    ]
+    command_flags = _names(command)
+    variants = []
+    for name, entry in SYNCHRONISERS.items():
+        recommended = entry.recommended_flags
+        if recommended and recommended[0] in command_flags:  # the command has its own value
+            recommended = ()
+        variants.append(Variant(name, ("--sync", name, *recommended)))
+    return variants
 
 
 def expand_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
@@ -68,12 +67,12 @@ def expand_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> li
         >>> expand_heteros(["all:scale=60"])[:2]
         ['0', 'last_stage:scale=60']
     """
-    found: list[str] = []
+    scenarios: list[str] = []
     named = [name for name in PROFILES if NEEDS.get(name) not in lacking]
     for text in texts:
         name, colon, scale = text.partition(":")
-        found += [NO_STRAGGLERS, *(f"{each}{colon}{scale}" for each in named)] if name == ALL else [text]
-    return list(dict.fromkeys(found))
+        scenarios += [NO_STRAGGLERS, *(f"{preset}{colon}{scale}" for preset in named)] if name == ALL else [text]
+    return list(dict.fromkeys(scenarios))
 
 
 def parse_variant(text: str) -> Variant:
@@ -137,7 +136,7 @@ def check_variants(
     Raises:
         UserError: an option has two sources, or two runs have the same label.
     """
-    labels = [each.label for each in variants]
+    labels = [variant.label for variant in variants]
     twice = next((label for label in labels if labels.count(label) > 1), None)
     if twice is not None:
         raise UserError(f"--run {twice} was given twice; one run is enough, --rounds repeats it")
@@ -146,14 +145,14 @@ def check_variants(
         taken["--seed"] = "with --target, the rounds have the seeds 0, 1, ...; leave it out"
     if heteros:
         taken["--hetero"] = "it is also given before --; give it once"
-    for each in variants:
-        given = _names(each.options)
-        wrong = next((name for name in given if name in taken), None)
+    for variant in variants:
+        variant_flags = _names(variant.options)
+        wrong = next((name for name in variant_flags if name in taken), None)
         if wrong is not None:
-            raise UserError(f"{wrong} in --run {each.label}: {taken[wrong]}")
-    for each in variants:
+            raise UserError(f"{wrong} in --run {variant.label}: {taken[wrong]}")
+    for variant in variants:
         taken |= dict.fromkeys(
-            _with_conflicting(_names(each.options)), f"--run {each.label} gives it, too; give it once"
+            _with_conflicting(_names(variant.options)), f"--run {variant.label} gives it, too; give it once"
         )
     wrong = next((name for name in _names(command) if name in taken), None)
     if wrong is not None:

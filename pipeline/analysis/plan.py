@@ -97,10 +97,13 @@ def propose(
     completed = partial(_completed, settings, problem.devices)
     proposals[1:1] = slow_link_proposals(settings, problem, given_flags(argv), completed)
     if not proposals:
-        copies = f" {problem.min_pipelines} times" * (problem.min_pipelines > 1)
+        copies = ""
+        options = "--batch-size"
+        if problem.min_pipelines > 1:
+            copies = f" {problem.min_pipelines} times"
+            options += " or --min-replicas"
         raise UserError(
-            f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller "
-            f"--batch-size{' or --min-replicas' * bool(copies)}"
+            f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller {options}"
         )
     plans = rank_proposals(simulate, proposals, clock=perf_counter, on_progress=_progress)[:SHOWN]
     try:

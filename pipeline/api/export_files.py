@@ -129,5 +129,5 @@ def _read_json(path: Path) -> dict[str, Any]:
 def _set_aside(path: Path) -> None:
     names = (path.with_name(f"{path.name}.{number}") for number in count(1))
     free_name = next(name for name in names if not name.exists())
-    kept = path.rename(free_name)
-    logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {kept}")
+    moved = path.rename(free_name)
+    logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {moved}")

@@ -52,25 +52,27 @@ def _copied(weights: Weights, stage: Stage) -> Weights:
     }
 
 
-def collect_weights(worker: Worker, own: Weights, *, on_disk: bool = False, model: object = None) -> Weights | None:
+def collect_weights(
+    worker: Worker, local_weights: Weights, *, on_disk: bool = False, model: object = None
+) -> Weights | None:
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
     Args:
-        own: this rank's `stage_weights`, which may be live: the main rank copies them, and the others only send them.
+        local_weights: its `stage_weights`, which may be live: the main rank copies them, the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
         model: if its export is an adapter, the frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
     world = worker.world
     if world.num_stages > 1 and exports_adapters_alone(model):
-        state = by_reference(worker.stage, {f"model.{name}": tensor for name, tensor in own.items()})
-        own = {}
+        state = by_reference(worker.stage, {f"model.{name}": tensor for name, tensor in local_weights.items()})
+        local_weights = {}
         for name, tensor in state.items():
             suffix = ORIGIN if name.startswith(BASE) else ""
-            own[name.partition(".")[2] + suffix] = tensor
+            local_weights[name.partition(".")[2] + suffix] = tensor
     allocate = _empty_on_disk if on_disk else empty_on_host
 
     def gather_on(receiver: int) -> Weights:
-        arrivals = gather_weights(own, world, wants=lambda _: world.stage == receiver, allocate=allocate)
+        arrivals = gather_weights(local_weights, world, wants=lambda _: world.stage == receiver, allocate=allocate)
         if is_trainer_program():  # in which no rank holds a whole model
             return {name: host_store().map_or_keep(tensor) for name, tensor in arrivals}
         return dict(arrivals)
@@ -78,7 +80,7 @@ def collect_weights(worker: Worker, own: Weights, *, on_disk: bool = False, mode
     received = run_on_main_pipeline(worker.collectives, gather_on)
     if received is None:
         return None
-    return _copied(own, worker.stage) | received
+    return _copied(local_weights, worker.stage) | received
 
 
 def _empty_on_disk(shape: Sequence[int], dtype: torch.dtype) -> Tensor:

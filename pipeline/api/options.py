@@ -128,8 +128,8 @@ def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[st
     for alternatives in _ALTERNATIVES:
         if alternatives & later.keys():
             replaced |= alternatives
-    kept = {name: value for name, value in earlier.items() if name not in replaced}
-    return kept | dict(later)
+    remaining = {name: value for name, value in earlier.items() if name not in replaced}
+    return remaining | dict(later)
 
 
 def _as_words(name: str, value: Any) -> list[str]:

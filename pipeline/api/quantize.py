@@ -70,9 +70,9 @@ def _checked_config(config: Any) -> Any:
     if isinstance(config, dict) and config.get("quant_method", "bitsandbytes") == "bitsandbytes":
         config = BitsAndBytesConfig.from_dict(config)  # type: ignore[no-untyped-call]
     if not isinstance(config, BitsAndBytesConfig) or not (config.load_in_4bit or config.load_in_8bit):
-        given = "no config" if config is None else f"a {type(config).__name__} without bitsandbytes' 4 or 8 bits"
+        described = "no config" if config is None else f"a {type(config).__name__} without bitsandbytes' 4 or 8 bits"
         raise UserError(
-            f"heturun.quantize was given {given}; expected "
+            f"heturun.quantize was given {described}; expected "
             "BitsAndBytesConfig(load_in_4bit=True) or BitsAndBytesConfig(load_in_8bit=True)"
         )
     if config.load_in_8bit and config.llm_int8_has_fp16_weight:

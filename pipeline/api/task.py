@@ -63,8 +63,8 @@ def make_task(
         return _task_of_blocks(model, data, val_sets, test, evaluation, loss, settings.seed)
     if isinstance(model, CutModel):
         if example is not None or (loss is not None and loss is not model.recipe.loss):
-            given = "loss=" if example is None else "example="
-            raise UserError(f"{given} was given with a model that is cut already; give it to heturun.cut")
+            keyword = "loss=" if example is None else "example="
+            raise UserError(f"{keyword} was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
         module = model.recipe.template
         stored = None

@@ -108,7 +108,7 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
     reader = BaseReader(stage.origins.source)
     live = stage.model_state() | stage.borrowed_state()
     for name, origin in origins.items():
-        held = loaded.get(name)
+        in_memory = loaded.get(name)
         layer = layers.get(name)
         value = live[f"model.{name}"]
         present = {VALUE: value} | scales_of(layer)
@@ -117,10 +117,10 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
                 f"the frozen {name} was trained with another shape or quantisation than it has now; build the same "
                 "model, with the same BitsAndBytesConfig"
             )
-        if held is not None and held.origin.is_same_value(origin):
-            if held.bits == checksum(present):
+        if in_memory is not None and in_memory.origin.is_same_value(origin):
+            if in_memory.bits == checksum(present):
                 continue
-            origin = held.origin
+            origin = in_memory.origin
         entries, read_origin = reader.read(name, origin, value.device)
         value.data.copy_(entries[VALUE])
         loaded[name] = finish_loading(layer, entries, read_origin)  # in another dtype, its bits will not match

@@ -266,8 +266,10 @@ class LocalSGD(torch.optim.Optimizer):
         tensors += [copy for _, copy in momenta]
         if sync_kind == "adopt":
             self._group.copy_from_leader(tensors, what)
+        elif sync_kind == "host":
+            self._node_group.average(tensors, what)
         else:
-            (self._node_group if sync_kind == "host" else self._group).average(tensors, what)
+            self._group.average(tensors, what)
         for momentum, copy in momenta:
             if momentum is not None:
                 momentum.copy_(copy)

@@ -84,7 +84,9 @@ def partition_of(partition: str | None, depths: Sequence[int], pipeline: int) ->
         return partition
     parts = partition.split("/")
     if len(parts) != len(depths):
-        example = "/".join(",".join("N" * depth) for depth in depths[:4]) + "/..." * (len(depths) > 4)
+        example = "/".join(",".join("N" * depth) for depth in depths[:4])
+        if len(depths) > 4:
+            example += "/..."
         raise UserError(
             f"--partition {partition} has counts for {len(parts)} pipeline(s), and the layout has {len(depths)}; give "
             f"the blocks per stage of each, as in {example}"

@@ -105,9 +105,10 @@ class StepSchedule:
         """Count updates as if this schedule had run from the start; in the resumed epoch, backwards from its end."""
         epoch, within = divmod(batches, self.batches_per_epoch)
         if epoch == self._resumed_epoch:
-            left = (epoch + 1) * self.batches_per_epoch - self.start
-            before_start = (epoch + 1) * self.updates_per_epoch - math.ceil(left / self.accumulate)
-            return before_start + math.ceil((batches - self.start) / self.accumulate)
+            batches_left_at_start = (epoch + 1) * self.batches_per_epoch - self.start
+            updates_left_at_start = math.ceil(batches_left_at_start / self.accumulate)
+            updates_at_start = (epoch + 1) * self.updates_per_epoch - updates_left_at_start
+            return updates_at_start + math.ceil((batches - self.start) / self.accumulate)
         return epoch * self.updates_per_epoch + math.ceil(within / self.accumulate)
 
     @cached_property

@@ -74,10 +74,14 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
         strategy = plan.proposal.strategy
         split = f" of {_microbatches(proposal)} micro-batches" if strategy.microbatches > 1 else ""
         memory = human_bytes(max(plan.memory_bytes), binary=True)
-        shape = depths_text(proposal.depths) + f" x {proposal.num_pipelines}" * (len(set(proposal.depths)) == 1)
+        shape = depths_text(proposal.depths)
+        if len(set(proposal.depths)) == 1:
+            shape += f" x {proposal.num_pipelines}"
         what = f"{shape}, {_partitions(proposal)}"
-        outer = dict(strategy.options).get("outer", "fragments")
-        sync = strategy.synchroniser + f" with {outer}" * bool(strategy.options)
+        sync = strategy.synchroniser
+        if strategy.options:
+            outer = dict(strategy.options).get("outer", "fragments")
+            sync += f" with {outer}"
         sizes = f", batch sizes {','.join(map(str, proposal.batch_sizes))}" if proposal.batch_sizes else ""
         lines.append(
             f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {memory:>9}  "

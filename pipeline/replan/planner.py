@@ -295,7 +295,9 @@ class _Model:
         shares = tuple(pipeline.microbatches // (self._alone if len(pipelines) == 1 else 1) for pipeline in pipelines)
         layout = self._like._replace(partitions=tuple(pipeline.counts for pipeline in pipelines), microbatches=shares)
         offers = tuple(device for pipeline in pipelines for device in pipeline.devices)
-        name = f"replanned {depths_text(layout.depths)}{f'x{len(shares)}' * (len(set(layout.depths)) == 1)}"
+        name = f"replanned {depths_text(layout.depths)}"
+        if len(set(layout.depths)) == 1:
+            name += f"x{len(shares)}"
         return Forecast(
             layout=layout,
             placement=times.problem.placement(name, pipelines),

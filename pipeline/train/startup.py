@@ -459,7 +459,7 @@ def compressed(
 
 def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge]) -> str:
     crossing = [hosts[source] != hosts[to] for source, to, channel in edges if channel[0] == "A"]
-    given = f"--activation-compression {compression}"
+    flag = f"--activation-compression {compression}"
     if not any(crossing):
-        return f"{given} does nothing in pipeline 0, whose stages are on one host"
-    return f"{given} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"
+        return f"{flag} does nothing in pipeline 0, whose stages are on one host"
+    return f"{flag} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"

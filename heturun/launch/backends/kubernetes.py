@@ -158,10 +158,12 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     objects.append(_object("batch/v1", "Job", name, spec={**_job(len(pods), restarts), "template": template}))
     kinds = [resource["kind"].lower() for resource in reversed(objects)]
     delete = f"to delete the job: kubectl delete {','.join(kinds)} -l {LABEL}={name}"
-    keep = ["that deletes the checkpoints too; to keep them, leave out persistentvolumeclaim"] * (len(objects) > 3)
+    hints = [delete]
+    if "persistentvolumeclaim" in kinds:
+        hints.append("that deletes the checkpoints too; to keep them, leave out persistentvolumeclaim")
     documents = (yaml.dump(resource, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for resource in objects)
-    text = "".join(f"# {line}\n" for line in (delete, *keep)) + "---\n".join(documents)
-    return Manifest(text, (*_notes(plan, pods, mounts), delete, *keep))
+    text = "".join(f"# {line}\n" for line in hints) + "---\n".join(documents)
+    return Manifest(text, (*_notes(plan, pods, mounts), *hints))
 
 
 def with_pod_gpus(placement: Placement) -> Placement:

@@ -134,8 +134,10 @@ def ssh_errors_last(lines: Sequence[str]) -> list[str]:
     for line in lines:
         if line and not line.strip("-"):
             inside = not inside
+        elif inside:
+            pages.append(line)
         else:
-            (pages if inside else others).append(line)
+            others.append(line)
     return [line for line in (*pages, *others) if line]
 
 

@@ -133,5 +133,8 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
             file=sys.stderr,
         )
         return command, None, False
-    added = [f"--checkpoint {JOB_CHECKPOINTS}"] * (directory is None) + ["--resume"] * (not resumes)
-    return " ".join([command, *added]), quoted or JOB_CHECKPOINTS, True
+    if directory is None:
+        command += f" --checkpoint {JOB_CHECKPOINTS}"
+    if not resumes:
+        command += " --resume"
+    return command, quoted or JOB_CHECKPOINTS, True

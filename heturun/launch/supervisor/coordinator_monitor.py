@@ -76,7 +76,8 @@ class CoordinatorMonitor:
             self._control.publish(successor_key(self._number), "")
         if now < self.deadline:
             return
-        waited_s = now - self.deadline + PROBE_S
+        probed_at = self.deadline - PROBE_S
+        waited_s = now - probed_at
         self.deadline = inf
         if state.outcome.failures or (state.ready and self._control.silent_s(self._rank) > waited_s):
             return  # it has ended already, or the probe has not reached its host

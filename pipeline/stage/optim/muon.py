@@ -67,7 +67,10 @@ class MuonWithAdamW(Optimizer):
         others: list[Tensor] = []
         for index, parameter in enumerate(group["params"]):
             is_hidden = parameter.dim() == 2 and (self._hidden is None or group["param_names"][index] in self._hidden)
-            (matrices if is_hidden else others).append(parameter)
+            if is_hidden:
+                matrices.append(parameter)
+            else:
+                others.append(parameter)
         return matrices, others
 
     def _allocate_state(self, matrices: list[Tensor], others: list[Tensor], *, fused: bool) -> None:

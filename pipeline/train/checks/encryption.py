@@ -29,10 +29,10 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
     traffic = f"the activations of pipeline {world.pipeline}" if collectives.is_elastic else "gradients or activations"
     check_tunnels(traffic, [peer.host for peer in world.peers], [peer.tunnel for peer in world.peers])
     if collectives.is_elastic and (settings.replica_transport == "nccl" or not settings.encrypts):
-        given = "--replica-transport nccl" if settings.encrypts else "--no-encryption"
+        cause = "--replica-transport nccl" if settings.encrypts else "--no-encryption"
         stays_on_host = world.identity.one_host and not world.identity.servers
         if not has_tunnel and not stays_on_host:
             raise UserError(
-                f"--require-encryption with {given}: weights would leave {world.host} unencrypted, since it declared "
-                f"no tunnel; leave out {given}, or declare one"
+                f"--require-encryption with {cause}: weights would leave {world.host} unencrypted, since it declared "
+                f"no tunnel; leave out {cause}, or declare one"
             )

@@ -15,10 +15,10 @@ def check_unequal(settings: Settings, placement: Placement) -> None:
     partition_of(settings.partition, placement.depths, 0)  # raises if --partition does not fit the layout
     if not are_unequal(settings.partition, placement.depths):
         return
-    given = f"--partition {settings.partition}" if placement.is_rectangle else f"layout {placement.name}"
+    cause = f"--partition {settings.partition}" if placement.is_rectangle else f"layout {placement.name}"
     problem = _problem(settings)
     if problem:
-        raise UserError(f"{given} has unequal pipelines, which {problem}")
+        raise UserError(f"{cause} has unequal pipelines, which {problem}")
 
 
 def _problem(settings: Settings) -> str:

@@ -47,12 +47,12 @@ def choose_microbatches(
         stored: the settings of the checkpoint that the run resumes, or {}.
     """
     workers = max(memory.world.placement.depths)
-    kept = _kept_size(settings, stored, workers=workers)
+    of_checkpoint = _kept_size(settings, stored, workers=workers)
     count: int
-    if kept is None:
+    if of_checkpoint is None:
         count, reason = memory.ask_leader(collectives, lambda: _choose(settings, memory))
     else:
-        count, reason = kept
+        count, reason = of_checkpoint
     schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
     plural = "es" if count > 1 else ""
     logger.info(f"{count} micro-batch{plural} a batch, {reason}; --microbatches sets another number")
@@ -64,10 +64,10 @@ def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, worker
     settings = decisions.before_startup
     if not settings.chooses_microbatches:
         return None
-    kept = _kept(settings, stored, workers=workers)
-    if kept is None:
+    of_checkpoint = _kept(settings, stored, workers=workers)
+    if of_checkpoint is None:
         return None
-    count, _ = kept
+    count, _ = of_checkpoint
     return count
 
 

@@ -51,7 +51,7 @@ def choose_sgd_defaults(
     sync_defaults = synchroniser_defaults({**settings.to_values(), **decided}, pipelines=pipelines)
     stored_sync_defaults = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
-    kept = {}  # from the checkpoint
+    of_checkpoint = {}
     lowered = {}  # for the synchroniser
     for name, option_default in _unset(settings).items():
         new_run_value = option_default
@@ -67,11 +67,13 @@ def choose_sgd_defaults(
             continue  # it stays unset, so that the plugin's default holds
         final[name] = value
         if value != new_run_value:
-            kept[name] = value
+            of_checkpoint[name] = value
         elif value != option_default:
             lowered[name] = value
-    if kept:
-        logger.info(f"keeping {_as_options(kept)} from the checkpoint; set {_names(kept)} to override")
+    if of_checkpoint:
+        logger.info(
+            f"keeping {_as_options(of_checkpoint)} from the checkpoint; set {_names(of_checkpoint)} to override"
+        )
     if lowered:
         logger.info(
             f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override"

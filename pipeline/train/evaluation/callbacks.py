@@ -77,7 +77,10 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
     """
     if not isinstance(callbacks, list | tuple | None):
         raise UserError(f"callbacks is a {type(callbacks).__name__}; give a list, as in callbacks=[MyCallback()]")
-    instances = tuple(given() if isinstance(given, type) else given for given in callbacks or ())
+    instances = tuple(
+        callback_or_class() if isinstance(callback_or_class, type) else callback_or_class
+        for callback_or_class in callbacks or ()
+    )
     for callback in instances:
         events = events_of(callback)
         name = type(callback).__name__
