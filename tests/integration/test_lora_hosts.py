@@ -13,7 +13,12 @@ from tests.conftest import thorough
 from tests.helpers.local_hosts import LIMIT_S, local_hosts, wait_until
 from tests.releases import lora_script
 
-pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.timeout(900), pytest.mark.xdist_group("lora_hosts")]
+pytestmark = [
+    thorough,
+    pytest.mark.forkable(transformers=True),
+    pytest.mark.timeout(900),
+    pytest.mark.xdist_group("lora_hosts"),
+]
 
 
 @pytest.fixture(scope="module", params=["fit", "trainer"])
@@ -62,12 +67,10 @@ def job(request, tmp_path_factory):
         )
 
 
-@thorough
 def test_a_host_with_another_lora_alpha_is_refused(job):
     job.mistyped_host.ends_with(2, "what the model computes differs")
 
 
-@thorough(except_cases=["trainer"])
 def test_the_snapshots_hold_no_frozen_weight_and_each_is_stored_once(job):
     assert b"lora_A" in job.tensor_lists
     assert not any(name in job.tensor_lists for name in (b"base_layer", b"wte", b"lm_head"))
@@ -75,13 +78,11 @@ def test_the_snapshots_hold_no_frozen_weight_and_each_is_stored_once(job):
     assert len(job.stored_by_writer) == len(frozen)
 
 
-@thorough(except_cases=["trainer"])
 def test_a_host_with_the_same_base_keeps_a_copy_of_the_snapshot_without_it(job):
     assert job.guest_store.built() == job.stored_by_writer
     assert job.guest_store.stored_frozen() == set()
 
 
-@thorough(except_cases=["trainer"])
 def test_a_script_with_another_base_gets_the_job_s_and_reaches_the_adapter_of_a_plain_loop(job):
     job.second_launcher.ends_with(0)
     assert "differ from the job's, which replace them" in job.second_launcher.text()
