@@ -8,8 +8,10 @@ import pytest
 import torch
 import transformers
 
+from pipeline.api.following import Follower
 from pipeline.api.mapped_loading import install_hooks
 from pipeline.api.unchanged import adapting_trainers
+from pipeline.core.python_command import TRAINER_ENTRY
 from tests import simulated_gpu
 from tests.conftest import thorough
 
@@ -138,7 +140,7 @@ def distil(directory, base, device):
 def distil_on_rank(directory, base):
     os.environ["HETURUN_ARGS"] = "--placement 2x1 --device cuda --tf32 off"
     torch.cuda.set_device(int(os.environ["RANK"]))
-    with adapting_trainers("script", []):
+    with adapting_trainers("script", [], Follower(TRAINER_ENTRY)):
         trainer, values, teacher_devices, whole_bytes = distil(directory, base, "cuda")
     trainer.end()
     return values, teacher_devices, simulated_gpu.counters.peak_device_bytes / whole_bytes
