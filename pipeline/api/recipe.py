@@ -96,11 +96,11 @@ class _KeepWeights(RunHooks):
     """Has a run on real data export into --out, if it would otherwise save its weights nowhere."""
 
     @override
-    def after_load(self, trainer: FitLoop) -> None:
-        settings = trainer.settings
+    def after_load(self, worker: FitLoop) -> None:
+        settings = worker.settings
         is_measurement = settings.dataset == "synthetic" or is_switched_on(os.environ, TRIAL)
-        is_saved = settings.saves_state or settings.export is not None or trainer.was_already_complete
-        trainer.checkpoints.exports_into_out = not (is_measurement or is_saved or settings.evaluate)
+        is_saved = settings.saves_state or settings.export is not None or worker.was_already_complete
+        worker.checkpoints.exports_into_out = not (is_measurement or is_saved or settings.evaluate)
 
 
 def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterion, **model_options: Any) -> Task:
