@@ -3,6 +3,9 @@
 A file's writer has an exclusive lock on it. Every mapping holds a shared lock, which the kernel drops with the mapping,
 also when the process is killed. So a file that can be locked is unused, and anybody may delete it. Deleting a file
 that is in use harms nobody either: its mappings last, and a rank that comes later writes it again.
+
+On overlayfs, as in a container, a mapping does not keep its lock. There a process that is loading weights locks the
+directory too, and nobody sweeps it meanwhile.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ SPARE_BYTES = 1 << 30  # of the disk, left for checkpoints and logs
 WRITER_TIMEOUT_S = 120.0  # for another process to make one file
 _POLL_S = 0.005
 _HEADER_BYTES = 64  # the content's length, which shows whether a file is complete; 64 keep tensors aligned
+_LOSES_LOCKS = "overlay"
 _IN_MEMORY = ("tmpfs", "ramfs")
 _ON_NETWORK = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "fuse.sshfs", "fuse.glusterfs")
 _REMEDY = f"set {DIRECTORY_VARIABLE} to a directory on a local disk with enough space"
@@ -56,6 +60,7 @@ class Store:
         self._paths: set[Path] = set()
         self._warned_of: set[str] = set()
         self._is_short_of_space = False
+        self._directory_lock: int | None = None  # a descriptor, while this process has `_paths`
 
     def map(self, tensor: Tensor) -> Tensor:
         """Return a tensor with the same values and strides in a mapped file. Writing to it changes only that tensor.
@@ -88,6 +93,7 @@ class Store:
             OSError: the file cannot be written, or its writer takes too long.
         """
         self._prepare_directory()
+        self._keep_from_sweeps()
         path = self.directory / f"{name}{SUFFIX}"
         self._paths.add(path)
         try:
@@ -100,6 +106,11 @@ class Store:
         trim_heap()  # of the weight that was mapped before this one
         report_progress()
         return mapping[_HEADER_BYTES:]
+
+    def _keep_from_sweeps(self) -> None:
+        if self._file_system == _LOSES_LOCKS and self._directory_lock is None:
+            self._directory_lock = os.open(self.directory, os.O_RDONLY)
+            fcntl.flock(self._directory_lock, fcntl.LOCK_SH)  # `_is_loading` has it only for a moment
 
     def _complete_and_lock(self, file: BinaryIO, make: Callable[[], bytes | memoryview]) -> None:
         deadline = time.monotonic() + WRITER_TIMEOUT_S
@@ -172,10 +183,15 @@ class Store:
         while self._paths:
             with suppress(OSError):  # another rank was first
                 self._paths.pop().unlink()
+        if self._directory_lock is not None:
+            os.close(self._directory_lock)
+            self._directory_lock = None
 
     def sweep(self) -> None:
         """Delete the files that no process uses, such as those of a killed job."""
         with suppress(OSError):  # writing will report a directory that cannot be used
+            if self._file_system == _LOSES_LOCKS and _is_loading(self.directory):
+                return
             for path in self.directory.glob(f"*{SUFFIX}"):
                 _delete_if_unused(path)
 
@@ -215,12 +231,21 @@ def _is_complete(file: BinaryIO) -> bool:
     return length > 0 and os.fstat(file.fileno()).st_size == _HEADER_BYTES + length
 
 
-def _try_lock(file: BinaryIO, kind: int) -> bool:
+def _try_lock(file: BinaryIO | int, kind: int) -> bool:
     try:
         fcntl.flock(file, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
+
+
+def _is_loading(directory: Path) -> bool:
+    """Return whether a process has locked the directory."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        return not _try_lock(descriptor, fcntl.LOCK_EX)
+    finally:
+        os.close(descriptor)
 
 
 def _delete_if_unused(path: Path) -> None:

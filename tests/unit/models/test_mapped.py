@@ -1,5 +1,6 @@
 """The store of mapped weights, and trials on such weights."""
 
+import fcntl
 import json
 import os
 import shutil
@@ -18,7 +19,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from pipeline.models.mapped import store as stores
-from pipeline.models.mapped.memory import is_mapped, private_bytes
+from pipeline.models.mapped.memory import is_mapped, map_file, private_bytes
 from pipeline.models.mapped.safetensors_file import safe_open
 from pipeline.models.mapped.store import SPARE_BYTES, SUFFIX, Store, host_store, store_directory
 from pipeline.models.mapped.weights import map_weights
@@ -120,6 +121,24 @@ def test_a_sweep_deletes_the_files_of_a_killed_process_and_no_others(store):
         rank.kill()
     store.sweep()
     assert files(store) == [notes]
+
+
+def test_on_overlayfs_a_sweep_spares_the_files_of_a_rank_that_is_loading(tmp_path, monkeypatch):
+    def map_without_lock(descriptor, **named):
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        return map_file(descriptor, **named)
+
+    monkeypatch.setattr("pipeline.models.mapped.store._file_system_of", lambda _: "overlay")
+    monkeypatch.setattr("pipeline.models.mapped.store.map_file", map_without_lock)
+    first_rank = Store(tmp_path)
+    weight = first_rank.map(torch.randn(256, 256))
+    left_over = tmp_path / f"killed{SUFFIX}"
+    left_over.touch()
+    Store(tmp_path).sweep()
+    assert is_mapped(weight) and len(files(first_rank)) == 2
+    first_rank.unlink_files()
+    Store(tmp_path).sweep()
+    assert files(first_rank) == []
 
 
 def test_without_space_for_all_weights_none_is_written(store, monkeypatch):
