@@ -8,7 +8,6 @@ and no frozen weights that a snapshot is about to restore: rank 0's may be the o
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Collection, Mapping
 
 import torch
@@ -19,6 +18,7 @@ from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
+from pipeline.models.checksums import checksum
 from pipeline.models.layered import LayeredModel, build_selected
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.cut import CutModel
@@ -83,7 +83,7 @@ def _copy_first(
     descriptions = {}
     for name, tensor in tensors.items():
         is_compared = not tensor.is_meta and id(tensor) not in skipped_ids
-        crc = _crc(tensor) if is_compared else None
+        crc = checksum({name: as_bytes(tensor)}) if is_compared else None
         descriptions[name] = [f"{tensor.dtype} {tuple(tensor.shape)}", crc]
     world.barrier("sharing the initial weights")
     first, *others = gather_values(descriptions, group)
@@ -104,23 +104,16 @@ def _copy_first(
             report_progress()
 
 
-def _crc(tensor: Tensor) -> int:
-    values = tensor if isinstance(tensor, nn.Parameter) else tensor.clone()  # after `numpy` a buffer cannot be resized
-    return zlib.crc32(as_bytes(values).numpy().data)
-
-
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
     """Refuse random tensors outside the state dict, which elastic replicas cannot copy from each other."""
     state = flattened(dict(named_state(model)))
-    checksums = {
-        name: _checksum(tensor)
+    sums = {
+        name: _weighted_sum(tensor)
         for name, tensor in _tensors_of(model).items()
         if name not in state and not tensor.is_meta
     }
-    reference = collectives.reference_value(checksums)
-    differing = (
-        name for name in checksums if not math.isclose(checksums[name], reference.get(name, 0.0), rel_tol=TOLERANCE)
-    )
+    reference = collectives.reference_value(sums)
+    differing = (name for name in sums if not math.isclose(sums[name], reference.get(name, 0.0), rel_tol=TOLERANCE))
     problem = collectives.first_problem(next(differing, None))
     if problem is not None:
         raise UserError(
@@ -129,7 +122,8 @@ def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
         )
 
 
-def _checksum(tensor: Tensor) -> float:
+def _weighted_sum(tensor: Tensor) -> float:
+    """Return a number that, unlike a checksum, hardly changes if another host has rounded the values differently."""
     values = tensor.detach().cpu().flatten()
     if values.is_complex():
         values = values.real

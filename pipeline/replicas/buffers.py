@@ -19,6 +19,7 @@ from torch import Tensor
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.peers import Group
+from pipeline.models.checksums import checksum, fast_checksum
 from pipeline.replicas.sync_driver import CommContext, drive_generator
 from pipeline.stage.json_state import dtype_name, dtype_named
 from pipeline.stage.sections import StageSection
@@ -30,7 +31,6 @@ Values = Mapping[str, Tensor | None]
 Description = Mapping[str, Any]  # name -> [dtype, shape, checksum or None if unknown], or None for a buffer of None
 
 UNCHECKED_BYTES = 1 << 20  # on a GPU, sending a buffer up to this size costs less than waiting for its checksum
-ROW_BYTES = 512  # of the partial sums from which a GPU buffer's checksum is computed
 ALIGNMENT = 16  # of the values in a message
 
 
@@ -160,14 +160,9 @@ def _describe(values: Values) -> Description:
 
 def _checksum(tensor: Tensor) -> int | None:
     """Return a checksum of the contents, since a write through `.data` leaves no other trace."""
-    if not tensor.is_cpu and tensor.nbytes <= UNCHECKED_BYTES:
-        return None
-    data = _bytes(tensor)
-    if not tensor.is_cpu:
-        whole = len(data) - len(data) % ROW_BYTES
-        words = (data.clone() if data.storage_offset() else data)[:whole].view(torch.int64)
-        data = torch.cat([_bytes(words.view(-1, ROW_BYTES // 8).sum(1)), data[whole:]]).cpu()
-    return zlib.crc32(data.numpy().data)
+    if tensor.is_cpu:
+        return checksum({"": _bytes(tensor)})
+    return fast_checksum(_bytes(tensor)) if tensor.nbytes > UNCHECKED_BYTES else None
 
 
 def _bytes(tensor: Tensor) -> Tensor:

@@ -33,6 +33,7 @@ from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource,
 from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
+from pipeline.models.checksums import checksum
 from pipeline.replicas.collectives import Done
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
@@ -41,7 +42,6 @@ from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sections import SectionMixer, SectionThreads
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
-from pipeline.report.event_log import digest
 from pipeline.stage.executor import Reducer
 from pipeline.sync.protocol import BaseSynchroniser
 
@@ -228,10 +228,11 @@ class ElasticReplicas:
             tensors, values = state.state_dict()
             others = {name: tensor for name, tensor in tensors.items() if name not in frozen}
             text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
-            frozen_digest = digest(frozen)
+            frozen_digest = f"{checksum(frozen):08x}"
             all_frozen |= frozen
             frozen_digests.append(frozen_digest)
-            state_digests.append(frozen_digest + digest({**others, "": text}))
+            state_checksum = checksum({**others, "": text})
+            state_digests.append(f"{frozen_digest}{state_checksum:08x}")
         is_alike = self._are_alike(state_digests)
         if is_alike or not self._compares_frozen:
             return is_alike

@@ -9,7 +9,6 @@ The file is line-buffered, so a killed process loses nothing. Without the variab
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 from collections.abc import Mapping
@@ -17,8 +16,9 @@ from pathlib import Path
 from time import time
 from typing import Any
 
-import torch
 from torch import Tensor
+
+from pipeline.models.checksums import checksum
 
 VARIABLE = "HETURUN_EVENT_LOG"
 
@@ -52,15 +52,6 @@ class EventLog:
             self._file.write(json.dumps({"event": event, "time": time(), **values}) + "\n")
 
     def note_state(self, event: str, tensors: Mapping[str, Tensor], **values: Any) -> None:
-        """Write one event with a hash of these tensors, so that replicas can be compared bit for bit."""
+        """Write one event with a checksum of these tensors, so that replicas can be compared bit for bit."""
         if self.open:
-            self.note(event, state=digest(tensors), **values)
-
-
-def digest(tensors: Mapping[str, Tensor]) -> str:
-    """Return a hash of the tensors' names, types, shapes and bytes."""
-    hasher = hashlib.sha256()
-    for name, tensor in sorted(tensors.items()):
-        hasher.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
-        hasher.update(tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().data)
-    return hasher.hexdigest()[:16]
+            self.note(event, state=checksum(tensors), **values)

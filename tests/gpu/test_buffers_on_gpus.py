@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
 def train_rank(directory, steps):
     os.chdir(directory)
-    buffers.UNCHECKED_BYTES, buffers.ROW_BYTES = 16, 32  # so that the growing buffer gets a checksum
+    buffers.UNCHECKED_BYTES = 16  # so that the growing buffer gets a checksum
     own_loop(build(), placement="1x2", device="cuda", tf32="off", max_steps=steps, microbatches=1, argv=[])
     return bool(simulated_gpu.counters.pcie)
 
