@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import override
 
 from pipeline.api.cut import is_on_meta
+from pipeline.api.earlier_jobs import end_earlier_jobs
 from pipeline.api.evaluation import make_evaluation
 from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
 from pipeline.api.generation import Generation
@@ -35,6 +36,7 @@ from pipeline.loading.counting import Count
 from pipeline.loading.user_data import Loaded, unwrap_loader
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
+from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
@@ -175,8 +177,11 @@ def _fit(
     processing_class: Any,
 ) -> Result:
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
+    end_earlier_jobs(world)
     set_up_device(decisions.settings, world)
     module = _module_of(model)
+    if module is not None:
+        stop_offloading(module)  # as a Trainer may have left it
     on_meta = is_on_meta(model)
     with (
         kept_generators(world.device),

@@ -21,7 +21,7 @@ from pipeline.api.evaluation import (
     named_sets,
 )
 from pipeline.api.fit import describe_batch
-from pipeline.api.generation import Call, Generation
+from pipeline.api.generation import Generation
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.loop_data import split_batch
 from pipeline.api.loop_inputs import LoopInputs
@@ -40,9 +40,8 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.job import SteppedJob
-from pipeline.train.checks.stages import check_evaluates
 from pipeline.train.decisions import Decisions
-from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
+from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, prefixed
 from pipeline.train.plan import check_stream
 from pipeline.train.startup import set_up_device
 
@@ -166,10 +165,7 @@ class Pipeline:
     @property
     def settings(self) -> Settings:
         """All options."""
-        decisions = self._job.given
-        if self._job.is_started:
-            decisions = replace(decisions, by_startup=self._job.worker.plan.decisions.by_startup)
-        return decisions.reported
+        return self._job.decisions.reported
 
     @settings.setter
     def settings(self, settings: Settings) -> None:
@@ -308,23 +304,19 @@ class Pipeline:
             function: (model, batch) -> what to return as the logits. It runs on the whole batch, in place of the loss.
         """
         with self._job.call():
-            batch = as_batch(batch, self._job.started.data.batches if self._job.is_started else None)
+            batch = as_batch(batch, self._job.data.batches if self._job.is_started else None)
             if not self._job.is_started and not self._inputs.start_for_prediction(batch):
                 self._inputs.start_on_batch(batch)
-            rank = self._job.started
-            rank.generation.announce(Call.OTHER)
-            check_evaluates(rank.cut, stages=max(self._job.world.placement.depths))
-            data = for_outputs(rank.data, batch, self._inputs.evaluation.label_names)
+            self._job.data_passes.before_forward()
+            data = for_outputs(self._job.data, batch, self._inputs.evaluation.label_names)
             if function is None:
                 parts = split_batch(batch, self._job.batch.microbatches[self.pipeline])
             else:
                 data = replace(data, count=None)
                 parts = [(batch, 1)]
-            inputs, weights = zip(*data.weigh(parts), strict=True)
-            recorder = make_recorder(
-                rank.worker.task, device=self._job.world.device, ignored=ignore_keys, function=function, keeps=outputs
+            loss, logits, labels = self._job.data_passes.forward(
+                list(data.weigh(parts)), function=function, ignore_keys=ignore_keys, keeps_outputs=outputs
             )
-            loss, logits, labels = rank.worker.forward(inputs, weights, recorder)
             return BatchOutput(None if self._inputs.predicts_only else loss, logits, labels)
 
     # --- between two steps under all-reduce, else between two passes
@@ -366,10 +358,8 @@ class Pipeline:
         self._passes.check_allows(action)
         loop_data = self._inputs.open(data, collate, action, name)
         self._passes.end_if_left()
-        rank = self._job.started
         self._job.agree(JobCall.PREDICT if action == "predict" else JobCall.EVALUATE)
-        check_evaluates(rank.cut, stages=max(self._job.world.placement.depths))
-        return rank.worker.evaluate(loop_data.split, predicts=action == "predict")
+        return self._job.data_passes.evaluate(loop_data.split, predicts=action == "predict")
 
     def save(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.

@@ -28,7 +28,6 @@ from pipeline.loading.user_batches import UserData, prepare_data, prepare_own_ba
 from pipeline.models.replay.batch import Loss
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
-from pipeline.train.checks.data import check_same_data
 from pipeline.train.plan import Evaluation
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -99,18 +98,12 @@ class LoopInputs:
         self._passes.make_way_for(action)
         self._job.agree(_WITH_NEW_DATA[action])
         loop_data = LoopData(data, collate, source, self._split_of(source, action))
-        if split == TRAIN:
-            task = replace(self._job.worker.task, train=loop_data.split)
-        else:
-            task = replace(self._job.worker.task, val=loop_data.split)
-        check_same_data(task, self._job.worker.collectives)
-        if split == TRAIN:
-            self._job.checkpoints.note_data(self._job.worker, loop_data.split)
+        self._job.data_passes.admit(loop_data.split, for_training=split == TRAIN)
         self._data[key] = loop_data
         return loop_data
 
     def _split_of(self, source: BatchSource, action: str) -> Split:
-        data = self._job.started.data
+        data = self._job.data
         evaluation = self.evaluation
         if action == "evaluate":
             return validation_split(
@@ -123,7 +116,7 @@ class LoopInputs:
     def microbatches(self, batch: Any) -> list[tuple[Any, int]]:
         """Return the micro-batches of a step, with their numbers of samples."""
         microbatches = self._job.batch.microbatches[self._job.world.pipeline]
-        min_samples = self._job.worker.least_samples
+        min_samples = self._job.least_samples
         parts = split_batch(batch, microbatches, min_samples=min_samples, origin=self._passes.batch)
         if len(parts) != 1 or self._has_warned_unsplit:
             return parts

@@ -7,15 +7,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipeline.api.loop_data import Collated, LoopData, collated
-from pipeline.api.sampling import share_pass, stored_order, with_sampler
+from pipeline.api.sampling import stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
-from pipeline.loading.epochs import DataPosition
 from pipeline.loading.user_data import Loaded
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.calls import JobCall
+from pipeline.stepped.data_passes import PassPlan
 from pipeline.stepped.job import SteppedJob
-from pipeline.train.loop.stepped import PassPlan
 
 
 @dataclass
@@ -98,27 +97,26 @@ class Passes:
     def _plan_of(self, data: LoopData) -> PassPlan:
         if self._pass is not None and not self._pass.is_left:
             return self._pass.plan
-        return self._job.worker.plan_pass(data.split)
+        return self._job.data_passes.plan(data.split)
 
     def _iterate(self, data: LoopData) -> Iterator[Any]:
         with self._job.call():
             self.make_way_for("batches")
             self._job.agree(JobCall.BATCHES)
-            worker = self._job.worker
+            passes = self._job.data_passes
             plan = self._plan_of(data)
             if plan.first == plan.end:
-                worker.position = DataPosition(worker.position.epoch + 1)
+                passes.skip_epoch()
             if not plan.steps:  # the epoch has no batch left, or max_steps is reached
                 return
             order = data.split.order
             if order is not None:
                 order.restore(*self._stored_order)
-                share_pass(order, plan.sampler.epoch(plan.first), worker.collectives, lambda: self._job.is_main)
-            assignment = worker.begin_pass(plan, order)
+            assignment = passes.begin(plan, order)
             self._has_passes = True
-        current = _Pass(plan, worker.steps)
+        current = _Pass(plan, self._job.steps)
         self._pass = current
-        layout = self._job.started.data.batches
+        layout = self._job.data.batches
         workers = self._job.settings.workers or 0
         constants = Rows(layout.unflatten(layout.example)).numbers()
         try:
@@ -128,7 +126,7 @@ class Passes:
                 before, current.after_step = plan.steps_around(assignment.batch_index(k))
                 current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch
-                worker.end_batch()
+                passes.end_batch()
         finally:
             current.is_left = True  # the next call ends the pass: an exception may be on its way, and must not wait
         with self._job.call():
@@ -139,7 +137,7 @@ class Passes:
         ended = self._pass
         self._pass = None
         if ended is not None:
-            self._job.worker.end_pass(ended.plan, finished=finished)
+            self._job.data_passes.end(ended.plan, finished=finished)
 
     def end_if_left(self) -> None:
         """End a pass that the user's loop has left."""
@@ -150,7 +148,7 @@ class Passes:
         """Raise `UserError` if a pass is under way, and the action must wait for its end."""
         if self._pass is None or self._pass.is_left:
             return
-        is_elastic = self._job.worker.collectives.is_elastic
+        is_elastic = self._job.peers.is_elastic
         if is_elastic or action in ("batches", "load"):
             why = ", where pipelines may be at different steps" if is_elastic else ""
             raise UserError(
@@ -168,7 +166,7 @@ class Passes:
     def before_step(self) -> None:
         """Note whether the step is in a pass; raise `UserError` if it is not, and has to be."""
         if self._pass is None or self._pass.is_left:
-            if self._job.worker.collectives.is_elastic:
+            if self._job.peers.is_elastic:
                 raise UserError(
                     f"--sync {self._job.settings.synchroniser} hands out the batches itself; call pipe.step inside "
                     "`for batch in pipe.batches(data)`"
@@ -192,7 +190,7 @@ class Passes:
     def epoch(self) -> int:
         """See `Pipeline.epoch`."""
         if self._job.is_started:
-            epoch = self._job.worker.position.epoch
+            epoch = self._job.data_passes.epoch
             if self._pass is not None and self._pass.is_left:  # the worker counts that pass at the next call
                 epoch += 1
             return epoch

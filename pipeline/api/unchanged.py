@@ -98,9 +98,9 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
 
     @wraps(initialise_stock)
     def initialise(self: Any, *more: Any, **named: Any) -> None:
-        from pipeline.hf_trainer.trainer import Trainer
+        from pipeline.hf_trainer.trainer import Trainer, has_joined
 
-        if type(self) is stock or "_job" in vars(self):  # it is not adapted, or heturun's constructor is the caller
+        if type(self) is stock or has_joined(self):  # it is not adapted, or heturun's constructor is the caller
             initialise_stock(self, *more, **named)
         else:  # a subclass calls Trainer.__init__ by name
             Trainer.__init__(self, *more, **named)

@@ -45,6 +45,10 @@ class StoreValues:
     def publish(self, key: str, value: str) -> None:
         self.store.set(f"heturun/{key}", value)
 
+    def publish_once(self, key: str, value: str) -> str:
+        """Publish a value unless the key has one, and return the key's."""
+        return str(self.store.compare_set(f"heturun/{key}", "", value).decode(errors="replace"))
+
     def peek(self, keys: Sequence[str]) -> list[str]:
         names = [f"heturun/{key}" for key in keys]
         return [self.store.get(name).decode(errors="replace") if self.store.check([name]) else "" for name in names]

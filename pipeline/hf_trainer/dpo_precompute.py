@@ -23,7 +23,9 @@ from pipeline.hf_trainer.batches import microbatch
 from pipeline.hf_trainer.differing_data import SEED_REMEDY
 from pipeline.hf_trainer.dpo import COLUMNS
 from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.trl_metrics import trl_class
+from pipeline.hf_trainer.whole.handover import Handover
 
 MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
 _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
@@ -32,8 +34,15 @@ _TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
 class Precomputing:
     """Postpones the precomputing of a trainer that asks for it, and does nothing for any other."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, jobs: Jobs, handover: Handover) -> None:
         self._trainer = trainer
+        self._jobs = jobs
+        self._handover = handover
+        self._must_precompute = False
+
+    def postpone(self) -> None:
+        """Keep TRL's constructor from precomputing, once that of transformers has run."""
+        trainer = self._trainer
         is_dpo = getattr(trl_class(trainer), "__name__", None) == "DPOTrainer"  # KTO has the argument too
         self._must_precompute = is_dpo and bool(trainer.args.precompute_ref_log_probs)
         if self._must_precompute:
@@ -46,8 +55,8 @@ class Precomputing:
         self._must_precompute = False
         trainer = self._trainer
         with patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=partial(type(trainer).create_optimizer, trainer)):
-            trainer._current_job()
-        with trainer._taking_model():
+            self._jobs.current()
+        with self._handover.taking_model():
             trainer.train_dataset = self._with_reference(trainer.train_dataset, "train")
             if isinstance(trainer.eval_dataset, dict):
                 trainer.eval_dataset = {
@@ -65,10 +74,9 @@ class Precomputing:
             )
         if self._must_precompute:
             return dataset
-        trainer = self._trainer
         dataset = dataset.remove_columns([column for column in COLUMNS if column in dataset.column_names])
-        with trainer._taking_model():
-            job = trainer._ensure_started()
+        with self._handover.taking_model():
+            job = self._jobs.ensure_started()
             job.synchronise()
             if not job.peers.are_alike(_checksum(dataset)):
                 raise UserError(
@@ -83,7 +91,7 @@ class Precomputing:
 
     def _reference_of_rows(self, job: TrainerJob, dataset: Any, name: str) -> list[Mapping[str, Any]]:
         """Return the columns of all micro-batches. The pipelines take passes in turn, unless one may be lost."""
-        batch = job.loop.batch
+        batch = job.batch
         size = min(math.ceil(samples / count) for samples, count in zip(batch.sizes, batch.microbatches, strict=True))
         rows_per_pass = size * MICROBATCHES_PER_STAGE * max(job.world.placement.depths)
         pipelines = 1 if job.settings.elastic else job.num_pipelines

@@ -65,10 +65,10 @@ class EvaluationSteps:
         self._refused = set(job.passes.storing_objects)
         self._has_tried_step = False  # for the batch at hand
 
-        batch = job.loop.batch
+        batch = job.batch
         count = batch.microbatches[job.pipeline]
         samples = math.ceil(batch.sizes[job.pipeline] / count)
-        self._sizes = MicrobatchSizes(samples=samples, count=count, min_samples=job.loop.least_samples)
+        self._sizes = MicrobatchSizes(samples=samples, count=count, min_samples=job.least_samples)
 
         has_wide_weights = all(parameter.dtype.itemsize >= 4 for parameter in job.model.parameters())
         is_float32 = has_wide_weights and self._amp is None and self._device.type == "cpu"  # a GPU may use TF32
@@ -314,7 +314,7 @@ class EvaluationSteps:
     def _owners(self) -> dict[str, object]:
         """Return, by name, the trainer and the modules whose attributes the loss was seen to assign."""
         owners: dict[str, object] = {"self": self._trainer}
-        for name in self._job.loop.cut_plan.assigned:
+        for name in self._job.cut_plan.assigned:
             path = name.rpartition(".")[0]
             owners[f"model.{path}".rstrip(".")] = self._job.model.get_submodule(path)
         return owners
@@ -329,7 +329,7 @@ class EvaluationSteps:
     def _check_fits(self, batch: Mapping[str, Any]) -> None:
         """Raise `NotInStages` if it is clear without a try that the pipeline cannot run this batch."""
         job = self._job
-        plan = job.loop.cut_plan
+        plan = job.cut_plan
         is_training = any(module.training for module in all_modules(job.model))
         batch_checksum = checksum_of_inputs(tensors_in(sorted(batch.items())))
         if not job.passes.are_alike([batch_checksum, is_training]):

@@ -52,10 +52,10 @@ class UpdateGradients:
     def keep_next(self) -> None:
         """Keep those of the update that is about to run."""
         if self._why_missing() is None:
-            self._loop.stage.on_gradients = self._keep
+            self._loop.pass_gradients_to(self._keep)
 
-    def _keep(self, by_slot: Sequence[Tensor | None]) -> None:
-        self._kept = list(zip(self._loop.stage.weights.parameters, by_slot, strict=True))
+    def _keep(self, gradients: Gradients) -> None:
+        self._kept = gradients
 
     @contextmanager
     def showing(self) -> Iterator[None]:

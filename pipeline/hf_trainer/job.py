@@ -36,6 +36,7 @@ from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.loading.counting import Count
 from pipeline.loading.user_batches import UserData, prepare_own_batches
 from pipeline.models.offloading import stop_offloading
+from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import Released
 from pipeline.replan.snapshots import Snapshots
 from pipeline.settings import Settings
@@ -44,7 +45,7 @@ from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.job import SteppedJob, Vote
 from pipeline.stepped.peers import Peers
 from pipeline.train.attempts.attempt_settings import attempt_decisions
-from pipeline.train.plan import Evaluation
+from pipeline.train.plan import BatchPlan, Evaluation
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -105,16 +106,16 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self.loop = SteppedJob(
+        self._loop = SteppedJob(
             model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end, wording=_WORDING
         )
-        self.state = ModelState(self.loop)
+        self.state = ModelState(self._loop)
         self.saving = Saving(world, settings)
-        self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
+        self.methods = ModelMethods(self._loop, self.state, self.saving, self.call)
         self.is_mid_training = False
         self._until_closed = ExitStack()
-        self.passes = ForwardPasses(self.loop)
-        self.gradients = UpdateGradients(self.loop)
+        self.passes = ForwardPasses(self._loop)
+        self.gradients = UpdateGradients(self._loop)
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world, accumulate=self._accumulate))
             set_up_device(settings, world)
@@ -126,27 +127,48 @@ class TrainerJob:
 
     @property
     def settings(self) -> Settings:
-        return self.loop.settings
+        return self._loop.settings
 
     @property
     def peers(self) -> Peers:
-        return self.loop.peers
+        return self._loop.peers
+
+    @property
+    def batch(self) -> BatchPlan:
+        return self._loop.batch
+
+    @property
+    def least_samples(self) -> int:
+        return self._loop.least_samples
+
+    @property
+    def cut_plan(self) -> Plan:
+        return self._loop.cut_plan
 
     @property
     def is_started(self) -> bool:
-        return self.loop.is_started
+        return self._loop.is_started
 
     @property
     def is_split(self) -> bool:
-        return self.loop.is_split
+        return self._loop.is_split
 
     @property
     def is_closed(self) -> bool:
-        return self.loop.is_closed
+        return self._loop.is_closed
+
+    @property
+    def is_running(self) -> bool:
+        return self._loop.is_running
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the script has the whole model, as it does between the Trainer's calls."""
+        return self._loop.script_has_model
 
     @property
     def is_main(self) -> bool:
-        return self.loop.is_main
+        return self._loop.is_main
 
     @contextmanager
     def call(self) -> Iterator[None]:
@@ -154,7 +176,7 @@ class TrainerJob:
         if self.is_closed:
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
         self.state.stop_being_awaited()
-        with self.methods.originals(), self.loop.call():
+        with self.methods.originals(), self._loop.call():
             yield
         self.gradients.attach()  # a callback's call has cleared them
 
@@ -163,27 +185,27 @@ class TrainerJob:
         self.state.stop_being_awaited()
         self._until_closed.close()
         with self.methods.originals():
-            self.loop.close()
+            self._loop.close()
 
     def end(self) -> None:
         """Close the job at the script's wish, or at its exit."""
         try:
             self.close()
         except PeerLost:
-            if not self.state.is_whole:  # else no rank needs another, and one may merge or upload beyond --timeout
+            if not self.is_whole:  # else no rank needs another, and one may merge or upload beyond --timeout
                 raise
             with self.methods.originals():
-                self.loop.close()  # it has failed, so this waits for nobody
+                self._loop.close()  # it has failed, so this waits for nobody
 
     # --- training
 
-    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any]) -> None:
+    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any], *, for_training: bool) -> None:
         """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
         while self._running:
             self._running.pop().close()
         world = self.world
         stop_offloading(self.model)
-        with self.loss.undoing_records(), self.call(), self.state.cutting():
+        with self.loss.undoing_records(), self.call(), self.state.cutting(for_training=for_training):
             test = MeanTest(self.model, self.loss, count_items, world.device)
             mean = test.run(batch)
             has_other_rows = not batch.is_divisible or batch.size > self.settings.global_batch_size(world.num_pipelines)
@@ -194,8 +216,8 @@ class TrainerJob:
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
-            self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
-            self.loop.connect_for_forwards()
+            self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
+            self._loop.connect_for_forwards()
             self.state.connect()
             self.peers.form_batch_group()
             mean_name, self.loss.keeps_records = self.peers.of_main([mean.name, may_keep_records])
@@ -203,7 +225,7 @@ class TrainerJob:
             self._warn_of_whole_last_stage()
             self.loss_kind = LossKind(mean=mean, count=test.count_of(mean), labels=test.labels, has_rows=batch.has_rows)
             self._updates = Updates(
-                self.loop,
+                self._loop,
                 self.loss,
                 self.passes,
                 self.loss_kind,
@@ -228,7 +250,7 @@ class TrainerJob:
         parameters = list(self.model.parameters())
         total = sum(parameter.numel() for parameter in parameters)
         local = sum(parameter.numel() for parameter in parameters if not isinstance(parameter, Released))
-        shares_layers = len(self.loop.stage.ties) > 1  # tied embeddings may be most of a small model
+        shares_layers = self._loop.num_ties > 1  # tied embeddings may be most of a small model
         if self.peers.on_any_rank(self.world.is_last_stage and shares_layers and local >= WHOLE_MODEL_SHARE * total):
             self.peers.warn_once(
                 "the last stage holds the whole model, since the loss calls the model more than once or reads its "
@@ -278,7 +300,7 @@ class TrainerJob:
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last update, before clipping."""
-        return self.loop.grad_norm
+        return self._loop.grad_norm
 
     @property
     def data_differ(self) -> bool:
@@ -290,12 +312,12 @@ class TrainerJob:
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
         """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
         with self.call():
-            return self.loop.vote(wishes)
+            return self._loop.vote(wishes)
 
     def synchronise(self) -> None:
         """Give all pipelines the same weights and statistics."""
         with self.call():
-            self.loop.synchronise()
+            self._loop.synchronise()
 
     def stop(self, vote: Vote, step: int) -> None:
         """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
@@ -304,7 +326,7 @@ class TrainerJob:
             Preempted: it is.
         """
         live = self._updates.live
-        self.loop.stop_if_signalled(vote, live=len(live), step=step)
+        self._loop.stop_if_signalled(vote, live=len(live), step=step)
         self._updates.live = [pipeline for pipeline in live if pipeline not in vote.leaving]
 
     # --- between the Trainer's calls
@@ -315,6 +337,28 @@ class TrainerJob:
         if self.is_split:
             self._trained_in_stages.update([self.optimizer, *self.model.modules()])
 
+    def fits_the_stages(self) -> bool:
+        """Return whether the stages can run the whole model as the script has left it.
+
+        Raises:
+            UserError: they would run a mixture of different models.
+        """
+        if not self.is_split:
+            return True
+        with self.call():
+            self._loop.agree(JobCall.COMPARE_MODELS)
+            changes = self.state.compare_changes()
+        if changes.is_as_cut is None or None in changes.parameters.values():
+            raise UserError(
+                "the model's weights or adapters were changed on some ranks only, so the stages would run a mixture; "
+                "change or merge them on all ranks, or do that on a copy"
+            )
+        if None in changes.values.values():  # a GPU and a CPU may only have rounded differently
+            self.peers.warn_once(
+                "the ranks have changed the model to different values; each stage keeps those of its own layers"
+            )
+        return changes.is_as_cut
+
     def make_whole(self) -> None:
         """Give every rank the whole model, unless --stay-split is given; if one cannot have it, none does."""
         if self.state.stays_split:
@@ -322,7 +366,7 @@ class TrainerJob:
         problem = None
         if self.is_split:
             with self.call():
-                self.loop.agree(JobCall.SYNCHRONISE)
+                self._loop.agree(JobCall.SYNCHRONISE)
                 problem = self.state.fetch()
         if problem is None:
             self.state.make_whole()
@@ -336,7 +380,7 @@ class TrainerJob:
     def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
         """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""
         with self.call():
-            self.loop.agree(JobCall.EVALUATE)
+            self._loop.agree(JobCall.EVALUATE)
             if self.peers.are_alike(own_checksum):
                 return
         source = self.peers.batch_group.source
@@ -352,7 +396,7 @@ class TrainerJob:
         if self.world.size == 1:
             return {}
         with self.call():
-            self.loop.agree(JobCall.EVALUATE)
+            self._loop.agree(JobCall.EVALUATE)
             rank, shared = self.peers.of_main(
                 [self.world.rank, sendable(metrics) if isinstance(metrics, Mapping) else {}]
             )
@@ -362,25 +406,25 @@ class TrainerJob:
 
     def save(self, directory: str | os.PathLike[str]) -> None:
         with self.call():
-            self.loop.save(directory)
+            self._loop.save(directory)
 
     def load(self, directory: str | os.PathLike[str]) -> None:
         with self.call():
-            self.loop.load(directory)
+            self._loop.load(directory)
 
     def load_weights(self, path: str | os.PathLike[str]) -> None:
         with self.call():
-            self.loop.load_weights(path)
+            self._loop.load_weights(path)
 
     def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> None:
         with self.call():
-            self.loop.export(path, processing_class)
+            self._loop.export(path, processing_class)
         self.saving.has_saved = True
 
     def use_snapshots(self, snapshots: Snapshots, output_dir: str) -> None:
         with self.call():
-            self.loop.use_snapshots(snapshots, output_dir)
+            self._loop.use_snapshots(snapshots, output_dir)
 
     def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
         with self.call():
-            self.loop.snapshot(values, background=background)
+            self._loop.snapshot(values, background=background)

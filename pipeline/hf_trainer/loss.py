@@ -33,7 +33,7 @@ _OF_PROCESS = ("output_dir", "logging_dir", "run_name", "local_rank", "resume_fr
 _OF_RUN = (
     *("_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen", "_tr_loss"),
     *("_total_loss_scalar", "_eval_dataloaders", "model_preparation_time", "push_in_progress"),
-    *("_metrics", "_total_train_tokens", "_precompute_ref_logps", "_identify"),
+    *("_metrics", "_total_train_tokens", "_precompute_ref_logps"),
 )
 
 

@@ -1,13 +1,15 @@
 """`heturun.Trainer`, `heturun.Seq2SeqTrainer` and `heturun.adapt_trainer`.
 
 Every rank runs Trainer's own loop, as a single process would on the global batch. The class stands between a subclass
-and `transformers.Trainer`, so overrides that call `super()` reach it. Its own overrides are divided by job:
+and `transformers.Trainer`, so overrides that call `super()` reach it. Its own overrides delegate to these parts, each
+of which uses only those below it:
 
-    base.py           joining and starting the job
-    training.py       the updates, and what the ranks agree on after each
-    evaluation.py     `evaluate` and `predict`
-    checkpoints.py    saving, resuming and snapshots
-    whole/mixin.py    the whole model between these calls
+    training.py          the updates, and what the ranks agree on after each
+    evaluation.py        `evaluate` and `predict`
+    checkpoints.py       saving, resuming and snapshots
+    dpo_precompute.py    DPO's reference, ahead of these calls
+    whole/handover.py    the whole model between these calls
+    jobs.py              joining the ranks, and starting a job (`job.py`)
 """
 
 from __future__ import annotations
@@ -17,29 +19,31 @@ from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any, TypeVar
 
+import torch
 import transformers
+from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.api.job import report_uncaught_errors
-from pipeline.api.options import resolve_options
 from pipeline.cluster.hidden_group import group_hidden
 from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
 from pipeline.hf_trainer import checks
+from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.dpo_precompute import Precomputing
-from pipeline.hf_trainer.identity import describe_trainer
-from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.hf_trainer.evaluation import Evaluations
+from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.training import Training
 from pipeline.hf_trainer.trl_metrics import trl_class
-from pipeline.hf_trainer.whole.mixin import WholeModelMixin
-from pipeline.train.attempts.job_identity import identify_trainer
+from pipeline.hf_trainer.whole.handover import Handover
 
 T = TypeVar("T", bound=type)
 
 
 @checks.accepting_new_parameters
-class Trainer(WholeModelMixin):
+class Trainer(transformers.Trainer):
     """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
 
     `per_device_train_batch_size` is the batch size of a pipeline.
@@ -61,37 +65,36 @@ class Trainer(WholeModelMixin):
             args = transformers.TrainingArguments(output_dir="tmp_trainer")
         before = set(vars(self))
         with group_hidden():
-            super().__init__(model, args, *more, **named)
-        self._precomputing = Precomputing(self)
-        self._wrap_calls()
-        self._inherited = set(vars(self)) - before
-        with logging_rank(self._world.rank):
+            self.__make_parts(args)
+            self.current_gradient_accumulation_steps = 1
+            with patches.NO_JIT_CHECKPOINT.applied(args, enable_jit_checkpoint=False):
+                super().__init__(model, args, *more, **named)
+            self.__jobs.take_model()
+            self.__evaluations.share_metrics_of("evaluate")
+            self.__evaluations.share_metrics_of("predict")
+            self.__training.adapt_loop()
+        self.__precomputing.postpone()
+        self.__wrap_calls()
+        with logging_rank(self.__jobs.world.rank):
             warn_if_untested("transformers", transformers.__version__)
             if trl_class(self) is not None:
                 warn_if_untested("trl", sys.modules["trl"].__version__)
-        self._identify = identify_trainer(
-            lambda: resolve_options(checks.options_of(args), []).settings,
-            self,
-            self._world,
-            lambda conditions: describe_trainer(self, TrainerLoss(self, self._inherited), conditions),
+        self.__jobs.begin_identifying(args, inherited=set(vars(self)) - before)
+
+    def __make_parts(self, args: Any) -> None:
+        """Their names are private to this class, so that a subclass may use any for its own attributes."""
+        stock = super()  # not `transformers.Trainer`: a subclass may have put other classes before that
+        jobs = Jobs(self, args)
+        handover = Handover(self, jobs)
+        self.__jobs = jobs
+        self.__precomputing = Precomputing(self, jobs, handover)
+        self.__checkpoints = Checkpoints(self, stock, jobs, handover)
+        self.__evaluations = Evaluations(
+            self, stock, jobs, handover, self.__precomputing, inherited_step=Trainer.prediction_step
         )
+        self.__training = Training(self, stock, jobs, handover, self.__checkpoints, self.__evaluations)
 
-    @override
-    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        self._precomputing.run_if_due()
-        super()._load_from_checkpoint(resume_from_checkpoint, model)
-
-    @override
-    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
-        self._precomputing.run_if_due()
-        return super()._inner_training_loop(batch_size, *more, **named)
-
-    @override
-    def _evaluate_and_share(self, *more: Any, **named: Any) -> Any:
-        self._precomputing.run_if_due()
-        return super()._evaluate_and_share(*more, **named)
-
-    def _wrap_calls(self) -> None:
+    def __wrap_calls(self) -> None:
         """Wrap the instance's methods, which also covers what a subclass does around `super()`, or in its place."""
 
         @wraps(self.train)
@@ -101,6 +104,132 @@ class Trainer(WholeModelMixin):
 
         calls: dict[str, Callable[..., Any]] = {"train": train, "evaluate": self.evaluate, "predict": self.predict}
         patches.HIDDEN_GROUP.set(self, **{name: group_hidden()(call) for name, call in calls.items()})
+
+    # --- training
+
+    @override
+    def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        return self.__training.train(resume_from_checkpoint, *more, **named)
+
+    @override
+    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
+        self.__precomputing.run_if_due()
+        return self.__training.inner_training_loop(batch_size, *more, **named)
+
+    @override
+    def _prepare_for_training(self, *more: Any, **named: Any) -> Any:
+        return self.__training.prepare_for_training(*more, **named)
+
+    @override
+    def _run_epoch(self, *more: Any, **named: Any) -> None:
+        self.__training.run_epoch(*more, **named)
+
+    @override
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, *more: Any, **named: Any) -> Any:
+        return self.__training.get_batch_samples(epoch_iterator, num_batches, *more, **named)
+
+    @override
+    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        return self.__training.training_step(model, inputs, num_items_in_batch)
+
+    @override
+    def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
+        self.__training.maybe_log_save_evaluate(*more, **named)
+
+    @override
+    def _evaluate(self, *more: Any, **named: Any) -> Any:
+        return self.__training.evaluate(*more, **named)
+
+    @override
+    def hyperparameter_search(self, *more: Any, **named: Any) -> Any:
+        raise UserError("hyperparameter_search does not work with heturun.Trainer; start one job for each trial")
+
+    # --- evaluation
+
+    @override
+    def evaluation_loop(
+        self,
+        dataloader: Any,
+        description: str,
+        prediction_loss_only: bool | None = None,
+        ignore_keys: list[str] | None = None,
+        metric_key_prefix: str = "eval",
+    ) -> Any:
+        return self.__evaluations.evaluation_loop(
+            dataloader, description, prediction_loss_only, ignore_keys, metric_key_prefix
+        )
+
+    @override
+    def prediction_step(
+        self, model: nn.Module, inputs: Any, prediction_loss_only: bool, ignore_keys: list[str] | None = None
+    ) -> Any:
+        return self.__evaluations.prediction_step(model, inputs, prediction_loss_only, ignore_keys)
+
+    # --- saving and loading
+
+    @override
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        self.__checkpoints.save_model(output_dir, _internal_call, has_own_save=type(self)._save is not Trainer._save)
+
+    @override
+    def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
+        self.__checkpoints.save(output_dir, state_dict)
+
+    @override
+    def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        self.__checkpoints.save_checkpoint(model, trial)
+
+    @override
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        self.__checkpoints.save_optimizer_and_scheduler(output_dir)
+
+    @override
+    def _save_rng_state(self, output_dir: str) -> None:
+        self.__checkpoints.save_rng_state(output_dir)
+
+    @override
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
+        self.__precomputing.run_if_due()
+        self.__checkpoints.load_from_checkpoint(resume_from_checkpoint, model)
+
+    @override
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        self.__checkpoints.load_optimizer_and_scheduler(checkpoint)
+
+    @override
+    def _load_rng_state(self, checkpoint: str | None) -> None:
+        self.__checkpoints.load_rng_state(checkpoint)
+
+    @override
+    def _load_best_model(self) -> None:
+        self.__checkpoints.load_best_model()
+
+    # --- the job
+
+    @override
+    def get_total_train_batch_size(self, args: Any) -> int:
+        return self.__jobs.samples_per_update(args)
+
+    @override
+    def floating_point_ops(self, inputs: dict[str, Any]) -> int:
+        with self.__jobs.counting_the_whole_model():
+            return super().floating_point_ops(inputs)
+
+    @override
+    def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
+        """Leave the Trainer's own model to its stages. A subclass may give another, such as a teacher."""
+        own_model = vars(self).get("model")  # the constructor may not have set it yet
+        if own_model is not None and model is not own_model:
+            super()._move_model_to_device(model, device)
+
+    @override
+    def end(self) -> None:
+        self.__jobs.end()
+
+
+def has_joined(trainer: object) -> bool:
+    """Return whether the constructor of `heturun.Trainer` has begun for a trainer."""
+    return any(type(value) is Jobs for value in vars(trainer).values())
 
 
 def adapt_trainer(kind: T) -> T:
@@ -130,7 +259,7 @@ def _adapted(kind: type) -> type:
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
         with group_hidden():
             super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
-        if "_job" not in vars(self):
+        if not has_joined(self):
             raise UserError(
                 f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's; call "
                 "super().__init__"

@@ -6,15 +6,14 @@ optimiser. After each update the ranks agree on whether to log, evaluate, save o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from textwrap import shorten
 from typing import Any, NoReturn
 
 import torch
 import transformers
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils.memory import clear_device_cache, should_reduce_batch_size
+from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from tqdm import tqdm
 from transformers.trainer_utils import has_length
@@ -30,15 +29,15 @@ from pipeline.core.trainer_program import divided_by_rank
 from pipeline.errors import UserError
 from pipeline.hf_trainer import checks, gradients, records
 from pipeline.hf_trainer.batches import GlobalBatch, Step
-from pipeline.hf_trainer.checkpoints import CheckpointMixin
+from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.differing_data import TrainingData
-from pipeline.hf_trainer.evaluation import EvaluationMixin
-from pipeline.hf_trainer.snapshots import TrainerSnapshots
+from pipeline.hf_trainer.evaluation import Evaluations
+from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.out_of_memory import explaining_lack_of_memory
+from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.models.modes import all_modules, are_in_training_mode
-from pipeline.replan.snapshots import snapshots_for
 from pipeline.report.log_format import metrics_line
 from pipeline.stepped.job import Vote
-from pipeline.train.attempts.attempt_settings import for_this_attempt
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
 
 logger = get_logger(__name__)
@@ -46,98 +45,141 @@ logger = get_logger(__name__)
 _WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
 
 
-class TrainingMixin(EvaluationMixin, CheckpointMixin):
-    """The overrides for `train`."""
+class Training:
+    """A trainer's `train`. A method stands for the trainer's of that name, unless it says what it does.
 
-    def __init__(self, *more: Any, **named: Any) -> None:
+    Args:
+        stock: the trainer as the classes beneath heturun's have it.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        stock: Any,
+        jobs: Jobs,
+        handover: Handover,
+        checkpoints: Checkpoints,
+        evaluations: Evaluations,
+    ) -> None:
+        self._trainer = trainer
+        self._stock = stock
+        self._jobs = jobs
+        self._handover = handover
+        self._checkpoints = checkpoints
+        self._evaluations = evaluations
         self._batches: list[GlobalBatch] = []  # of the current update
-        self._data_of_run = TrainingData(self)
+        self._data_of_run = TrainingData(trainer)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
         self._is_after_update = False  # whether the loop is logging, evaluating or saving
-        self.current_gradient_accumulation_steps = 1
-        super().__init__(*more, **named)
+
+    def adapt_loop(self) -> None:
+        """Adapt what the constructor of transformers has made."""
         self._adapt_accelerator()
-        self.add_callback(_SaveOnSignal(self))
+        self._trainer.add_callback(_SaveOnSignal(self._interrupt_evaluation))
 
     def _adapt_accelerator(self) -> None:
         """Leave the model and the optimiser to the pipeline; other models, such as a reference, are still prepared."""
-        prepare_stock = patches.ACCELERATOR.original(self.accelerator, "prepare_model")
+        trainer = self._trainer
+        prepare_stock = patches.ACCELERATOR.original(trainer.accelerator, "prepare_model")
 
         def prepare_model(model: nn.Module, *more: Any, **named: Any) -> Any:
-            if model is self.model:
+            if model is trainer.model:
                 return model
             return prepare_stock(model, *more, **named)
 
         def wait_for_everyone() -> None:
-            if self._is_started or self._has_replaced_model:  # only some ranks may have replaced it
-                self._running.state.wait_at_barrier()
-                self._running.vote()
+            if self._jobs.is_started or self._jobs.has_replaced_model:  # only some ranks may have replaced it
+                self._jobs.running.state.wait_at_barrier()
+                self._jobs.running.vote()
             else:
-                self.args.distributed_state.wait_for_everyone()
+                trainer.args.distributed_state.wait_for_everyone()
 
-        self.accelerator.dataloader_config.dispatch_batches = False
+        trainer.accelerator.dataloader_config.dispatch_batches = False
         patches.ACCELERATOR.set(
-            self.accelerator,
+            trainer.accelerator,
             prepare_model=prepare_model,
-            prepare_optimizer=lambda optimizer, **_: _SteppedOptimizer(self),
-            clip_grad_norm_=lambda *_: self._running.grad_norm,
+            prepare_optimizer=lambda optimizer, **_: _SteppedOptimizer(
+                self._jobs, trainer.accelerator, self._check_has_stepped
+            ),
+            clip_grad_norm_=lambda *_: self._jobs.running.grad_norm,
             wait_for_everyone=wait_for_everyone,
             backward=self._refuse_own_step,
         )
 
+    def _check_has_stepped(self) -> None:
+        if not self._batches:
+            self._refuse_own_step()
+
     def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
         raise UserError(
-            f"{type(self).__name__} makes a training step of its own, which would bypass the pipeline; call "
+            f"{type(self._trainer).__name__} makes a training step of its own, which would bypass the pipeline; call "
             "super().training_step once for each batch, and put the change into compute_loss"
         )
 
-    @override
-    def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
-        checks.check_arguments(self.args)
-        checks.check_callbacks(self.callback_handler.callbacks)
-        self._identify()
-        make_loader = self.get_train_dataloader
-        make_optimizer = self.create_optimizer
-        after_update = self._maybe_log_save_evaluate
+    def train(self, resume_from_checkpoint: Any, *more: Any, **named: Any) -> Any:
+        handler = self._trainer.callback_handler
+        tell_callbacks = handler.on_train_end
+
+        def on_train_end(*arguments: Any, **keywords: Any) -> Any:
+            if self._jobs.is_started:
+                self._end_training()
+            return tell_callbacks(*arguments, **keywords)
+
+        with self._handover.taking_model_to_train(), patches.TRAIN_END.applied(handler, on_train_end=on_train_end):
+            return self._run_loop(resume_from_checkpoint, *more, **named)
+
+    def _end_training(self) -> None:
+        self._jobs.running.synchronise()
+        self._checkpoints.finish_snapshots()
+        self._handover.end_training(is_saved=self._checkpoints.saved_step == self._trainer.state.global_step)
+
+    def _run_loop(self, resume_from_checkpoint: Any, *more: Any, **named: Any) -> Any:
+        trainer = self._trainer
+        checks.check_arguments(trainer.args)
+        checks.check_callbacks(trainer.callback_handler.callbacks)
+        self._jobs.identify()
+        make_loader = trainer.get_train_dataloader
+        make_optimizer = trainer.create_optimizer
+        after_update = trainer._maybe_log_save_evaluate
 
         def log_save_evaluate(*arguments: Any, **keywords: Any) -> Any:  # a subclass may log before `super()`
             with replaced(self, _is_after_update=True):
                 return after_update(*arguments, **keywords)
 
         def get_train_dataloader() -> Any:  # the loop's first call after `model_init`
-            with patches.ONE_OPTIMIZER.applied(self, create_optimizer=make_optimizer):
-                self._current_job()
-            return self._global_loader(make_loader)
+            with patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=make_optimizer):
+                self._jobs.current()
+            return self._jobs.global_loader(make_loader)
 
-        settings = resolve_options(checks.options_of(self.args), []).settings
-        snapshots = snapshots_for(settings)
-        self._snapshots = None if snapshots is None else TrainerSnapshots(snapshots, self._world.rank)
+        settings = resolve_options(checks.options_of(trainer.args), []).settings
+        self._checkpoints.begin_training(settings)
         with (
-            saving_on_signals(settings.grace_s, self._world.control),
-            patches.GLOBAL_LOADER.applied(self, get_train_dataloader=get_train_dataloader),
-            patches.ONE_OPTIMIZER.applied(self, create_optimizer=lambda *_: self.optimizer),
-            replaced(self, _data_of_run=TrainingData(self), _batches=[], _is_first_loss_due=True),
-            patches.TRAINING_LOG.applied(self, _maybe_log_save_evaluate=log_save_evaluate),
+            saving_on_signals(settings.grace_s, self._jobs.world.control),
+            patches.GLOBAL_LOADER.applied(trainer, get_train_dataloader=get_train_dataloader),
+            patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=lambda *_: trainer.optimizer),
+            replaced(self, _data_of_run=TrainingData(trainer), _batches=[], _is_first_loss_due=True),
+            patches.TRAINING_LOG.applied(trainer, _maybe_log_save_evaluate=log_save_evaluate),
             self._guarding_gradients(),
             self._lending_weights(),
         ):
-            result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
-            if self._is_started:
-                self._running.synchronise()
+            result = self._stock.train(self._checkpoints.checkpoint_to_resume(resume_from_checkpoint), *more, **named)
+            if self._jobs.is_started:
+                self._jobs.running.synchronise()
         return result
 
     def _lending_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the program's callbacks can read the weights of all stages."""
-        handler = self.callback_handler
+        handler = self._trainer.callback_handler
         call_stock = patches.CALLBACK_WEIGHTS.original(handler, "call_event")
 
         def call_event(event: str, *more: Any, **named: Any) -> Any:
             methods = (getattr(callback, event, None) for callback in handler.callbacks)
             modules = (str(getattr(method, "__module__", None)) for method in methods)
-            if not self._is_started or all(module.startswith(("transformers.", "pipeline.")) for module in modules):
+            are_known = all(module.startswith(("transformers.", "pipeline.")) for module in modules)
+            if are_known or not self._jobs.is_started:
                 return call_stock(event, *more, **named)
-            with self._running.state.weights_on_demand():
+            with self._jobs.running.state.weights_on_demand():
                 return call_stock(event, *more, **named)
 
         return patches.CALLBACK_WEIGHTS.applied(handler, call_event=call_event)
@@ -145,8 +187,9 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
     @contextmanager
     def _guarding_gradients(self) -> Iterator[None]:
         """Wrap the places of the loop at which the stock class has gradients; see `gradients.py`."""
-        handler = self.callback_handler
-        run_step = self.training_step
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        run_step = trainer.training_step
         after_batch = handler.on_substep_end
         after_update = handler.on_optimizer_step
 
@@ -155,121 +198,75 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
                 return run_step(*more, **named)
 
         def on_substep_end(*more: Any, **named: Any) -> Any:
-            with gradients.refusing_reads(self.model, "a callback's on_substep_end", gradients.WITHIN_UPDATE):
+            with gradients.refusing_reads(trainer.model, "a callback's on_substep_end", gradients.WITHIN_UPDATE):
                 return after_batch(*more, **named)
 
         def on_optimizer_step(*more: Any, **named: Any) -> Any:
-            with self._running.gradients.showing():
+            with self._jobs.running.gradients.showing():
                 return after_update(*more, **named)
 
         with (
-            patches.GRADIENT_EVENTS.applied(self, training_step=training_step),
+            patches.GRADIENT_EVENTS.applied(trainer, training_step=training_step),
             patches.GRADIENT_EVENTS.applied(
                 handler, on_substep_end=on_substep_end, on_optimizer_step=on_optimizer_step
             ),
         ):
             yield
 
-    @override
-    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
+    def inner_training_loop(self, batch_size: Any, *more: Any, **named: Any) -> Any:
         """Leave `auto_find_batch_size` to the choice of micro-batches, since one rank cannot start again alone."""
-        if not self.args.auto_find_batch_size:
-            return super()._inner_training_loop(batch_size, *more, **named)
+        trainer = self._trainer
+        if not trainer.args.auto_find_batch_size:
+            return self._stock._inner_training_loop(batch_size, *more, **named)
         with (
-            self._explaining_lack_of_memory(is_evaluation=False),
+            explaining_lack_of_memory(trainer, self._jobs, is_evaluation=False),
             # On a resume this is the checkpoint's size, which the stock class may have reduced.
-            patches.GLOBAL_LOADER.applied(self.args, per_device_train_batch_size=batch_size),
+            patches.GLOBAL_LOADER.applied(trainer.args, per_device_train_batch_size=batch_size),
         ):
-            return super()._inner_training_loop(batch_size, *more, **named)
+            return self._stock._inner_training_loop(batch_size, *more, **named)
 
-    @override
-    def _evaluate(self, *more: Any, **named: Any) -> Any:
-        with self._explaining_lack_of_memory(is_evaluation=True):
-            return super()._evaluate(*more, **named)
+    def evaluate(self, *more: Any, **named: Any) -> Any:
+        with explaining_lack_of_memory(self._trainer, self._jobs, is_evaluation=True):
+            return self._evaluations.evaluate_in_training(*more, **named)
 
-    @contextmanager
-    def _explaining_lack_of_memory(self, *, is_evaluation: bool) -> Iterator[None]:
-        """Turn an error after which `auto_find_batch_size` would start again into a `UserError`."""
-        try:
-            yield
-        except RuntimeError as error:
-            cause: BaseException | None = error
-            if not should_reduce_batch_size(error):
-                cause = error.__cause__  # transformers wraps the error of an evaluation
-            if not self.args.auto_find_batch_size or not should_reduce_batch_size(cause):
-                raise
-            if is_evaluation:
-                work = f"the evaluation after step {self.state.global_step}"
-                remedy = "lower per_device_eval_batch_size, or set eval_accumulation_steps"
-            else:
-                work = f"step {self.state.global_step + 1}"
-                remedy = self._remedy_for_a_step()
-            detail = shorten(str(cause), 160, placeholder=" ...")
-            raise UserError(
-                f"{work} needs more memory than {self._world.device} of {self._world.host} has free ({detail}), and "
-                f"under heturun auto_find_batch_size does not try again; {remedy}"
-            ) from error
-
-    def _remedy_for_a_step(self) -> str:
-        other_ways = "use gradient checkpointing, shorter samples or more stages"
-        present = ""
-        if self._is_started:
-            batch = self._running.loop.batch
-            count = batch.microbatches[self._world.pipeline]
-            if count >= batch.sizes[self._world.pipeline]:
-                return f"a micro-batch has one sample already, so {other_ways}"
-            present = f" than {count}"
-        return f"give more --microbatches{present}, which keeps the batch size, or {other_ways}"
-
-    @override
-    def _prepare_for_training(self, *more: Any, **named: Any) -> Any:
-        prepared = super()._prepare_for_training(*more, **named)  # type: ignore[no-untyped-call]
+    def prepare_for_training(self, *more: Any, **named: Any) -> Any:
+        trainer = self._trainer
+        prepared = self._stock._prepare_for_training(*more, **named)
         # Only now, or Accelerate would mark the model as placed, and not move it when it is a later Trainer's teacher.
-        patches.PREPARED_MODELS.original(self.accelerator, "_models").append(self.model)
-        with logging_rank(self._world.rank):
+        patches.PREPARED_MODELS.original(trainer.accelerator, "_models").append(trainer.model)
+        with logging_rank(self._jobs.world.rank):
             warn_of_few_rounds(
-                self._running.settings, updates=self.state.max_steps, pipelines=self._world.num_pipelines
+                self._jobs.running.settings, updates=trainer.state.max_steps, pipelines=self._jobs.world.num_pipelines
             )
         return prepared
 
-    @override
-    def _run_epoch(self, *more: Any, **named: Any) -> None:
+    def run_epoch(self, *more: Any, **named: Any) -> None:
         """Train no further after an earlier attempt's last step; Trainer's loop checks for the end only after one."""
-        if self._has_ended:
-            self.control.should_training_stop = True
+        if self._checkpoints.has_ended:
+            self._trainer.control.should_training_stop = True
         else:
-            super()._run_epoch(*more, **named)  # type: ignore[no-untyped-call]
+            self._stock._run_epoch(*more, **named)
 
-    @override
-    def hyperparameter_search(self, *more: Any, **named: Any) -> Any:
-        raise UserError("hyperparameter_search does not work with heturun.Trainer; start one job for each trial")
-
-    @override
-    def get_total_train_batch_size(self, args: Any) -> int:
-        settings = for_this_attempt(resolve_options(checks.options_of(args, self._world), []).settings, self._world)
-        return int(settings.global_batch_size(self._world.num_pipelines) * args.gradient_accumulation_steps)
-
-    @override
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, *more: Any, **named: Any) -> Any:
         with group_hidden(with_ranks=True):
-            batches, items = super().get_batch_samples(epoch_iterator, num_batches, *more, **named)
-        ends_early = len(batches) < num_batches and has_length(self.callback_handler.train_dataloader)
-        if ends_early and self._is_started and self._running.data_differ:
+            batches, items = self._stock.get_batch_samples(epoch_iterator, num_batches, *more, **named)
+        ends_early = len(batches) < num_batches and has_length(self._trainer.callback_handler.train_dataloader)
+        if ends_early and self._jobs.is_started and self._jobs.running.data_differ:
             raise UserError(divided_by_rank("a sampler that yields fewer samples than its length"))
         return batches, items
 
-    @override
-    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any) -> Tensor:
         """Return 0 for all batches of an update but the last, and for that the loss of them all."""
+        trainer = self._trainer
         rest_of_step = self._rest_of_step
         if rest_of_step is not None:
             rest_of_step.close()
         if not self._batches:
-            self._count_parameters()
-        self._batches.append(self._global_batch(inputs))
-        if len(self._batches) > self.current_gradient_accumulation_steps:
+            self._jobs.count_parameters()
+        self._batches.append(self._jobs.global_batch(inputs))
+        if len(self._batches) > trainer.current_gradient_accumulation_steps:
             self._refuse_own_step()
-        is_last = len(self._batches) == self.current_gradient_accumulation_steps
+        is_last = len(self._batches) == trainer.current_gradient_accumulation_steps
         # `train()` is slow, and the modes of the model's parts matter only when the update runs.
         if not model.training or (is_last and not are_in_training_mode(all_modules(model))):
             model.train()
@@ -277,15 +274,16 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         if is_last:
             loss = self._update_pipeline(num_items_in_batch)
         if rest_of_step is not None:
-            reader = f"{type(self).__name__}.training_step"
-            rest_of_step.enter_context(gradients.refusing_reads(self.model, reader, gradients.WITHIN_UPDATE))
-        return torch.tensor(loss, device=self.args.device)
+            reader = f"{type(trainer).__name__}.training_step"
+            rest_of_step.enter_context(gradients.refusing_reads(trainer.model, reader, gradients.WITHIN_UPDATE))
+        return torch.tensor(loss, device=trainer.args.device)
 
     def _update_pipeline(self, num_items_in_batch: Any) -> float:
-        job = self._running
+        trainer = self._trainer
+        job = self._jobs.running
         if not job.is_started:
-            self._start(self._batches[0])
-        if not self.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
+            self._jobs.start(self._batches[0])
+        if not trainer.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
             job.peers.warn_once(
                 f"the stream ends within an update: transformers {transformers.__version__} would carry these "
                 "gradients into the next epoch, but heturun applies them now without counting a step, so the weights "
@@ -295,117 +293,124 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             raise UserError(
                 "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
             )
-        if self._snapshots is not None:
-            self._snapshots.before_step(job, self.args.output_dir, loads_best=self.args.load_best_model_at_end)
+        self._checkpoints.before_step()
         if not current_watch().is_training:
             current_watch().begin_training()
-        is_scaled = getattr(self, "loss_is_scaled_for_ga", None)
+        is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
         if is_scaled is None:
-            is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
-            is_scaled = is_counted or self.compute_loss_func is not None
+            is_counted = trainer.model_accepts_loss_kwargs and num_items_in_batch is not None
+            is_scaled = is_counted or trainer.compute_loss_func is not None
         with group_hidden(with_ranks=True):
             loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
         if self._is_first_loss_due:
             self._is_first_loss_due = False
             self._print_loss(loss)
         if job.loss.recorded_in:
-            patches.TRAINING_LOG.set(self, log=self._log_with_records)
+            patches.TRAINING_LOG.set(trainer, log=self._log_with_records)
         for logs in job.log_calls:
             self._log_for_the_loss(logs)
-        if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
+        empties_cache_every = trainer.args.torch_empty_cache_steps
+        if empties_cache_every and trainer.state.global_step % empties_cache_every == 0:
             clear_device_cache()
         return loss
 
     def _print_loss(self, loss: float) -> None:
         """Print the current step's loss, but not through `log`, which would give it to callbacks and `log_history`."""
-        if self._running.is_main:
+        if self._jobs.running.is_main:
             with tqdm.external_write_mode(nolock=True):  # above Trainer's progress bar
-                logger.info(metrics_line(self.state.global_step + 1, {"loss": loss}))
+                logger.info(metrics_line(self._trainer.state.global_step + 1, {"loss": loss}))
 
     def _log_with_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
         """Stand in for the `log` of a subclass whose loss stores values. Those of evaluations are on all ranks."""
-        job = self._running
+        trainer = self._trainer
+        job = self._jobs.running
         is_of_loop = "train_runtime" in logs or ("loss" in logs and self._is_after_update)  # so all ranks log it
-        if self._will_share_metrics or (job.loss.keeps_records and not (is_of_loop and job.is_mid_training)):
-            records.log_alone(self, logs, *more, **named)
+        if self._evaluations.is_under_way or (job.loss.keeps_records and not (is_of_loop and job.is_mid_training)):
+            records.log_alone(trainer, logs, *more, **named)
         elif job.loss.keeps_records:
             job.vote()  # a callback on another rank may be waiting for the weights
-            records.log_from_last_stages(self, job.peers, self._world.is_last_stage, logs, *more, **named)
+            records.log_from_last_stages(trainer, job.peers, self._jobs.world.is_last_stage, logs, *more, **named)
         else:
-            records.library_log(self, logs, *more, **named)
+            records.library_log(trainer, logs, *more, **named)
 
     def _log_for_the_loss(self, logs: dict[str, float]) -> None:
-        job = self._running
+        trainer = self._trainer
+        job = self._jobs.running
         if job.loss.keeps_records:
             job.vote()
-            records.log_from_last_stages(self, job.peers, self._world.is_last_stage, logs)
+            records.log_from_last_stages(trainer, job.peers, self._jobs.world.is_last_stage, logs)
         else:
-            self.log(logs)
+            trainer.log(logs)
 
-    @override
-    def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
+    def maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
         """Let all ranks do what a callback has asked of any, and save and stop after a signal."""
+        trainer = self._trainer
         self._batches.clear()
-        if not self._is_started:
-            return super()._maybe_log_save_evaluate(*more, **named)
-        control = self.control
+        if not self._jobs.is_started:
+            self._stock._maybe_log_save_evaluate(*more, **named)
+            return
+        control = trainer.control
         vote = self._agree()
-        if self._running.data_differ:  # the loop has counted this rank's own batches
-            counted = [self.current_flos, self.state.num_input_tokens_seen]
-            self.current_flos, self.state.num_input_tokens_seen = self._running.peers.of_main(counted)
+        if self._jobs.running.data_differ:  # the loop has counted this rank's own batches
+            counted = [trainer.current_flos, trainer.state.num_input_tokens_seen]
+            trainer.current_flos, trainer.state.num_input_tokens_seen = self._jobs.running.peers.of_main(counted)
         if vote.signal:
             control.should_evaluate = False
             control.should_save = False
         saves = control.should_save
         is_due = control.should_log or control.should_evaluate or saves
-        super()._maybe_log_save_evaluate(*more, **named)
+        self._stock._maybe_log_save_evaluate(*more, **named)
         if is_due and not vote.signal:  # callbacks have run, and a signal may have come meanwhile
             vote = self._agree()
         self._stop_if_signalled(vote)
         if vote.snapshot_due or saves:  # a relaunch prefers a snapshot, which all hosts can reach
-            self._snapshot(background=True)
-        if self.control.should_training_stop:
-            self._running.synchronise()
+            self._checkpoints.snapshot(background=True)
+        if trainer.control.should_training_stop:
+            self._jobs.running.synchronise()
 
     def _agree(self) -> Vote:
-        vote = self._running.vote(name for name in _WISHES if getattr(self.control, name))
+        trainer = self._trainer
+        vote = self._jobs.running.vote(name for name in _WISHES if getattr(trainer.control, name))
         for name in vote.wishes.intersection(_WISHES):
-            setattr(self.control, name, True)
-        self._follow_main()
+            setattr(trainer.control, name, True)
+        self._jobs.follow_main()
         return vote
 
+    def _interrupt_evaluation(self) -> None:
+        """Give up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
+        if self._trainer.is_in_train and self._jobs.is_started:
+            self._stop_if_signalled(self._jobs.running.vote())
+
     def _stop_if_signalled(self, vote: Vote) -> None:
+        trainer = self._trainer
         if vote.signal:
-            self._snapshot(background=False)
-            if self._shares_output_dir:
-                self._save_checkpoint(self.model, None)
-                self.control = self.callback_handler.on_save(self.args, self.state, self.control)
-            self._running.stop(vote, self.state.global_step)
+            self._checkpoints.snapshot(background=False)
+            if self._checkpoints.shares_output_dir:
+                trainer._save_checkpoint(trainer.model, None)
+                trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
+            self._jobs.running.stop(vote, trainer.state.global_step)
 
 
 class _SteppedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
     """The optimiser as Trainer's loop sees it: the pipeline has made the step already."""
 
-    def __init__(self, trainer: TrainingMixin) -> None:
-        super().__init__(trainer._running.optimizer, device_placement=False)
-        self._trainer = trainer
-        patches.SKIPPED_STEP.original(trainer.accelerator, "_optimizers").append(self)
+    def __init__(self, jobs: Jobs, accelerator: Any, check_has_stepped: Callable[[], None]) -> None:
+        super().__init__(jobs.running.optimizer, device_placement=False)
+        self._jobs = jobs
+        self._check_has_stepped = check_has_stepped
+        patches.SKIPPED_STEP.original(accelerator, "_optimizers").append(self)
 
     def step(self, closure: Any = None) -> None:
-        if not self._trainer._batches:
-            self._trainer._refuse_own_step()
-        patches.SKIPPED_STEP.set(self, _is_overflow=self._trainer._running.was_skipped)
+        self._check_has_stepped()
+        patches.SKIPPED_STEP.set(self, _is_overflow=self._jobs.running.was_skipped)
 
 
 class _SaveOnSignal(transformers.TrainerCallback):
-    """Gives up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
+    """Lets a signal interrupt an evaluation after any batch."""
 
-    def __init__(self, trainer: TrainingMixin) -> None:
-        self._trainer = trainer
+    def __init__(self, interrupt: Callable[[], None]) -> None:
+        self._interrupt = interrupt
 
     @override
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
-        trainer = self._trainer
-        if trainer.is_in_train and trainer._is_started:
-            vote = trainer._running.vote()
-            trainer._stop_if_signalled(vote)
+        self._interrupt()

@@ -100,10 +100,10 @@ class Updates:
         if self._loss.reference is not None:
             self._loss.reference.complete(self._passes, [part.microbatch for part in parts])
         gradients.keep_next()
-        skipped_before = loop.stage.skipped_updates
+        skipped_before = loop.skipped_steps
         with self._loss.collecting() as collected:
             loss = loop.step([(part.microbatch, part.samples) for part in parts], begins_pass=True)["loss"]
-        self.was_skipped = loop.stage.skipped_updates > skipped_before
+        self.was_skipped = loop.skipped_steps > skipped_before
         return LocalUpdate(parts, loss, collected)
 
     def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:

@@ -12,17 +12,19 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from pipeline.api.cut import prepare_for_trials, stored_weights
-from pipeline.api.final_weights import copy_weights
+from pipeline.api.earlier_jobs import abandon, end_earlier_jobs, forget_open, keep_open
+from pipeline.api.final_weights import Weights, copy_weights, stage_weights
 from pipeline.api.fit import check_start
-from pipeline.api.generation import Generation, patience_s
+from pipeline.api.generation import MIN_PATIENCE_S, Generation, main_stage, patience_s
 from pipeline.api.job import check_may_run_again, chief_host
 from pipeline.api.loop_options import check_loop_launcher
 from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
@@ -36,6 +38,7 @@ from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.loading.user_batches import UserData
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
+from pipeline.models.origins import Origin
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.function_recorder import FunctionRecorder
 from pipeline.models.replay.meta import Stored
@@ -43,9 +46,10 @@ from pipeline.models.replay.plan import Plan
 from pipeline.replan.snapshots import Snapshots
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.stage.stage import Stage
 from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.checkpoints import LoopCheckpoints, kept_group_options
+from pipeline.stepped.data_passes import DataPasses
+from pipeline.stepped.optional_calls import Board, CallVote
 from pipeline.stepped.peers import Peers
 from pipeline.stepped.rank import SteppedRank
 from pipeline.train.choices.microbatches import kept_microbatches
@@ -54,10 +58,6 @@ from pipeline.train.loop.session import LOOP_STATE as LOOP_STATE
 from pipeline.train.loop.session import Vote as Vote
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import BatchPlan, Evaluation
-
-# The worlds of jobs that were refused or have failed. They are closed only when the script starts another job: until
-# then, the other ranks would take that for the cause.
-_abandoned: list[World] = []
 
 
 class SteppedJob:
@@ -69,9 +69,9 @@ class SteppedJob:
         wording: the caller's words for the calls.
 
     Attributes:
-        given: the options of the user and the launcher. What start-up decides is in the worker's plan.
+        given: the options of the user and the launcher.
         resume: the checkpoint that was loaded last.
-        peers: the other ranks, once the job has started.
+        peers, data_passes: the other ranks, and the passes over data sets; both exist once the job has started.
         has_failed: set it if the other ranks must not be waited for any more.
         script_has_model: set it while the model is whole again; calls then leave its weights as they are.
 
@@ -97,7 +97,7 @@ class SteppedJob:
         self.given = given
         self.world = world
         self.files = files
-        self.checkpoints = LoopCheckpoints(optimizer, given.settings)
+        self._checkpoints = LoopCheckpoints(optimizer, given.settings)
         self.resume: ResumeState | None = None
         self.is_closed = False
         self.has_failed = False
@@ -107,6 +107,7 @@ class SteppedJob:
         self._close_caller = close
         self._wording = wording
         self.peers: Peers
+        self.data_passes: DataPasses
         self._started: SteppedRank | None = None
         self._stored: Stored | None = None  # the weights of a model on the meta device, until the start
 
@@ -117,7 +118,7 @@ class SteppedJob:
     @property
     def batch(self) -> BatchPlan:
         """The plan's batch and micro-batches, once the job has started."""
-        return self.worker.plan.batch
+        return self._worker.plan.batch
 
     @property
     def is_started(self) -> bool:
@@ -134,48 +135,60 @@ class SteppedJob:
         return self.is_started and not self.is_closed and not self.has_failed
 
     @property
-    def started(self) -> SteppedRank:
-        """What exists once the job has started. This and `worker` are for the passes of `Pipeline` only."""
+    def _rank(self) -> SteppedRank:
         assert self._started is not None
         return self._started
 
     @property
-    def worker(self) -> SteppedWorker:
-        return self.started.worker
+    def _worker(self) -> SteppedWorker:
+        return self._rank.worker
 
     @property
-    def stage(self) -> Stage:
-        return self.worker.stage
+    def decisions(self) -> Decisions:
+        """The options that were given, and what start-up has decided so far."""
+        if not self.is_started:
+            return self.given
+        return replace(self.given, by_startup=self._worker.plan.decisions.by_startup)
+
+    @property
+    def data(self) -> UserData:
+        """What the model was cut on, which gives the form of its batches."""
+        return self._rank.data
+
+    @property
+    def num_ties(self) -> int:
+        """How many weights this rank's stage shares with others."""
+        return len(self._worker.stage.ties)
+
+    @property
+    def skipped_steps(self) -> int:
+        """How many steps were left out after an overflow."""
+        return self._worker.stage.skipped_updates
 
     @property
     def cut_plan(self) -> Plan:
         """How the model was cut."""
-        return self.started.cut.recipe.plan
+        return self._rank.cut.recipe.plan
 
     @property
     def generation(self) -> Generation:
-        return self.started.generation
+        return self._rank.generation
 
     @property
     def least_samples(self) -> int:
         """The smallest micro-batch that the model accepts."""
-        return self.worker.least_samples
-
-    @property
-    def patience_s(self) -> float:
-        """How long this rank waits for the other stages to make a call of the model."""
-        return patience_s(self.worker)
+        return self._worker.least_samples
 
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last step, before clipping, if it was computed."""
-        return self.stage.grad_norm if self.is_started else None
+        return self._worker.stage.grad_norm if self.is_started else None
 
     @property
     def steps(self) -> int:
         """The number of optimiser steps so far. Between two passes it is the same on all ranks."""
         if self._started is not None:
-            return self.worker.steps
+            return self._worker.steps
         return 0 if self.resume is None else self.resume.updates
 
     @property
@@ -185,7 +198,7 @@ class SteppedJob:
         chief = chief_host(self.world)
         live: Iterable[int] = range(world.num_pipelines)
         if self._started is not None:
-            live = self.worker.replicas.participants().live
+            live = self._worker.replicas.participants().live
         ranks = (rank for pipeline in live for rank in world.placement.ranks_of(pipeline))
         return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
 
@@ -193,11 +206,14 @@ class SteppedJob:
     def call(self) -> Iterator[None]:
         """Run a method of the caller; after an error other than the user's, no other rank is waited for."""
         if self.is_closed:
-            raise UserError("this Pipeline is closed; call its methods before close(), or inside its `with` block")
+            raise UserError(
+                "this Pipeline is closed, by close(), its `with` block or the start of another job; call its methods "
+                "before that"
+            )
         try:
             with logging_rank(self.world.rank), kept_torch_generators(self.world.device), training_mode(self.model):
                 if self._started is not None and not self.script_has_model:
-                    self.worker.stage.weights.accept_changes()
+                    self._worker.stage.weights.accept_changes()
                 yield
                 if self._started is not None and not self.script_has_model:
                     self._started.hide_borrowed_weights()
@@ -219,11 +235,8 @@ class SteppedJob:
     ) -> None:
         """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
         check_may_run_again(self.settings, self.world)
-        while _abandoned:
-            earlier = _abandoned.pop()
-            if earlier is not self.world and earlier.is_connected:
-                earlier.close()
-        _abandoned.append(self.world)  # unless it starts
+        end_earlier_jobs(self.world)
+        abandon(self.world)  # unless it starts
 
         decisions = self.given
         if self.resume is not None:
@@ -245,10 +258,11 @@ class SteppedJob:
             world=self.world,
             wording=self._wording,
         )
-        self.peers = Peers(self.worker.collectives, is_main=lambda: self.is_main, on_failure=self._note_failure)
+        self.peers = Peers(self._worker.collectives, is_main=lambda: self.is_main, on_failure=self._note_failure)
+        self.data_passes = DataPasses(self._rank, self._checkpoints, is_main=lambda: self.is_main)
         self._stored = None
         self._load_state()
-        _abandoned.clear()
+        keep_open(self.world, self._close_caller)
         if self.world.size > 1 or self.settings.trace:
             atexit.register(self._close_at_exit)
 
@@ -257,12 +271,12 @@ class SteppedJob:
 
     def _load_state(self) -> None:
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
-            self.worker.load(self.resume)
+            self._worker.load(self.resume)
 
     def fill_whole_model(self) -> None:
         """Give the model that is not cut yet the weights that it is to start from."""
         if self.resume is not None:
-            copy_weights(self.model, self.checkpoints.weights(self.resume))
+            copy_weights(self.model, self._checkpoints.weights(self.resume))
         elif self.settings.init is not None:
             stored = stored_weights(self.model, self.settings.init, partial=self.settings.init_partial)
             fill_module(self.model, stored)
@@ -270,18 +284,18 @@ class SteppedJob:
     def connect_for_forwards(self) -> None:
         """Let `generation` run the forward of a model that has no `generate`."""
         if not hasattr(self.model, "generate"):
-            self.started.generation = Generation(self.model, self.worker, for_forward=True)
+            self._rank.generation = Generation(self.model, self._worker, for_forward=True)
 
     # --- a step
 
     def allow_accumulation(self, batches: int) -> None:
         """Let a step have the micro-batches of this many batches."""
-        self.worker.max_microbatches = self.batch.max_microbatches * batches
+        self._worker.max_microbatches = self.batch.max_microbatches * batches
 
     def before_step(self, global_batch: int) -> None:
         """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one."""
-        self.checkpoints.note_step(self.worker, global_batch)
-        self.started.before_step()
+        self._checkpoints.note_step(self._worker, global_batch)
+        self._rank.before_step()
 
     def step(self, parts: Sequence[tuple[Any, int]], *, begins_pass: bool = False) -> dict[str, float]:
         """Train on micro-batches, each with its number of samples, after `before_step`; return the loss and metrics.
@@ -289,10 +303,43 @@ class SteppedJob:
         Args:
             begins_pass: whether to begin a pass over the caller's own batches, unless one is under way.
         """
-        inputs, weights = zip(*self.started.data.weigh(parts), strict=True)
+        inputs, weights = zip(*self._rank.data.weigh(parts), strict=True)
         if begins_pass:
-            self.worker.begin_own_batches()
-        return self.worker.step(inputs, weights)
+            self._worker.begin_own_batches()
+        return self._worker.step(inputs, weights)
+
+    def pass_gradients_to(self, receive: Callable[[list[tuple[nn.Parameter, Tensor | None]]], None]) -> None:
+        """Call `receive` in each step from now on, with this stage's parameters and their clipped gradients."""
+        stage = self._worker.stage
+        stage.on_gradients = lambda gradients: receive(list(zip(stage.weights.parameters, gradients, strict=True)))
+
+    # --- this rank's weights; these need no other rank
+
+    def local_weights(self) -> Weights:
+        """Return the weights and buffers of this rank's stage, not copies."""
+        return stage_weights(self._worker.stage, copy=False)
+
+    def origins(self) -> dict[str, Origin]:
+        """Return where the weights of this rank's stage that came from --init lie in its files."""
+        return {name: loaded.origin for name, loaded in self._worker.stage.origins.loaded.items()}
+
+    # --- calls of the model that a rank may make alone
+
+    def serve_lone_calls(self, serve: Callable[[], object]) -> None:
+        """Say what this rank does when another stage calls the split model alone."""
+        self.generation.serve_lone_call = serve
+
+    def make_call_vote(self) -> CallVote:
+        """Return this stage's part in the votes on calls of the model while it is whole."""
+        world = self.world
+        is_main_stage = world.stage == main_stage(world)
+        return CallVote(
+            Board.of_pipeline(world),
+            world.stage,
+            world.num_stages,
+            patience_s=patience_s(self._worker),
+            later_patience_s=0.0 if is_main_stage else min(MIN_PATIENCE_S, world.timeout_s),
+        )
 
     # --- forward passes
 
@@ -300,18 +347,18 @@ class SteppedJob:
     def keeping_borrowed_weights(self) -> Iterator[None]:
         """Keep the copies of tied weights between the calls in the body, which must not change a weight."""
         try:
-            with replaced(self.started, keeps_borrowed_weights=True):
+            with replaced(self._rank, keeps_borrowed_weights=True):
                 yield
         finally:
-            self.started.hide_borrowed_weights()
+            self._rank.hide_borrowed_weights()
 
     def run_forwards(self, microbatches: Sequence[Any], recorder: FunctionRecorder, *, shares_ties: bool) -> None:
         """Run the recorder's function through the stages of this pipeline, which all call it."""
-        inputs = [self.started.data.batches.flatten(part) for part in microbatches]
+        inputs = [self._rank.data.batches.flatten(part) for part in microbatches]
         with torch.inference_mode(False):  # which a script may have entered; the stages' buffers outlive it
             if shares_ties:
-                self.worker.share_tied_weights()
-            self.worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
+                self._worker.share_tied_weights()
+            self._worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
 
     # --- between two steps
 
@@ -323,18 +370,18 @@ class SteppedJob:
     def agree(self, call: JobCall) -> None:
         """Wait until all live ranks are about to make this call; see `SteppedRank.agree`."""
         self._check_started(call)
-        self.started.agree(call)
+        self._rank.agree(call)
 
     def vote(self, wishes: Iterable[str]) -> Vote:
         """Return what any rank wishes between two steps, with the job's signals and clocks; also a barrier."""
-        vote = self.started.agree(JobCall.STEP, Vote(wishes=frozenset(wishes)))
+        vote = self._rank.agree(JobCall.STEP, Vote(wishes=frozenset(wishes)))
         self.peers.check_connected()  # else the vote is this rank's alone
         return vote
 
     def synchronise(self) -> None:
         """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""
         self.agree(JobCall.SYNCHRONISE)
-        self.worker.end_own_batches()
+        self._worker.end_own_batches()
 
     def stop_if_signalled(self, vote: Vote, *, live: int, step: int) -> None:
         """Leave the job if a signal has asked this pipeline to, of the `live` ones; not inside `call`.
@@ -344,7 +391,7 @@ class SteppedJob:
         """
         try:
             with logging_rank(self.world.rank):
-                self.worker.session.stop_if_signalled(vote, live=live, progress=f"{step} steps")
+                self._worker.session.stop_if_signalled(vote, live=live, progress=f"{step} steps")
         except Preempted as stop:
             if stop.whole_job:
                 with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
@@ -355,24 +402,24 @@ class SteppedJob:
     def use_snapshots(self, snapshots: Snapshots, directory: str) -> None:
         """Find out whether the hosts share `directory`; if not, `save` collects its checkpoints on the main rank."""
         self.agree(JobCall.BEGIN_SNAPSHOTS)
-        snapshots.connect(self.worker.collectives, directory)
-        self.worker.session.start_clocks(snapshots)
+        snapshots.connect(self._worker.collectives, directory)
+        self._worker.session.start_clocks(snapshots)
 
     def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
         """Take a snapshot with these JSON values, after `synchronise`."""
         self.agree(JobCall.SAVE)
-        self.worker.session.snapshot(self.steps, background=background, values=values)
+        self._worker.session.snapshot(self.steps, background=background, values=values)
 
     def save(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint to a directory."""
         self.agree(JobCall.SAVE)
-        self.checkpoints.save(self.worker, Path(directory).expanduser(), scheduler)
+        self._checkpoints.save(self._worker, Path(directory).expanduser(), scheduler)
 
     def load(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> ResumeState:
         """Continue from the newest checkpoint in a directory, and return that."""
         if self.is_started:
             self.agree(JobCall.LOAD)
-        self.resume = self.checkpoints.read(Path(directory).expanduser(), scheduler)
+        self.resume = self._checkpoints.read(Path(directory).expanduser(), scheduler)
         if self.is_started:
             self._load_state()
         return self.resume
@@ -390,28 +437,29 @@ class SteppedJob:
         if checked_processing_class(processing_class) is not None:
             self.files.processing_class = processing_class
         if not self.is_started and self.resume is not None:
-            weights = self.checkpoints.weights(self.resume) if self.is_main else None
+            weights = self._checkpoints.weights(self.resume) if self.is_main else None
             result = Result(settings=self.settings, _weights=weights, _model=self.model)
             result.export(path, processing_class=self.files.processing_class, merge=merge)
         else:
             self._check_started(JobCall.EXPORT)
-            self.started.agree(JobCall.EXPORT, Vote(exports=frozenset({os.fspath(path)}), merge=bool(merge)))
+            self._rank.agree(JobCall.EXPORT, Vote(exports=frozenset({os.fspath(path)}), merge=bool(merge)))
 
     def join_export(self) -> None:
         """Take part in another rank's export, on a rank that waits to generate."""
-        self.started.agree(JobCall.GENERATE)
+        self._rank.agree(JobCall.GENERATE)
 
     # --- the end
 
     def close(self) -> None:
         """Wait for the other ranks and leave the job; not inside `call`."""
         atexit.unregister(self._close_at_exit)
+        forget_open(self.world)
         if self.is_running:
             with self.call():
                 self.agree(JobCall.CLOSE)
-                self.started.close()
+                self._rank.close()
         elif self.has_failed:
-            _abandoned.append(self.world)
+            abandon(self.world)
         self.is_closed = True
 
     def _close_at_exit(self) -> None:

@@ -27,7 +27,7 @@ from pipeline.api.lockstep import Lockstep
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.hf_trainer.whole import foreign_weights
-from pipeline.hf_trainer.whole.call_vote import CallVote
+from pipeline.stepped.optional_calls import CallVote
 from tests.helpers import qlora_script, trainer_scripts
 
 PROMPT = torch.tensor([[5, 6, 7]])
@@ -75,9 +75,9 @@ class Script(trainer_scripts.Run):
         """Keep the result of a call of the model; note whether it ran through the stages, and what ended its wait."""
         all_post = CallVote._all_post
 
-        def noting_the_end(vote, store, *more):
-            have_posted = all_post(vote, store, *more)
-            self.notes[f"{name}, others have gone on"] = store.check([f"{vote._period}/ended"])
+        def noting_the_end(vote, fingerprint):
+            have_posted = all_post(vote, fingerprint)
+            self.notes[f"{name}, others have gone on"] = bool(vote._board.wait_for([f"{vote._period}/ended"], 0.0))
             return have_posted
 
         with (

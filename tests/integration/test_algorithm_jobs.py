@@ -71,10 +71,11 @@ def test_a_trainer_on_two_pipelines_of_two_stages_equals_a_plain_loop():
     trainer = Trainer(Deep(), arguments, train_dataset=rows())
     trainer.train()
     trainer.save_model()
-    trainer.end()  # its job stays open otherwise, and the next scenario could start none
     if is_first_rank():
         expected = dict(plain_sgd(Deep).state_dict())
         torch.testing.assert_close(load_file("out/model.safetensors"), expected, atol=1e-6, rtol=0)
+    if train("default").is_main:  # `fit` ends the Trainer's job, which is still open
+        assert_equals_reference(Path(), "default")
 
 
 @quick

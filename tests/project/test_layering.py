@@ -49,7 +49,7 @@ LAYERS: dict[str, str] = {
     "hf_trainer": "*",
     "selfcheck": "*",
     "split": "core cluster models transport planning train api",
-    "replicas": "core placement sync coordination cluster stage transport loading report",
+    "replicas": "core models placement sync coordination cluster stage transport loading report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
         "checkpointing replicas datasets planning zoo replan"
@@ -215,10 +215,11 @@ def violations(root: Path) -> list[str]:
     return found
 
 
-def test_the_adapter_does_not_reach_through_the_stepped_job() -> None:
-    for path in (ROOT / "pipeline/hf_trainer").rglob("*.py"):
+def test_no_front_end_reaches_through_the_stepped_job() -> None:
+    paths = [*(ROOT / "pipeline/hf_trainer").rglob("*.py"), *(ROOT / "pipeline/api").glob("loop*.py")]
+    for path in paths:
         attributes = {node.attr for node in ast.walk(parsed(path)[1]) if isinstance(node, ast.Attribute)}
-        assert not attributes & {"worker", "started", "collectives", "session"}, path
+        assert not attributes & {"worker", "_worker", "_rank", "_started", "collectives", "session", "loop"}, path
 
 
 def test_packages_import_only_their_layers_and_pure_modules_stay_pure() -> None:

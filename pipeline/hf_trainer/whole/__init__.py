@@ -3,11 +3,10 @@
 train, evaluate   each rank holds its stage; the other stages' tensors are released
 in between        they have their values again, in mapped files
 
-mixin.py            the overrides that split the model for a call and make it whole afterwards
+handover.py         splitting the model for a call, and making it whole afterwards
 state.py            which of the two it is, and whether the script has changed it
 foreign_weights.py  the other stages' values: kept from the split, read from --init, or fetched
 checksums.py        what tells changed tensors from unchanged ones
-call_vote.py        whether all stages call the model, so that it can run through them
 saving.py           saving and uploading, on any of the ranks, into a `save_directory.py`
 rescue.py           saving before a refusal ends the script
 """

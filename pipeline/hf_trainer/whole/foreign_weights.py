@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.api.final_weights import Weights, put_weights, stage_weights
+from pipeline.api.final_weights import Weights, put_weights
 from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import barrier
@@ -153,7 +153,7 @@ class ForeignWeights:
         return self._put(values)
 
     def _owned(self) -> Weights:
-        owned = stage_weights(self._loop.stage, copy=False)
+        owned = self._loop.local_weights()
         counters = self._loop.cut_plan.counters  # they are in no state dict, but are released too
         for name, tensor in held_tensors(self._model):
             if name in counters and not tensor.is_meta:
@@ -161,12 +161,12 @@ class ForeignWeights:
         return owned
 
     def _offers_of(self, owned: Weights) -> dict[str, _Offer]:
-        loaded = self._loop.stage.origins.loaded
+        origins = self._loop.origins()
         offers = {}
         for name, checksum in self._checksums.of(owned).items():
             origin = None
-            if name in loaded:
-                origin = loaded[name].origin.to_json()
+            if name in origins:
+                origin = origins[name].to_json()
             offers[name] = _Offer(checksum, owned[name].nbytes, origin)
         return offers
 

@@ -11,16 +11,12 @@ No write is a collective, so a barrier or an exit may follow it. Files get their
 
 from __future__ import annotations
 
-import hashlib
 import inspect
-import json
 import os
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
@@ -31,11 +27,9 @@ from huggingface_hub import CommitInfo
 from torch import nn
 from torch.utils.dlpack import from_dlpack
 from transformers.utils.hub import PushToHubMixin
-from typing_extensions import override
 
 from pipeline.api.export import export_model, saving_on_this_rank
 from pipeline.api.own_module import replaced
-from pipeline.cluster.progress import SharedValues, StoreValues
 from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import get_logger
@@ -49,25 +43,13 @@ from pipeline.hf_trainer.whole.save_directory import (
     staging_for,
 )
 from pipeline.settings import Settings
+from pipeline.stepped.optional_calls import Board, MainRankCalls, NumberedCall
 
 logger = get_logger(__name__)
 
 SAVE_PATIENCE_S = 2.0  # for the main rank to begin the same save
 UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
 WRITE_TIMEOUT_S = 6 * 3600.0  # for it to finish either; an elastic job, which may have lost it, waits for --timeout
-_POLL_S = 0.02
-
-
-@dataclass(frozen=True)
-class _Key:
-    """The name that all ranks have for one save: what is saved where, and for which time."""
-
-    save: str
-    number: int
-
-    @override
-    def __str__(self) -> str:
-        return f"{self.save}/{self.number}"
 
 
 class Saving:
@@ -80,23 +62,17 @@ class Saving:
     def __init__(self, world: World, settings: Settings) -> None:
         self._world = world
         self._settings = settings
-        self._is_main = False
-        self._job_token = ""
-        self._period = 0
+        self._calls = MainRankCalls(Board.of_job(world))
         self._whole_since = 0.0  # the time of the first period
         self._write_timeout_s = world.timeout_s if settings.elastic else WRITE_TIMEOUT_S
-        self._counts = Counter[str]()  # how often this rank has made each save
         self._is_writing = False
         self.has_saved = False
 
     def begin_period(self, job_token: str, *, is_main: bool) -> None:
         """Forget the earlier saves, which may have had other weights. All ranks call it after a call of the Trainer."""
-        self._job_token = job_token
-        self._is_main = is_main
-        self._period += 1
-        if self._period == 1:
+        self._calls.begin_period(job_token, is_main=is_main)
+        if not self._whole_since:
             self._whole_since = time.time()
-        self._counts.clear()
 
     # --- what scripts call
 
@@ -160,7 +136,7 @@ class Saving:
             return
         may_write = options.pop("is_main_process", True)
         plain_options = {name: value for name, value in options.items() if isinstance(value, str | int | list)}
-        if not self._is_main:
+        if not self._calls.is_main:
             options.pop("push_to_hub", None)
 
         def write() -> None:
@@ -177,13 +153,13 @@ class Saving:
 
     def _push_to_hub(self, owner: Any, stock: Callable[..., Any], /, repo_id: str, *args: Any, **kwargs: Any) -> Any:
         """Upload once for all ranks that call it, and return the commit on each."""
-        key = self._next_key(f"upload {type(owner).__name__} {repo_id} {kwargs.get('revision')}")
+        call = self._calls.next_call(f"upload {type(owner).__name__} {repo_id} {kwargs.get('revision')}")
         fields = None
-        if not self._is_main and self._read(f"{key}/begun", UPLOAD_PATIENCE_S):
-            fields = self._read(f"{key}/done", self._write_timeout_s)
+        if not self._calls.is_main and self._calls.main_begins(call, UPLOAD_PATIENCE_S):
+            fields = self._calls.result_of_main(call, self._write_timeout_s)
             if fields is not None:
                 return CommitInfo(**fields)
-        self._announce(f"{key}/begun", True)
+        self._calls.begin(call)
         try:
             with replaced(self, _is_writing=True):
                 commit = stock(repo_id, *args, **kwargs)
@@ -192,7 +168,7 @@ class Saving:
                 fields = {name: getattr(commit, name) for name in names}
             return commit
         finally:
-            self._announce(f"{key}/done", fields)
+            self._calls.finish(call, fields)
 
     # --- who writes
 
@@ -200,80 +176,47 @@ class Saving:
         if self._is_writing:  # into the private directory of an upload
             write()
             return
-        key = self._next_key(f"{what} {os.path.normpath(directory)}")
+        call = self._calls.next_call(f"{what} {os.path.normpath(directory)}")
         with replaced(self, _is_writing=True):
-            if self._is_main:
-                self._write_as_main(key, directory, write)
+            if self._calls.is_main:
+                self._write_as_main(call, directory, write)
             else:
-                self._write_unless_main_does(key, directory, write, on_every_host=on_every_host)
+                self._write_unless_main_does(call, directory, write, on_every_host=on_every_host)
         self.has_saved = True
 
-    def _write_as_main(self, key: _Key, directory: Path, write: Callable[[], None]) -> None:
+    def _write_as_main(self, call: NumberedCall, directory: Path, write: Callable[[], None]) -> None:
         mark = None
-        self._announce(f"{key}/begun", True)
+        self._calls.begin(call)
         try:
             with locked(directory):
                 write()
                 mark = mark_of(directory, self._world.host)
         finally:
-            self._announce(f"{key}/done", mark)
+            self._calls.finish(call, mark)
 
     def _write_unless_main_does(
-        self, key: _Key, directory: Path, write: Callable[[], None], *, on_every_host: bool
+        self, call: NumberedCall, directory: Path, write: Callable[[], None], *, on_every_host: bool
     ) -> None:
-        if not self._read(f"{key}/begun", SAVE_PATIENCE_S):
+        if not self._calls.main_begins(call, SAVE_PATIENCE_S):
             with locked(directory):
-                if not self._read(f"{key}/begun", 0.0):  # if the main rank comes now, its files replace these
+                if not self._calls.main_begins(call, 0.0):  # if the main rank comes now, its files replace these
                     write()
                     return
-        mark = self._wait_for_main(key)
+        mark = self._wait_for_main(call)
         if mark is None or (on_every_host and not sees_save(directory, self._world.host, SaveMark(*mark))):
             with locked(directory):
                 write()
 
-    def _wait_for_main(self, key: _Key) -> Any:
+    def _wait_for_main(self, call: NumberedCall) -> Any:
         """Return the `SaveMark` of the main rank's save once it is done; None if it has failed.
 
         A save that is done already may be an earlier one, which that rank made alone. It then begins another soon.
         """
-        while self._read(f"{key}/done", 0.0):
-            following = replace(key, number=key.number + 1)
-            if not self._read(f"{following}/begun", SAVE_PATIENCE_S):
+        while self._calls.result_of_main(call, 0.0):
+            if not self._calls.main_begins(call.following, SAVE_PATIENCE_S):
                 break
-            key = following
-        return self._read(f"{key}/done", self._write_timeout_s)
-
-    def _next_key(self, description: str) -> _Key:
-        self._counts[description] += 1
-        digest = hashlib.sha256(os.fsencode(description)).hexdigest()[:16]  # the options may include a token
-        return _Key(f"saving/{self._job_token}/{self._period}/{digest}", self._counts[description])
-
-    def _shared_values(self) -> SharedValues | None:
-        if isinstance(self._world.control, SharedValues):
-            return self._world.control
-        if self._world.store is not None:
-            return StoreValues(self._world.store)
-        return None
-
-    def _announce(self, key: str, value: Any) -> None:
-        values = self._shared_values()
-        if self._is_main and values is not None:
-            with suppress(OSError, RuntimeError):  # the other ranks then write for themselves
-                values.publish(key, json.dumps(value))
-
-    def _read(self, key: str, timeout_s: float) -> Any:
-        """Return what the main rank announces within this time, or None."""
-        values = self._shared_values()
-        deadline = time.monotonic() + timeout_s
-        with suppress(OSError, RuntimeError):  # as in `_announce`
-            while values is not None:
-                (text,) = values.peek([key])
-                if text:
-                    return json.loads(text)
-                if time.monotonic() >= deadline:
-                    break
-                time.sleep(_POLL_S)
-        return None
+            call = call.following
+        return self._calls.result_of_main(call, self._write_timeout_s)
 
 
 def named_arguments(save: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:

@@ -14,14 +14,13 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from torch import nn
 
-from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage
+from pipeline.api.generation import adapter_switches
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.hf_trainer.whole.call_vote import CallVote
 from pipeline.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.hf_trainer.whole.foreign_weights import ForeignWeights
@@ -31,6 +30,7 @@ from pipeline.models.replay.released import before_release, give_value
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.stepped.job import SteppedJob
+from pipeline.stepped.optional_calls import CallVote
 
 logger = get_logger(__name__)
 
@@ -59,7 +59,6 @@ class ModelState:
 
     Attributes:
         stays_split: whether --stay-split applies.
-        is_training: whether the model is split for training, rather than for an evaluation. The Trainer sets it.
         job_token: a random name that all ranks have for this job, once it has started.
     """
 
@@ -70,7 +69,6 @@ class ModelState:
         self._checksums = Checksums()
         self._foreign = ForeignWeights(loop, self._checksums)
         self.stays_split = loop.settings.stay_split
-        self.is_training = False
         self.job_token = ""
         self._structure: list[Any] = []  # both as they were when the model last became whole
         self._baseline: dict[str, int] = {}
@@ -85,27 +83,20 @@ class ModelState:
 
     # --- the start
 
-    def cutting(self) -> AbstractContextManager[None]:
-        """Return the context in which the job cuts the model."""
+    def cutting(self, *, for_training: bool) -> AbstractContextManager[None]:
+        """Return the context in which the job cuts the model, for training or else for an evaluation."""
         if self.stays_split:
             return nullcontext()
-        return before_release(partial(self._foreign.keep, with_trained=not self.is_training))
+        return before_release(partial(self._foreign.keep, with_trained=not for_training))
 
     def connect(self) -> None:
         """Prepare for the script's calls of the model; all ranks call it, once the job has started."""
-        world = self._world
         start = self._loop.peers.agree(_Start(self.stays_split, secrets.token_hex(8)))
         self.stays_split = start.stays_split and self._loop.is_split
         self.job_token = start.job_token
         if not self.stays_split:
-            self._loop.generation.serve_lone_call = partial(self._foreign.fetch, receives=False)
-        self._vote = CallVote(
-            partial(world.store_of_pipeline, "calls"),
-            world.stage,
-            world.num_stages,
-            patience_s=self._loop.patience_s,
-            later_patience_s=0.0 if world.stage == main_stage(world) else min(MIN_PATIENCE_S, world.timeout_s),
-        )
+            self._loop.serve_lone_calls(partial(self._foreign.fetch, receives=False))
+        self._vote = self._loop.make_call_vote()
 
     # --- from split to whole
 

@@ -11,6 +11,8 @@ from torch.testing import assert_close
 
 import heturun
 from pipeline.errors import PeerLost
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.stepped.job import SteppedJob
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
@@ -77,6 +79,6 @@ def test_end_does_not_fail_for_a_rank_that_is_still_uploading(tmp_path):
     args = transformers.TrainingArguments(str(tmp_path), max_steps=1, save_strategy="no", use_cpu=True)
     trainer = heturun.Trainer(model, args, train_dataset=rows)
     trainer.train()
-    with patch.object(trainer._job.loop, "agree", side_effect=PeerLost("rank 0 has not come within --timeout")):
+    with patch.object(SteppedJob, "agree", side_effect=PeerLost("rank 0 has not come within --timeout")):
         trainer.end()
-    assert trainer._job.is_closed
+    assert TrainerJob.running().is_closed

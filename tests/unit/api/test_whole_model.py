@@ -1,4 +1,4 @@
-"""The parts of `hf_trainer/whole/` that need no job: checksums, the vote on a call, and who saves."""
+"""The parts of a whole model's handling that need no job: checksums, the vote on a call, and who saves."""
 
 import os
 import threading
@@ -14,12 +14,13 @@ import torch.distributed as dist
 
 pytest.importorskip("accelerate")
 
+from pipeline.cluster.progress import StoreValues
 from pipeline.hf_trainer.whole import saving
-from pipeline.hf_trainer.whole.call_vote import CallVote
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.hf_trainer.whole.save_directory import mark_of, sees_save
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.mapped.store import host_store
+from pipeline.stepped.optional_calls import Board, CallVote
 
 LONG_S = 60.0
 
@@ -57,8 +58,9 @@ def without_waiting():
 
 def two_stages(main_patience_s=LONG_S):
     store = dist.HashStore()
-    main = CallVote(lambda: store, 0, 2, patience_s=main_patience_s, later_patience_s=0.0)
-    other = CallVote(lambda: store, 1, 2, patience_s=LONG_S, later_patience_s=LONG_S)
+    board = Board(lambda: StoreValues(store))
+    main = CallVote(board, 0, 2, patience_s=main_patience_s, later_patience_s=0.0)
+    other = CallVote(board, 1, 2, patience_s=LONG_S, later_patience_s=LONG_S)
     return store, main, other
 
 
@@ -85,7 +87,7 @@ def test_a_late_stage_runs_alone_at_once_and_is_found_when_it_waits_again():
         assert not other.all_call("a")
     with ThreadPoolExecutor() as pool:
         verdict = pool.submit(other.all_call, "b")
-        store.wait(["0/2/1"])
+        store.wait(["heturun/0/2/1"])
         assert main.all_call("b") and verdict.result()
 
 
@@ -93,7 +95,7 @@ def test_a_call_runs_alone_if_the_store_is_gone():
     def open_store():
         raise dist.DistNetworkError("connection reset")
 
-    assert not CallVote(open_store, 1, 2, patience_s=LONG_S, later_patience_s=LONG_S).all_call("a")
+    assert not CallVote(Board(open_store), 1, 2, patience_s=LONG_S, later_patience_s=LONG_S).all_call("a")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,193 @@
+"""A Trainer's place among the ranks, and the job of its present model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import transformers
+from accelerate.optimizer import AcceleratedOptimizer
+
+from pipeline.api.job import join_job
+from pipeline.api.mapped_loading.moves import settle_models, take_model
+from pipeline.api.options import resolve_options
+from pipeline.cluster.world import World
+from pipeline.core import patches
+from pipeline.core.log import logging_rank
+from pipeline.errors import UserError
+from pipeline.hf_trainer import checks
+from pipeline.hf_trainer.batches import GlobalBatch, KeepingCollator
+from pipeline.hf_trainer.identity import describe_trainer
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.models.global_rng import kept_generators
+from pipeline.models.mapped.memory import trim_heap
+from pipeline.models.mapped.store import host_store
+from pipeline.train.attempts.attempt_settings import for_this_attempt
+from pipeline.train.attempts.job_identity import identify_trainer
+from pipeline.train.startup import set_up_device
+
+
+class Jobs:
+    """Joins the other ranks, and starts a `TrainerJob` when training, an evaluation or a checkpoint first needs one.
+
+    Attributes:
+        latest: may be of an earlier model, not have started yet, or have ended.
+        identify: under --replan, compares this host's script with the job, once.
+    """
+
+    def __init__(self, trainer: Any, args: Any) -> None:
+        self.world = _join(args)
+        self.latest: TrainerJob | None = None
+        self._model_size: int | None = None  # its parameters without the embeddings
+        self.identify: Callable[[], None]
+        self._trainer = trainer
+        self._inherited: set[str]
+
+    def begin_identifying(self, args: Any, inherited: set[str]) -> None:
+        """End the construction of the trainer, whose `inherited` attributes no subclass has added."""
+        self._inherited = inherited
+        trainer = self._trainer
+        self.identify = identify_trainer(
+            lambda: resolve_options(checks.options_of(args), []).settings,
+            trainer,
+            self.world,
+            lambda conditions: describe_trainer(trainer, TrainerLoss(trainer, inherited), conditions),
+        )
+
+    @property
+    def is_started(self) -> bool:
+        """Whether the trainer's present model has a job that has started."""
+        job = self.latest
+        if job is None or job.model is not self._trainer.model:
+            return False
+        if job.is_closed:  # only a model that is whole can begin another job
+            return job.is_split and not job.is_whole
+        return job.is_started
+
+    @property
+    def has_replaced_model(self) -> bool:
+        """Whether the script has assigned another model, such as a merged one, while the first one's job runs."""
+        job = self.latest
+        return job is not None and job.model is not self._trainer.model and job.is_running and job.is_whole
+
+    @property
+    def running(self) -> TrainerJob:
+        assert self.latest is not None
+        return self.latest
+
+    def take_model(self) -> None:
+        take_model(self._trainer.model, self.world.device, is_split=self.world.num_stages > 1)
+
+    def current(self) -> TrainerJob:
+        """Return the job of the present model and optimiser. One that has not started follows the arguments."""
+        trainer = self._trainer
+        self.identify()
+        if not self.is_started:
+            if self.world.has_connected:  # for a job that has ended, or was refused
+                self.world = _join(trainer.args)
+            self.take_model()  # it may be a new one
+            trainer.create_optimizer()
+            loss = TrainerLoss(trainer, self._inherited)
+            self.latest = TrainerJob(trainer.model, _unwrapped(trainer.optimizer), loss, self.world, trainer.args)
+            self._model_size = None
+            self.follow_main()
+        elif _unwrapped(trainer.optimizer) is not self.running.optimizer:
+            raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
+        return self.running
+
+    def follow_main(self) -> None:
+        """Make the job's main rank the process 0 of transformers; it changes if a pipeline is lost."""
+        state = self._trainer.args.distributed_state
+        if self.running.is_main:
+            state.process_index = 0
+        else:
+            state.process_index = self.world.rank or self.world.size  # anything but 0
+        self._trainer.accelerator.state.process_index = state.process_index
+
+    def count_parameters(self) -> None:
+        """Note the size of a model of transformers while it is whole; once it is split, that cannot change."""
+        if self.running.is_split:
+            return
+        count: Any = getattr(self._trainer.model, "num_parameters", None)
+        if getattr(count, "__func__", None) is transformers.PreTrainedModel.num_parameters:
+            self._model_size = count(exclude_embeddings=True)
+
+    def counting_the_whole_model(self) -> AbstractContextManager[None]:
+        """Return a context in which the model has the size that `count_parameters` has noted."""
+        if self._model_size is None:
+            return nullcontext()
+        return patches.MODEL_SIZE.applied(self._trainer.model, num_parameters=lambda **_: self._model_size)
+
+    def start(self, batch: GlobalBatch) -> None:
+        trainer = self._trainer
+        self.count_parameters()
+        settle_models(trainer.model, others=vars(trainer).values())
+        self.running.start(
+            batch,
+            lambda inputs: trainer._get_num_items_in_batch([inputs], trainer.args.device),
+            for_training=trainer.is_in_train,
+        )
+        host_store().unlink_files()  # the ranks have met, so all have loaded their models
+        trim_heap()  # of what the trials have freed
+
+    def ensure_started(self, loader: Any = None) -> TrainerJob:
+        """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
+        trainer = self._trainer
+        job = self.latest
+        if job is None or not trainer.is_in_train:
+            job = self.current()
+        if not job.is_started:
+            with kept_generators(self.world.device):
+                if trainer.train_dataset is not None:
+                    loader = self.global_loader(partial(type(trainer).get_train_dataloader, trainer))
+                batch = self.global_batch(next(iter(loader)))
+            labels = [batch.inputs.get(name) is not None for name in trainer.label_names] or [trainer.can_return_loss]
+            job.loss.has_labels = trainer.train_dataset is not None or all(labels)
+            self.start(batch)
+        return job
+
+    def global_batch(self, inputs: Any) -> GlobalBatch:
+        return GlobalBatch(inputs, self._trainer.data_collator, self._trainer._prepare_inputs)
+
+    def global_loader(self, make_loader: Any) -> Any:
+        """Return the loader that a single process would have for the batches of all pipelines."""
+        trainer = self._trainer
+        size = self.running.settings.global_batch_size(self.world.num_pipelines)
+        with (
+            patches.GLOBAL_LOADER.applied(trainer.args, per_device_train_batch_size=size),
+            patches.AS_PROCESS_ZERO.applied(trainer.args.distributed_state, process_index=0),
+            patches.GLOBAL_LOADER.applied(
+                trainer, _train_batch_size=size, data_collator=KeepingCollator(trainer.data_collator)
+            ),
+        ):
+            return make_loader()
+
+    def samples_per_update(self, args: Any) -> int:
+        """Return the size of an update on all pipelines, also before there is a job."""
+        settings = for_this_attempt(resolve_options(checks.options_of(args, self.world), []).settings, self.world)
+        return int(settings.global_batch_size(self.world.num_pipelines) * args.gradient_accumulation_steps)
+
+    def end(self) -> None:
+        if self.latest is not None:
+            self.latest.end()
+
+
+def _join(args: Any) -> World:
+    """Join the job, and make this rank's device that of the arguments."""
+    checks.check_arguments(args)
+    options = resolve_options(checks.options_of(args), [])
+    checks.check_options(options)
+    world = join_job(options, amp_source="trainer")
+    for_this_attempt(options.settings, world)  # refuses what --replan cannot do
+    with logging_rank(world.rank):
+        set_up_device(options.settings, world)
+    patches.DEVICE_OF_ARGUMENTS.set(args, _setup_devices=world.device, _n_gpu=int(world.device.type == "cuda"))
+    args.distributed_state.device = world.device
+    return world
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    return optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
