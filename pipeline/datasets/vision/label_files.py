@@ -142,6 +142,8 @@ def _rows(path: Path) -> list[list[str]]:
     """Return the cells of each line that is not blank or a comment. Without a delimiter, a line has at most two."""
     rows = []
     for line in map(str.strip, read_text(path, remedy=REMEDY).splitlines()):
+        if len(line) > csv.field_size_limit():
+            raise UserError(f"{path}: a line has {len(line):,} characters; give one line for each image")
         delimited = _DELIMITED.match(line)
         if delimited:
             cells = next(csv.reader([line], delimiter=delimited["delimiter"], skipinitialspace=True))

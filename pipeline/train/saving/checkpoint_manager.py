@@ -565,7 +565,8 @@ class CheckpointManager:
                     received = dict(gather_weights(state, world, wants=lambda _: is_receiver))
                     broadcast_value(write(state, received), stages.group, source=receiver)
                 else:
-                    states = threads.gather(world.stage, attempt(check) or state)
+                    threads.gather(world.stage, attempt(check))
+                    states = threads.gather(world.stage, state)
                     threads.gather(world.stage, write(ChainMap(*states), {}))
         except UserError as error:
             self._export_failure = str(error)
