@@ -605,6 +605,8 @@ class CheckpointManager:
                 metadata=export_metadata(self._settings.to_values()),
                 what="averaged weights" if average is not None and average.has_begun else "weights",
             )
+        if world.stage_threads is not None:  # only one thread's error is printed
+            self._rescue_note = "; ".join(world.stage_threads.gather(world.stage, self._rescue_note))
 
     def raise_if_failed(self, *other_failures: str) -> None:
         """Raise `UserError` if the last checkpoint or the export is missing, or any of `other_failures` is set."""
