@@ -86,7 +86,7 @@ test-ci: bytecode host
 test-all: bytecode host
 	@passed=$(PASSED); failed=; \
 	for shard in $(SHARDS); do \
-	    $(PYTEST_JOBS) --tiers quick,ci,long --shard $$shard/4 --resume $$passed $(TEST_ARGS) || failed="$$failed $$shard"; \
+	    $(PYTEST_JOBS) --tiers quick,ci,long --shard $$shard/4 --resume=$$passed $(TEST_ARGS) || failed="$$failed $$shard"; \
 	done; \
 	test -z "$$failed" || { echo "make: tests failed in shards$$failed; the same command resumes" >&2; exit 1; }; \
 	rm -f $$passed
@@ -95,7 +95,7 @@ test-unit: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 
 costs: bytecode host
-	$(PYTEST_JOBS) --record-costs tests/costs.tsv $(TEST_ARGS)
+	$(PYTEST_JOBS) --record-costs=tests/costs.tsv $(TEST_ARGS)
 
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.
 test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
