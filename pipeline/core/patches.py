@@ -395,13 +395,14 @@ SPLIT_BACKWARD = Patch(
 )
 ACTIVATION_HOOKS = Patch(
     "torch",
-    "Tensor.register_hook Tensor.retain_grad",
+    "Tensor.register_hook Tensor.retain_grad Node.register_hook Node.register_prehook",
     "A part of the gradient of a model's intermediate result may flow on another stage, or in a later backward.",
 )
 REMOTE_TENSORS = Patch(
     "torch",
-    "Tensor.data optimizer._foreach_supported_types",
-    "No operator sees an assignment to .data, and optimisers choose their kernels by a tensor's exact class.",
+    "Tensor.data optimizer._foreach_supported_types _recursive.create_script_module",
+    "No operator sees an assignment to .data or TorchScript's use of a weight, and optimisers choose their kernels by "
+    "a tensor's exact class.",
 )
 GUARDED_TENSORS = Patch(
     "torch",
@@ -411,7 +412,7 @@ GUARDED_TENSORS = Patch(
 )
 ONE_DEVICE = Patch(
     "torch",
-    "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes",
+    "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes SummaryWriter.add_graph",
     "The program is one process with one device, which holds and runs only a part of the model.",
 )
 NO_REENTRY = Patch(

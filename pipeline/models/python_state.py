@@ -34,14 +34,18 @@ _STDLIB = sysconfig.get_path("stdlib")
 _ABSENT = object()
 
 
-class _Variable(NamedTuple):
-    """A global of a Python module, or an attribute of a class."""
+class Variable(NamedTuple):
+    """One entry of a dict, such as a global of a Python module; an attribute of a class; or a slot of an object."""
 
-    owner: dict[str, Any] | type
+    owner: Any
     name: str
 
+    @property
+    def identity(self) -> tuple[int, str]:
+        return id(self.owner), self.name
 
-_HOLDERS = (dict, list, set, deque, _Variable, CellType, *_GENERATORS)
+
+_HOLDERS = (dict, list, set, deque, Variable, CellType, *_GENERATORS)
 
 
 class Reachable:
@@ -83,7 +87,7 @@ class Reachable:
         pending += ((name, value, 0) for name, value in (code or {}).items())
         while pending:
             name, value, depth = pending.popleft()
-            key = (id(value.owner), value.name) if type(value) is _Variable else id(value)
+            key = value.identity if type(value) is Variable else id(value)
             if key not in self._seen:
                 self._seen.add(key)
                 depth = 0 if isinstance(value, nn.Module) else depth
@@ -93,7 +97,7 @@ class Reachable:
 
     def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
         """Record an object, and yield those that it refers to."""
-        if type(value) is _Variable or isinstance(value, (CellType, *_GENERATORS)):
+        if type(value) is Variable or isinstance(value, (CellType, *_GENERATORS)):
             self._hold(name, value)
             if not isinstance(value, _GENERATORS):
                 yield from ((name, element) for element in contents_of(value))
@@ -169,9 +173,7 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         if is_users_file(value.__code__.co_filename):
             names = dict.fromkeys(names_in(value.__code__))
             yield from (
-                (variable, _Variable(value.__globals__, variable))
-                for variable in names
-                if variable in value.__globals__
+                (variable, Variable(value.__globals__, variable)) for variable in names if variable in value.__globals__
             )
     elif isinstance(value, type):
         for base in filter(is_users_class, value.__mro__):
@@ -180,7 +182,7 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
                     if key != "__init__":
                         yield key, method
                 elif not key.startswith("__") and not hasattr(type(method), "__get__"):
-                    yield f"{base.__name__}.{key}", _Variable(base, key)
+                    yield f"{base.__name__}.{key}", Variable(base, key)
 
 
 def names_in(code: CodeType) -> Iterator[str]:
@@ -317,9 +319,12 @@ def contents_of(holder: Any) -> Any:
         return holder.copy()
     if isinstance(holder, dict):
         return dict(_builtin_of(holder).items(holder))
-    if type(holder) is _Variable:
-        namespace = vars(holder.owner) if isinstance(holder.owner, type) else holder.owner
-        return [namespace[holder.name]] if holder.name in namespace else []
+    if type(holder) is Variable:
+        owner, name = holder
+        if not isinstance(owner, dict | type):
+            return [getattr(owner, name)] if hasattr(owner, name) else []
+        namespace = vars(owner) if isinstance(owner, type) else owner
+        return [namespace[name]] if name in namespace else []
     if isinstance(holder, CellType):
         return [] if holder == CellType() else [holder.cell_contents]
     if isinstance(holder, _GENERATORS):
@@ -343,10 +348,14 @@ def fill(holder: Any, contents: Any) -> None:
         holder.cell_contents = contents[0]
     elif contents and isinstance(holder, _GENERATORS):
         contents[0].restore()
-    elif contents and isinstance(holder.owner, type):
-        setattr(holder.owner, holder.name, contents[0])
-    elif contents:
+    elif contents and isinstance(holder.owner, dict):
         holder.owner[holder.name] = contents[0]
+    elif contents:
+        setattr(holder.owner, holder.name, contents[0])
+    elif type(holder) is Variable and isinstance(holder.owner, dict):
+        holder.owner.pop(holder.name, None)
+    elif type(holder) is Variable and contents_of(holder):
+        delattr(holder.owner, holder.name)
 
 
 def _identical(one: Any, other: Any) -> bool:

@@ -17,6 +17,7 @@ and then only serve: they compute their layers, and whatever the program does wi
     remote.py       tensors whose values are on another stage
     operations.py   where an operation on them runs
     changes.py      keeps the stages' models equal, with `attributes.py` for their Python state
+    code_search.py  finds the functions and the libraries' attributes that a forward names
     modes.py        torch's own state: autocast, switches and generators
     link.py         messages; `interrupts.py` keeps signals from coming between them
     refusal.py      refusals, and stand-ins for values that a stage cannot have

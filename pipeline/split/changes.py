@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
+from pipeline.errors import UserError
 from pipeline.models.checksums import fast_checksum
-from pipeline.split.attributes import Attributes, Changes
+from pipeline.models.mapped.memory import is_mapped
+from pipeline.models.tensor_access import hook_tables
+from pipeline.split.attributes import LARGE_BYTES, Attributes, Changes
 from pipeline.split.division import Division
-from pipeline.split.link import EFFECTS, SCALARS, Node, Parcel
+from pipeline.split.link import EFFECTS, SCALARS, Node, NotSendable, Parcel
 from pipeline.split.operations import Operations
 from pipeline.split.refusal import Absent, refusal
 from pipeline.split.remote import Remote, fetch, received_remote, stage_of
 
-LARGE_BYTES = 16 << 20  # outside the model, a larger tensor and any weight are judged by their versions alone
 _UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot follow that change"
+
+Stamps = list[tuple[str, Tensor, object]]  # a tensor's name, itself, and what shows a write to it
 
 
 class Changed(NamedTuple):
@@ -29,6 +34,15 @@ class Changed(NamedTuple):
 
     def __bool__(self) -> bool:
         return bool(self.entries or self.tensors or self.is_frozen_anew)
+
+
+def trained_flags(tensors: Iterable[Tensor]) -> list[bool]:
+    with torch._C.DisableTorchFunction():
+        return [tensor.requires_grad and tensor.is_leaf for tensor in tensors]
+
+
+def gradient_hook_refusal(name: str) -> UserError:
+    return refusal(f"{name} has a gradient hook, but is on another stage; change its .grad after the backward")
 
 
 class Agreement:
@@ -48,8 +62,7 @@ class Agreement:
         self.attributes = Attributes(division.model)
         self.tensors = list(tensors.values())
         self._positions = {id(tensor): position for position, tensor in enumerate(self.tensors)}
-        self._weights = list(division.model.parameters())
-        self._trained = [weight.requires_grad for weight in self._weights]
+        self._trained = trained_flags(self.tensors)
         modules = division.model.modules()
         self._structure = {id(table) for module in modules for table in (module._parameters, module._modules)}
         self.is_as_traced = True
@@ -58,7 +71,7 @@ class Agreement:
 
     def _find_copied(self) -> None:
         division = self._division
-        members = {id(tensor) for tensor in (*self._weights, *division.model.buffers())}
+        members = {id(tensor) for tensor in (*division.model.parameters(), *division.model.buffers())}
         self._members = members
         self.local_tensors = []
         copied = {}
@@ -75,10 +88,39 @@ class Agreement:
         self._operations.watched_tensors = members | set(map(id, self.local_tensors))
 
     def _checksum(self, tensor: Tensor) -> object:
+        """Outside the model, a large tensor and any weight are judged by their versions alone."""
         is_small = type(tensor) is Tensor and tensor.numel() * tensor.itemsize < LARGE_BYTES
         if id(tensor) in self._members or is_small:
             return fast_checksum(tensor)
         return 0 if tensor.is_inference() else tensor._version
+
+    def stamps(self) -> Stamps:
+        """Return what shows a write to this stage's tensors, also one through a view or a NumPy array."""
+        return [(self.attributes.tensors[id(tensor)][0], tensor, self._stamp(tensor)) for tensor in self.local_tensors]
+
+    def _stamp(self, tensor: Tensor) -> object:
+        version = 0 if tensor.is_inference() else tensor._version
+        is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+        if not is_plain or tensor.nbytes >= LARGE_BYTES:
+            return version
+        # The memory of a NumPy array cannot be resized. A `.data` of the model's own tensors is known; see `_Data`.
+        may_have_array = tensor.is_cpu and not tensor.untyped_storage().resizable() and not is_mapped(tensor.data)
+        return fast_checksum(tensor) if may_have_array or id(tensor) not in self._members else version
+
+    def check_unwritten(self, stamps: Stamps) -> None:
+        """Refuse if a tensor has changed while a backward was waiting."""
+        for name, tensor, stamp in stamps:
+            if self._stamp(tensor) != stamp:
+                raise refusal(
+                    f"the program has written to {name.strip()} through a view or an array, while a backward was "
+                    "waiting for the model's next call; write to that tensor itself"
+                )
+
+    def check_unhooked(self) -> None:
+        """Refuse a hook that would see only this stage's part of a gradient, as of a tied weight."""
+        for key, (tensor, _) in self._copied.items():
+            if any(hook_tables(tensor)):
+                raise gradient_hook_refusal(self.attributes.tensors[key][0])
 
     def changed(self, *, weights: bool = True) -> Changed:
         """Look for changes; without `weights`, not in the values of tied ones."""
@@ -89,7 +131,7 @@ class Agreement:
                 if now != checksum:
                     written.append(tensor)
                     self._copied[key] = tensor, now
-        is_frozen_anew = [weight.requires_grad for weight in self._weights] != self._trained
+        is_frozen_anew = trained_flags(self.tensors) != self._trained
         return Changed(self.attributes.changes(), written, is_frozen_anew)
 
     def send(self, changed: Changed) -> None:
@@ -109,8 +151,8 @@ class Agreement:
                 if needed:
                     servers.post(stage, "change", self.attributes.pack(needed, partial(self._node, stage), _UNSENT))
             if changed.is_frozen_anew:
-                servers.post(stage, "set_trained", [weight.requires_grad for weight in self._weights])
-        self._trained = [weight.requires_grad for weight in self._weights]
+                servers.post(stage, "set_trained", trained_flags(self.tensors))
+        self._trained = trained_flags(self.tensors)
         if self.attributes.accept(entries):
             self._find_copied()
 
@@ -148,6 +190,8 @@ class Agreement:
             return ["named", self._positions[id(tensor)]]
         if isinstance(tensor, Absent):
             return ["unavailable", tensor.reason]
+        if tensor.requires_grad:  # a copy would keep its gradient
+            raise NotSendable
         return self._servers.parcels[stage].add(fetch([tensor])[0])
 
     def after_forward(self, stages_with_effects: list[int]) -> list[tuple[int, Tensor]]:

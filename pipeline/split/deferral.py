@@ -8,7 +8,7 @@ plain tensor or a gradient completes the backward first, as any use of a remote 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -16,9 +16,11 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils._pytree import tree_flatten, tree_unflatten
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.models.forward_code import may_recompute, may_watch_gradients
 from pipeline.models.python_state import is_users_file
 from pipeline.split.operations import is_shared
+from pipeline.split.refusal import refusal
 from pipeline.split.remote import is_query
 
 COPIED_BYTES = 16 << 20  # an output up to this size is a copy, which the program may change after its backward
@@ -45,6 +47,20 @@ def _has_users_hooks(module: nn.Module) -> bool:
     return is_users or bool(module._backward_hooks or module._backward_pre_hooks)
 
 
+def refuse_node_hooks(function: Any) -> Any:
+    """Refuse hooks on the graph's nodes of an `autograd.Function` that stands for a part of the model."""
+
+    def refuse(node: Any, hook: Any) -> NoReturn:
+        raise refusal(
+            "a hook on the grad_fn of a model's result would not see the gradients that it does in one process; use "
+            "register_hook of a final output or of an input"
+        )
+
+    patches.ACTIVATION_HOOKS.set(function._backward_cls, register_hook=refuse, register_prehook=refuse)
+    return function
+
+
+@refuse_node_hooks
 class _Pause(torch.autograd.Function):
     @staticmethod
     @override

@@ -11,8 +11,10 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
+from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.partition import stage_ranges
-from pipeline.models.quantised import attached_tensors
+from pipeline.models.quantised import attached_tensors, quantised_layers
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.cut import CutModel, CutOptions, cut
 from pipeline.models.replay.shell import ModuleTree
@@ -57,11 +59,16 @@ def named_tensors(model: nn.Module, attributes: Attributes) -> dict[str, Tensor]
         (f"{names[id(scale.parameter)]}.{scale.key} {index}", scale.tensor)
         for index, scale in enumerate(attached_tensors(model))
     ]
-    first: dict[int, tuple[str, Tensor]] = {}
+    named: dict[str, Tensor] = {}
+    seen = set()
     for name, tensor in (*held_tensors(model), *scales, *attributes.tensors.values()):
-        if tensor.is_leaf and tensor.layout is torch.strided and not tensor.is_meta:
-            first.setdefault(id(tensor), (name, tensor))
-    return dict(first.values())
+        if tensor.is_leaf and tensor.layout is torch.strided and not tensor.is_meta and id(tensor) not in seen:
+            seen.add(id(tensor))
+            unique_name = name
+            while unique_name in named:  # as in two closures of one function
+                unique_name += " "
+            named[unique_name] = tensor
+    return named
 
 
 class Division:
@@ -119,6 +126,12 @@ class Division:
                 is_here = self.stage in self.users(tensor)
                 if tensor.is_cpu and (is_here or (self.stage == self.last and self.server_of(tensor) is None)):
                     tensor.data = tensor.data.to(device)
+
+    def tune_malloc(self, device: torch.device) -> None:
+        """Let a CPU stage keep the memory that it frees, unless dequantising would fragment its heap."""
+        trim_heap()  # of the other stages' weights
+        if device.type == "cpu" and not any(quantised_layers(self.model)):
+            keep_freed_memory()
 
     def _movable(self) -> Iterator[Tensor]:
         yield from self.model.parameters()

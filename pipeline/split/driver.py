@@ -17,10 +17,11 @@ from pipeline.core.host_data import is_host_data
 from pipeline.core.io.atomic_write import first_line
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.boundary import Tensors
+from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.replay.shell import Shell
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
 from pipeline.split.attributes import Changes, is_hook_table
-from pipeline.split.changes import Agreement
+from pipeline.split.changes import Agreement, Stamps
 from pipeline.split.deferral import (
     Root,
     Watch,
@@ -30,6 +31,7 @@ from pipeline.split.deferral import (
     nodes_below,
     paused,
     pauses_several,
+    refuse_node_hooks,
     why_not_deferred,
 )
 from pipeline.split.division import Division
@@ -51,6 +53,7 @@ class _Graphs:
     has_inputs: bool  # whether the program waits for the gradients of its inputs
 
 
+@refuse_node_hooks
 class _FromEarlierStages(torch.autograd.Function):
     """Joins what the stage before has sent to the call's inputs."""
 
@@ -109,6 +112,7 @@ class Driver:
         self._watch = Watch()
         self._roots: list[Root] = []  # of the backward that waits
         self._waiting: tuple[Modes, bool] | None = None  # its modes, and whether it keeps the graph
+        self._stamps: Stamps = []  # of this stage's tensors, when it began to wait
         self._is_overlapping = False
         self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it is to follow
         self._with_gradients: set[int] = set()  # the stages whose gradients the program has not seen yet
@@ -138,6 +142,9 @@ class Driver:
     def call(self, call: Call) -> Any:
         """Return the model's output."""
         raise_failure()
+        check_call(call)
+        if self._is_overlapping:  # it would get the activations of the call that has begun
+            raise refusal("the backward of the model calls the model again; call it before the backward")
         if self._evaluation_problem and not self._division.model.training:
             raise refusal(self._evaluation_problem)
         if any(isinstance(tensor, Remote) for tensor in tensors_in(call)):
@@ -151,6 +158,8 @@ class Driver:
             self._send_backwards(self._calls)
             self._run_waiting(overlaps=True)
             message, parcel = self._servers.receive(self._link.last - 1, ACTIVATIONS)
+            if not modes.grad:  # no answer of the first stage may come for long, so its inputs would be kept
+                self._link.flush()
             set_generators(self._device, message["generators"], parcel)
             trained_inputs = [tensor for tensor in inputs if tensor.requires_grad and modes.grad]
             forward = _LastForward(self._shell, self._division.plan, self._division.blocks, sends_all=False)
@@ -171,6 +180,8 @@ class Driver:
 
     def _may_defer(self) -> bool:
         if self.why_not_deferred or self._is_bypassed or self._accumulates:
+            return False
+        if checkpoint_region() is not None:  # its backward calls the model again
             return False
         return not any(table for tensor in self._agreement.local_tensors for table in hook_tables(tensor))
 
@@ -232,6 +243,7 @@ class Driver:
             self._send_changes()
             self._run_waiting()
             self._send_backwards()
+            self._agreement.check_unhooked()
             nodes = nodes_below(outputs) if targets or not self._is_bypassed else set()
             is_paused = any(map(is_pause, nodes))
             self._check_targets(targets, nodes, is_paused=is_paused, creates_graph=creates_graph)
@@ -250,6 +262,8 @@ class Driver:
             self._waiting = modes, keeps_graph
             if self._is_bypassed or any(not isinstance(output, Tensor) or output.numel() > 1 for output in outputs):
                 self._run_waiting()  # the gradients of several values are the program's own tensors
+            if self._roots:
+                self._stamps = self._agreement.stamps()
         return result
 
     def before_hook(self, name: str, tensor: Tensor) -> None:
@@ -300,6 +314,9 @@ class Driver:
         modes, keeps_graph = self._waiting
         edges, gradients = zip(*self._roots, strict=True)
         self._roots.clear()
+        stamps = self._stamps
+        self._stamps = []
+        self._agreement.check_unwritten(stamps)
         self._is_overlapping = overlaps
         try:
             with self._agreement.attributes.undone(changes or {}), modes.applied(self._device):
@@ -384,7 +401,6 @@ class _LastForward(StageForward):
 
 def flat_inputs(division: Division, call: Call) -> Tensors:
     """Return the tensors of a call, and its structure unless that is the first call's."""
-    check_arguments(call)
     try:
         return division.batches.flatten(call, any_form=True)
     except UserError as error:
@@ -392,13 +408,24 @@ def flat_inputs(division: Division, call: Call) -> Tensors:
         raise refusal(f"in a call of the model, {what}; give tensors, numbers and strings") from None
 
 
-def check_arguments(call: Call) -> None:
-    """Refuse the arguments that have a state which all stages would change."""
+def check_call(call: Call) -> None:
+    """Refuse a call that must see the whole model, and arguments that have a state which all stages would change."""
+    if torch._C._is_tracing() or torch.compiler.is_exporting():
+        raise export_refusal()
+    if torch._C._are_functorch_transforms_active() or torch.autograd.forward_ad._current_level >= 0:
+        raise refusal("torch.func and forward-mode gradients cannot pass through the stages; call backward()")
     for argument in leaves(call):
         if is_cache(argument) or isinstance(argument, torch.Generator):
             raise refusal(
                 f"the model is given a {type(argument).__name__}, which the stages cannot share; leave it out"
             )
+
+
+def export_refusal() -> UserError:
+    return refusal(
+        "a model that is spread over stages cannot be traced, scripted or exported; export its checkpoint in a run "
+        "without heturun"
+    )
 
 
 def _brought_here(remote: Remote) -> Tensor:

@@ -1,4 +1,8 @@
-"""Messages between the stages: JSON, and the bytes of the tensors that it describes. Nothing is pickled."""
+"""Messages between the stages: JSON, and the bytes of the tensors that it describes. Nothing is pickled.
+
+The transport needs a round trip for each tensor of a message, and more if their sizes change. So the text and the small
+tensors share one frame, which is padded to a size that seldom changes.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import PeerLost, PeerOverdue
+from pipeline.models.replay.tape import dtype_name
 from pipeline.split.refusal import lasting, refusal
 from pipeline.transport.protocol import Transport, bytes_of
 
@@ -29,35 +34,41 @@ SCALARS = frozenset({bool, int, float, str, type(None)})
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict)}
 MAX_ARRAY = 100_000  # elements of a NumPy array that is part of a model; a larger one is data
-_TEXT_BYTES = 256  # texts are padded to a multiple of this, since a transport is fastest if sizes repeat
+FRAME_BYTES = 8 << 10  # a frame has a multiple of this, and takes the tensors up to this size
 
 
 class NotSendable(Exception):
     """A value has no description."""
 
 
-def encode(value: Any, on_tensor: Callable[[Tensor], Node]) -> Node:
-    """Describe a plain value as JSON; `on_tensor` returns a list that starts with a tag of its own."""
+def not_sendable(value: Any) -> Node:
+    raise NotSendable(type(value).__name__)
+
+
+def encode(value: Any, on_tensor: Callable[[Tensor], Node], on_object: Callable[[Any], Node] = not_sendable) -> Node:
+    """Describe a plain value as JSON; `on_tensor` and `on_object` return a list that starts with a tag of its own."""
     kind = type(value)
     if kind in SCALARS:
         return value
     if issubclass(kind, Tensor):
         return on_tensor(value)
     if _SEQUENCES.get(kind.__name__) is kind:
-        return [kind.__name__, *[encode(element, on_tensor) for element in value]]
+        return [kind.__name__, *[encode(element, on_tensor, on_object) for element in value]]
     if _MAPPINGS.get(kind.__name__) is kind:
-        return [kind.__name__, *[encode(item, on_tensor) for item in value.items()]]
+        return [kind.__name__, *[encode(item, on_tensor, on_object) for item in value.items()]]
     if kind in (torch.dtype, torch.layout, torch.memory_format):
         return ["torch", str(value).removeprefix("torch.")]
     if kind is torch.device:
         return ["device", str(value)]
+    if kind is bytes:
+        return ["bytes", value.decode("latin-1")]
     if kind is complex:
         return ["complex", value.real, value.imag]
     if issubclass(kind, np.generic) and value.dtype.kind in "biuf":
         return ["number", value.dtype.str, value.item()]
     if is_small_array(value):
         return ["array", value.dtype.str, value.shape, value.ravel().tolist()]
-    raise NotSendable(kind.__name__)
+    return on_object(value)
 
 
 def is_small_array(value: Any) -> bool:
@@ -76,6 +87,8 @@ def decode(node: Node, on_tensor: Callable[[Node], Any]) -> Any:
         return getattr(torch, node[1])
     if tag == "device":
         return torch.device(node[1])
+    if tag == "bytes":
+        return node[1].encode("latin-1")
     if tag == "complex":
         return complex(*node[1:])
     if tag == "number":
@@ -83,10 +96,6 @@ def decode(node: Node, on_tensor: Callable[[Node], Any]) -> Any:
     if tag == "array":
         return np.array(node[3], dtype=node[1]).reshape(node[2])
     return on_tensor(node)
-
-
-def dtype_name(tensor: Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
 
 
 class Parcel:
@@ -102,9 +111,9 @@ class Parcel:
             raise refusal(f"a {tensor.layout} tensor cannot travel between stages; make it a plain dense one")
         with torch._C.DisableTorchFunction():
             copy = tensor.detach().to(CPU, copy=True)
-            self.blobs.append(bytes_of(copy) if copy.numel() else torch.empty(0, dtype=torch.uint8))
+            self.blobs.append(bytes_of(copy) if copy.numel() else torch.empty(0, dtype=torch.uint8, device=CPU))
         on_host = tensor.is_cpu and self._device.type != "cpu"
-        return ["value", len(self.blobs) - 1, dtype_name(copy), copy.shape, copy.stride(), on_host]
+        return ["value", len(self.blobs) - 1, dtype_name(copy.dtype), copy.shape, copy.stride(), on_host]
 
     def add_on_host(self, tensor: Tensor) -> Node:
         """As `add`, for a tensor that must stay in host memory even if the other stage has another kind of device."""
@@ -119,6 +128,33 @@ class Parcel:
         else:
             tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=CPU)
         return tensor.to(device or (CPU if on_host else self._device))
+
+
+def framed(content: Node, blobs: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Return the tensors of a message: its frame, and the large blobs."""
+    sizes = [blob.numel() for blob in blobs]
+    frame = bytearray(json.dumps([content, sizes], separators=(",", ":")).encode() + b"\n")
+    for blob in blobs:
+        if blob.numel() <= FRAME_BYTES:
+            frame += blob.numpy().tobytes()
+    frame += bytes(-len(frame) % FRAME_BYTES)
+    return torch.frombuffer(frame, dtype=torch.uint8), *(blob for blob in blobs if blob.numel() > FRAME_BYTES)
+
+
+def unframed(tensors: Sequence[Tensor]) -> tuple[Node, list[Tensor]]:
+    """The inverse of `framed`."""
+    frame, *large_blobs = tensors
+    text = frame.numpy().tobytes().partition(b"\n")[0]
+    content, sizes = json.loads(text)
+    start = len(text) + 1
+    blobs = []
+    for size in sizes:
+        if size > FRAME_BYTES:
+            blobs.append(large_blobs.pop(0))
+        else:
+            blobs.append(frame[start : start + size].clone())
+            start += size
+    return content, blobs
 
 
 class Link:
@@ -144,12 +180,10 @@ class Link:
 
     def send(self, to: int, channel: str, content: Node, parcel: Parcel | None = None) -> None:
         """Send without waiting."""
-        text = json.dumps(content, separators=(",", ":")).encode()
-        header = torch.frombuffer(bytearray(text + b" " * (-len(text) % _TEXT_BYTES)), dtype=torch.uint8)
         blobs = [] if parcel is None else parcel.blobs
         with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
             try:
-                self._transport.send(to, channel, self._sent[to, channel], (header, *blobs))
+                self._transport.send(to, channel, self._sent[to, channel], framed(content, blobs))
             except RuntimeError as error:
                 raise self._lost(to, error) from error
             self._sent[to, channel] += 1
@@ -162,15 +196,19 @@ class Link:
         """
         with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
             try:
-                header, *blobs = self._transport.recv(source, channel, self._received[source, channel])
+                tensors = self._transport.recv(source, channel, self._received[source, channel])
             except RuntimeError as error:
                 raise self._lost(source, error) from error
             self._received[source, channel] += 1
-        return json.loads(header.numpy().tobytes()), Parcel(self.device, blobs)
+            content, blobs = unframed(tensors)
+        return content, Parcel(self.device, blobs)
 
     def flush(self) -> None:
         """Wait until the other stages have taken all messages, which frees their memory."""
-        self._transport.flush()
+        try:
+            self._transport.flush()
+        except PeerLost as error:
+            raise lasting(error) from None
 
     def close(self) -> None:
         self._transport.close()

@@ -7,8 +7,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from torch.backends import cuda, cudnn
+from torch.backends import cuda, cudnn, mha, mkldnn
 
+from pipeline.models.replay.tape import dtype_name
 from pipeline.split.link import Node, Parcel
 
 
@@ -17,19 +18,20 @@ def _attribute(owner: Any, name: str) -> tuple[Callable[[], Any], Callable[[Any]
 
 
 _SWITCHES: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (  # how to read and set each
-    (lambda: _name(torch.get_default_dtype()), lambda name: torch.set_default_dtype(getattr(torch, name))),
+    (lambda: dtype_name(torch.get_default_dtype()), lambda name: torch.set_default_dtype(getattr(torch, name))),
     (cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
     (cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
     (cuda.math_sdp_enabled, cuda.enable_math_sdp),
+    (cuda.cudnn_sdp_enabled, cuda.enable_cudnn_sdp),
+    (mha.get_fastpath_enabled, mha.set_fastpath_enabled),
+    (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
     _attribute(cuda.matmul, "fp32_precision"),
+    _attribute(cudnn.conv, "fp32_precision"),  # type: ignore[attr-defined]
+    _attribute(mkldnn.matmul, "fp32_precision"),  # type: ignore[attr-defined]
     _attribute(cudnn, "enabled"),
     _attribute(cudnn, "benchmark"),
     _attribute(cudnn, "deterministic"),
 )
-
-
-def _name(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
 
 
 class Modes(NamedTuple):
@@ -42,7 +44,7 @@ class Modes(NamedTuple):
     @staticmethod
     def current(device: torch.device) -> Modes:
         is_cast = torch.is_autocast_enabled(device.type)
-        autocast = _name(torch.get_autocast_dtype(device.type)) if is_cast else None
+        autocast = dtype_name(torch.get_autocast_dtype(device.type)) if is_cast else None
         return Modes(torch.is_grad_enabled(), autocast, [read() for read, _ in _SWITCHES])
 
     @property

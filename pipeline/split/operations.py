@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -23,8 +23,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
+from pipeline.models.replay.tape import dtype_name
 from pipeline.models.tensor_access import tensors_in
-from pipeline.split.link import CPU, Node, NotSendable, decode, dtype_name, encode
+from pipeline.split.link import CPU, SCALARS, Node, NotSendable, decode, encode
 from pipeline.split.refusal import refusal
 from pipeline.split.remote import Remote, become, describe, fetch, new_remote, received_remote, stage_of
 from pipeline.split.servers import Servers
@@ -45,8 +46,10 @@ class Traits(NamedTuple):
         returned: those that it returns, if it returns nothing else; otherwise None.
         has_fixed_layout: whether the layouts of its results follow from those of its operands.
         is_elementwise: whether they do so whatever real numbers it is given.
+        changes_layout: whether it gives an operand another shape or other memory.
     """
 
+    full_name: str
     names: tuple[str, ...]
     written: tuple[str, ...]
     returned: tuple[str, ...] | None
@@ -55,6 +58,7 @@ class Traits(NamedTuple):
     is_random: bool
     has_fixed_layout: bool
     is_elementwise: bool
+    changes_layout: bool
 
 
 @cache
@@ -70,6 +74,7 @@ def traits_of(operator: Any) -> Traits:
     returns_written = all(result.alias_info and result.alias_info.is_write for result in schema.returns)
     takes_lists = name.startswith(("_foreach_", "_fused_ada", "_fused_sgd", "_amp_foreach_"))
     return Traits(
+        full_name=str(operator),
         names=names,
         written=written,
         returned=written[: len(schema.returns)] if returns_written else None,
@@ -79,6 +84,7 @@ def traits_of(operator: Any) -> Traits:
         has_fixed_layout=operator.namespace == "aten"
         and not tags & {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output},
         is_elementwise=takes_lists or torch.Tag.pointwise in tags,
+        changes_layout=torch.Tag.inplace_view in tags or name in ("set_", "record_stream"),
     )
 
 
@@ -118,13 +124,16 @@ class Operations:
         if traits.is_composite:  # in inference mode, torch has not taken it apart
             return operator._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
         arguments = dict(zip(traits.names, args, strict=False)) | kwargs
-        if torch.Tag.inplace_view in operator.tags or operator._opname in ("set_", "record_stream"):
+        if traits.changes_layout:
             remote = next(tensor for tensor in tensors_in(arguments) if isinstance(tensor, Remote))
             raise refusal(f"{operator._opname} cannot be used on {describe(remote)}; assign to its .data instead")
         if traits.written:
             self._snapshots.clear()
         if traits.takes_lists:
             return self._run_by_position(operator, arguments)
+        stage = _common_stage(arguments)
+        if stage is not None and not traits.is_random:  # as nearly all of an optimiser's operators
+            return _returned(traits, arguments, self._run_on_stage(stage, operator, arguments))
         operands = tensors_in(arguments)
         place = place_of(operands, tensors_in([arguments.get(name) for name in traits.written]))
         device = arguments.get("device")
@@ -166,29 +175,27 @@ class Operations:
         result = _run_here(operator, moved, foreign) if place is None else self._run_on_stage(place, operator, moved)
         for tensor in strays:
             self._run_at(stage_of(tensor), _COPY, {"self": tensor, "src": copies[id(tensor)]})
-        if traits.returned is None:
-            return result
-        returned = tuple(arguments[name] for name in traits.returned)
-        return returned[0] if len(returned) == 1 else returned or None
+        return _returned(traits, arguments, result)
 
     def _run_on_stage(self, stage: int, operator: Any, arguments: Arguments) -> Any:
         traits = traits_of(operator)
         servers = self.servers
+        operand = partial(self._operand, stage)
         with servers.link.lock:
             try:
-                nodes = {name: encode(value, lambda t: self._operand(t, stage)) for name, value in arguments.items()}
+                nodes = {name: encode(value, operand) for name, value in arguments.items()}
             except NotSendable as error:
                 raise refusal(f"{operator} is given a {error}, which cannot be sent to stage {stage}") from None
             if traits.returned is not None:
-                servers.post(stage, "operate", str(operator), nodes, [], at_once=traits.takes_lists)
+                servers.post(stage, "operate", traits.full_name, nodes, [], at_once=traits.takes_lists)
                 return None
             key = (operator, stage, *arguments, _signature(list(arguments.values()), traits.is_elementwise))
             if key in self._layouts:
                 result = decode(self._layouts[key], lambda node: self._expected(stage, node))
                 numbers = [remote._handle.number for remote in tensors_in(result)]  # type: ignore[attr-defined]
-                servers.post(stage, "operate", str(operator), nodes, numbers, at_once=traits.takes_lists)
+                servers.post(stage, "operate", traits.full_name, nodes, numbers, at_once=traits.takes_lists)
             else:
-                description, _ = servers.ask(stage, "operate", str(operator), nodes, None)
+                description, _ = servers.ask(stage, "operate", traits.full_name, nodes, None)
                 result = decode(description, lambda node: received_remote(servers, stage, node))
                 if traits.has_fixed_layout and tensors_in(result) and len(self._layouts) < MAX_LAYOUTS:
                     self._layouts[key] = description
@@ -197,7 +204,7 @@ class Operations:
                 vars(view)["weight_name"] = arguments[traits.names[0]].weight_name
         return result
 
-    def _operand(self, tensor: Tensor, stage: int) -> Node:
+    def _operand(self, stage: int, tensor: Tensor) -> Node:
         if isinstance(tensor, Remote):
             return ["handle", tensor._handle.number]
         return self.servers.parcels[stage].add(tensor)
@@ -211,7 +218,7 @@ class Operations:
         with self.servers.link.lock:
             node = self.servers.parcels[stage].add(tensor)
             self.servers.post(stage, "keep", handle.number, node)
-        return new_remote(handle, [dtype_name(tensor), node[3], node[4], 0], self.servers.link.device)
+        return new_remote(handle, [dtype_name(tensor.dtype), node[3], node[4], 0], self.servers.link.device)
 
     def snapshot(self, remote: Remote) -> Tensor:
         """Return a copy in host memory that lives until the next write or call; tied weights get the same one."""
@@ -272,6 +279,25 @@ def is_shared(tensor: Tensor) -> bool:
     """Whether another tensor uses the memory of this one."""
     storage = tensor.untyped_storage()
     return torch._C._storage_Use_Count(storage._cdata) > 2  # the storage's Python object counts too
+
+
+def _common_stage(arguments: Arguments) -> int | None:
+    """Return the serving stage that has all operands, if the other arguments are scalars."""
+    stages = set()
+    for value in arguments.values():
+        if isinstance(value, Remote):
+            stages.add(value._handle.stage)
+        elif type(value) not in SCALARS:
+            return None
+    return stages.pop() if len(stages) == 1 else None
+
+
+def _returned(traits: Traits, arguments: Arguments, result: Any) -> Any:
+    """Return an operator's result; if that consists of its arguments, they are not their copies."""
+    if traits.returned is None:
+        return result
+    returned = tuple(arguments[name] for name in traits.returned)
+    return returned[0] if len(returned) == 1 else returned or None
 
 
 def _run_here(operator: Any, arguments: Arguments, remotes: Sequence[Tensor]) -> Any:

@@ -122,6 +122,7 @@ class _Worker:
         when_imported("torch", self._patch_torch)
         install_hooks()
         _refuse_other_parallelism()
+        when_imported("torch.utils.tensorboard.writer", _skip_graphs)
         with ExitStack() as stack:
             if self._me.rank < self._me.size - 1:
                 stack.enter_context(_serving())
@@ -225,6 +226,13 @@ def _seed_alike() -> None:
 @cache
 def _note_no_compiling() -> None:
     logger.info("--split: torch.compile has no effect, since each stage runs only a part of the forward")
+
+
+def _skip_graphs(tensorboard: Any) -> None:
+    def add_graph(*args: Any, **kwargs: Any) -> None:
+        logger.info("--split: TensorBoard's add_graph is skipped, since it would trace the whole model")
+
+    patches.ONE_DEVICE.set(tensorboard.SummaryWriter, add_graph=add_graph)
 
 
 def _close(stack: ExitStack, process: int) -> None:

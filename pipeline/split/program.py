@@ -20,7 +20,7 @@ from torch.utils.checkpoint import CheckpointFunction, checkpoint, set_checkpoin
 from pipeline.api.mapped_loading import moves
 from pipeline.core import patches
 from pipeline.split.division import live_objects
-from pipeline.split.driver import Driver
+from pipeline.split.driver import Driver, export_refusal
 from pipeline.split.forward import Call
 from pipeline.split.link import Link
 from pipeline.split.operations import DATA
@@ -174,6 +174,9 @@ class Program:
             module = import_module(name)
             kinds = [*module._foreach_supported_types, Remote, remote_class(nn.Parameter)]
             self._patches.enter_context(patches.REMOTE_TENSORS.applied(module, _foreach_supported_types=kinds))
+        scripting = import_module("torch.jit._recursive")
+        script = partial(_script_if_whole, scripting.create_script_module)
+        self._patches.enter_context(patches.REMOTE_TENSORS.applied(scripting, create_script_module=script))
         moves.settle_models(model, live_objects(nn.Module))
 
     # --- the rest
@@ -246,6 +249,12 @@ def _checked_hooking(method: Callable[..., Any], driver: Driver) -> Callable[...
         return method(tensor, *args, **kwargs)
 
     return checked
+
+
+def _script_if_whole(script: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    if any(isinstance(tensor, Remote) for tensor in (*module.parameters(), *module.buffers())):
+        raise export_refusal()
+    return script(module, *args, **kwargs)
 
 
 def _without_reentry(apply: Callable[..., Any], function: Callable[..., Any], keeps_rng: bool, *args: Any) -> Any:

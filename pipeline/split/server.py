@@ -23,6 +23,7 @@ from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.released import release
 from pipeline.models.replay.shell import Shell
+from pipeline.models.replay.tape import dtype_name
 from pipeline.models.tensor_access import tensors_in
 from pipeline.split.attributes import Attributes, is_hook_table
 from pipeline.split.balance import describe_device
@@ -38,7 +39,6 @@ from pipeline.split.link import (
     Node,
     Parcel,
     decode,
-    dtype_name,
     encode,
 )
 from pipeline.split.modes import Modes, pack_generators, set_generators
@@ -132,7 +132,8 @@ class Server:
         """Cut the model for the program's own first call, since this stage's may have had other data."""
         call = self._first_batches.build(tree, tuple(map(self._received.take, tensors)))
         self._attributes.unpack(plain_values, self._tensor)
-        with Modes(*modes)._replace(grad=True, autocast=None).applied(self._device):
+        for_trials = Modes(*modes)._replace(grad=True, autocast=None)
+        with for_trials.applied(self._device), self._attributes.libraries_restored():
             self._cut = cut_for_call(self._model, call, Modes(*modes), self._device)
 
     def describe(self) -> Node:
@@ -149,7 +150,6 @@ class Server:
         tensors = named_tensors(self._model, self._attributes)
         self._named = [tensors.get(name) for name in names]
         self._positions = {id(tensor): position for position, tensor in enumerate(self._named) if tensor is not None}
-        self._weights = list(self._model.parameters())
         for name, tensor in tensors.items():
             if division.stage not in division.users(tensor):
                 release(tensor, f"{name} is on another stage", self._device)
@@ -159,6 +159,7 @@ class Server:
         self._attributes = Attributes(self._model)
         self._find_outside()
         gc.collect()
+        division.tune_malloc(self._device)
         return [None if tensor is None or tensor.is_meta else fast_checksum(tensor) for tensor in self._named]
 
     def hand_over(self, positions: list[int]) -> list[Node]:
@@ -176,7 +177,7 @@ class Server:
             raise refusal("the program gets a sparse gradient or result from another stage; give sparse=False")
         number = next(self._numbers)
         self._objects[number] = tensor
-        return ["remote", number, [dtype_name(tensor), tensor.shape, tensor.stride(), tensor.storage_offset()]]
+        return ["remote", number, [dtype_name(tensor.dtype), tensor.shape, tensor.stride(), tensor.storage_offset()]]
 
     def free(self, number: int) -> None:
         self._objects.pop(number, None)
@@ -233,12 +234,16 @@ class Server:
 
     def set_trained(self, flags: list[bool]) -> None:
         with torch._C.DisableTorchFunction():
-            for weight, flag in zip(self._weights, flags, strict=True):
-                weight.requires_grad = flag
+            for tensor, flag in zip(self._named, flags, strict=True):
+                if tensor is not None and tensor.is_leaf and tensor.requires_grad != flag:
+                    tensor.requires_grad = flag
 
     def _find_outside(self) -> None:
-        holders = self._attributes.holders.items()
-        self._outside = {name: holder for name, holder in holders if not self._division.owners(name)}
+        self._outside = {
+            name: holder
+            for name, holder in self._attributes.holders.items()
+            if not (self._division.owners(name) or name in self._attributes.of_process)
+        }
 
     # --- calls
 

@@ -13,7 +13,7 @@ from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import COMMANDS, REPLIES, Link, Node, Parcel
 from pipeline.split.refusal import lasting, raise_failure, refusal
 
-BATCH = 24  # commands in a message
+BATCH = 48  # commands in a message; they fit one frame
 _ERRORS = {"refusal": UserError, "lost": PeerLost, "error": RuntimeError}
 
 

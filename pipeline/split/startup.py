@@ -19,16 +19,16 @@ from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.tape import dtype_name
 from pipeline.models.replay.trial import trial_of
 from pipeline.models.replay.units import held_tensors
 from pipeline.models.tensor_access import hook_tables
 from pipeline.split.attributes import Attributes
 from pipeline.split.balance import StageDevice, balanced_counts, describe_device, expected_gain
-from pipeline.split.changes import Agreement
+from pipeline.split.changes import Agreement, gradient_hook_refusal
 from pipeline.split.division import Division, cut_for_call, fingerprint, live_objects, named_tensors
-from pipeline.split.driver import Driver, check_arguments
+from pipeline.split.driver import Driver, check_call
 from pipeline.split.forward import Call
-from pipeline.split.link import dtype_name
 from pipeline.split.modes import Modes
 from pipeline.split.operations import Operations, is_shared
 from pipeline.split.refusal import as_refusal, refusal
@@ -47,7 +47,7 @@ def start(servers: Servers, model: nn.Module, call: Call, partition: str | None)
     """
     device = servers.link.device
     modes = Modes.current(device)
-    check_arguments(call)
+    check_call(call)
     try:
         with modes._replace(grad=True, autocast=None).applied(device), kept_generators(device):
             return _start(servers, model, call, modes, partition)
@@ -64,22 +64,12 @@ def _start(servers: Servers, model: nn.Module, call: Call, modes: Modes, partiti
     for stage in servers.stages:
         nodes = [servers.parcels[stage].add(tensor) for tensor in example.tensors]
         servers.post(stage, "trace", example.tree, nodes, modes, plain_values, at_once=True)
-    cut_model = cut_for_call(model, call, modes, link.device)
-    check_enough_blocks(len(cut_model.blocks), link.last + 1, why=cut_model.why_not_more_blocks())
-    devices = _devices(servers, cut_model, modes.autocast_dtype or next(model.parameters()).dtype)
-    gain = None
-    if partition is None:
-        costs = profile_blocks(
-            cut_model, batch=1, device=link.device, clock=perf_counter, repeats=1, warmup=0,
-            autocast=modes.autocast_dtype,
-        )  # fmt: skip
-        counts = balanced_counts(costs, devices)
-        gain = expected_gain(costs, counts, devices)
-    else:
-        counts = choose_partition(cut_model, partition, [1] * len(devices))
-    was_traced_for_evaluation = cut_model.recipe.plan.evaluation_error == ""
-    problem = cut_model.check([first for first, _ in stage_ranges(counts)])
-    written = _written_by_forward(cut_model)
+    with attributes.libraries_restored():
+        cut_model = cut_for_call(model, call, modes, link.device)
+        counts, gain = _choose_counts(servers, cut_model, modes, partition)
+        was_traced_for_evaluation = cut_model.recipe.plan.evaluation_error == ""
+        problem = cut_model.check([first for first, _ in stage_ranges(counts)])
+        written = _written_by_forward(cut_model)
 
     division = Division(cut_model, counts, link.last)
     tensors = named_tensors(model, attributes)
@@ -87,6 +77,7 @@ def _start(servers: Servers, model: nn.Module, call: Call, modes: Modes, partiti
     shares = _shares(division)
     operations = Remote.operations = Operations(servers)
     _divide(servers, division, counts, tensors)
+    division.tune_malloc(link.device)
     driver = Driver(
         division,
         operations,
@@ -103,6 +94,22 @@ def _start(servers: Servers, model: nn.Module, call: Call, modes: Modes, partiti
     has_trained_inputs = any(tensor.requires_grad for tensor in example.tensors)
     logger.info(_overlap("its inputs need gradients" if has_trained_inputs else driver.why_not_deferred, gain))
     return driver
+
+
+def _choose_counts(
+    servers: Servers, cut_model: CutModel, modes: Modes, partition: str | None
+) -> tuple[Sequence[int], float | None]:
+    """Return the blocks per stage, and their `expected_gain` if the blocks were timed."""
+    link = servers.link
+    check_enough_blocks(len(cut_model.blocks), link.last + 1, why=cut_model.why_not_more_blocks())
+    devices = _devices(servers, cut_model, modes.autocast_dtype or next(cut_model.recipe.template.parameters()).dtype)
+    if partition is not None:
+        return choose_partition(cut_model, partition, [1] * len(devices)), None
+    costs = profile_blocks(
+        cut_model, batch=1, device=link.device, clock=perf_counter, repeats=1, warmup=0, autocast=modes.autocast_dtype
+    )
+    counts = balanced_counts(costs, devices)
+    return counts, expected_gain(costs, counts, devices)
 
 
 def _overlap(why_not_deferred: str | None, gain: float | None) -> str:
@@ -129,7 +136,7 @@ def _devices(servers: Servers, cut_model: CutModel, dtype: torch.dtype) -> list[
     if len(speeds) > 1:
         dtype = dtype if dtype.is_floating_point else torch.float32
         for stage in servers.stages:
-            speeds[descriptions[stage][0]] = servers.ask(stage, "speed", str(dtype).removeprefix("torch."))[0]
+            speeds[descriptions[stage][0]] = servers.ask(stage, "speed", dtype_name(dtype))[0]
         speeds[descriptions[-1][0]] = benchmark(link.device, dtype)
     sharers = Counter(link.hosts) if link.device.type == "cpu" else Counter(set(link.hosts))
     return [
@@ -157,7 +164,7 @@ def _check_hooks(division: Division, tensors: Mapping[str, Tensor]) -> None:
         if (module._backward_hooks or module._backward_pre_hooks) and division.owners(path) - last:
             names.append(path)
     if names:
-        raise refusal(f"{names[0]} has a gradient hook, but is on another stage; change its .grad after the backward")
+        raise gradient_hook_refusal(names[0])
 
 
 def _shares(division: Division) -> list[str]:
@@ -218,7 +225,7 @@ def _aliases(tensors: Sequence[Tensor], division: Division) -> list[tuple[Tensor
             if offset >= 0 and offset + _span(alias) <= _span(tensor):
                 aliases.append((alias, tensor, offset))
                 break
-            raise refusal(f"the model's weights are parts of one {dtype_name(alias)} tensor; give each a clone")
+            raise refusal(f"the model's weights are parts of one {dtype_name(alias.dtype)} tensor; give each a clone")
     return aliases
 
 

@@ -2,7 +2,7 @@
 
 loops.py      one loop with many habits, which a seed draws
 habits.py     programs with one habit each, and those that must be refused
-running.py    runs a program in forked processes, and compares the results
+running.py    runs programs in forked processes, and compares the results
 
     python -m tests.split_programs 0-199 habits
 """

@@ -6,6 +6,7 @@ import gc
 import json
 import sys
 import tempfile
+from importlib import import_module
 from pathlib import Path
 
 import peft.tuners.lora.bnb  # noqa: F401  (every forked process would import these)
@@ -14,7 +15,7 @@ import transformers.models.llama.modeling_llama  # noqa: F401
 
 from tests.split_programs.habits import HABITS
 from tests.split_programs.loops import draw
-from tests.split_programs.running import verdict
+from tests.split_programs.running import verdicts
 
 
 def programs(words: list[str]) -> dict:
@@ -31,13 +32,16 @@ def programs(words: list[str]) -> dict:
 
 
 def main(words: list[str]) -> int:
+    chosen = programs(words)
+    for program in chosen.values():
+        if program.needs:
+            import_module(program.needs)
     gc.freeze()
     failures = 0
-    for name, program in programs(words).items():
-        with tempfile.TemporaryDirectory() as folder:
-            problem = verdict(program, Path(folder))
-        failures += bool(problem)
-        print(json.dumps({"name": name, "problem": problem and f"{problem}\n{program}"}), flush=True)
+    with tempfile.TemporaryDirectory() as folder:
+        for name, problem in verdicts(chosen, Path(folder)):
+            failures += bool(problem)
+            print(json.dumps({"name": name, "problem": problem and f"{problem}\n{chosen[name]}"}), flush=True)
     return int(failures > 0)
 
 

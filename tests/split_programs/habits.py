@@ -1,4 +1,7 @@
-"""Programs with one habit each. One that has a `refusal` must end with these words."""
+"""Programs with one habit each. One that has a `refusal` must end with these words.
+
+One that leaves something behind in its processes, such as a changed class, must run `alone`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from tests.split_programs.loops import CLASSES, WIDTH, Layer, Net
 
@@ -29,6 +33,8 @@ class Habit:
     refusal: str | None
     gpu: bool
     tolerance: float
+    alone: bool
+    needs: str | None  # a module that is slow to import
     resume = None
 
     def __call__(self, folder: Path):
@@ -38,9 +44,9 @@ class Habit:
 HABITS: dict[str, Habit] = {}
 
 
-def habit(partition="2,3", *, refusal=None, gpu=False, tolerance=1e-5):
+def habit(partition="2,3", *, refusal=None, gpu=False, tolerance=1e-5, alone=False, needs=None):
     def register(function):
-        HABITS[function.__name__] = Habit(function, partition, refusal, gpu, tolerance)
+        HABITS[function.__name__] = Habit(function, partition, refusal, gpu, tolerance, alone, needs)
         return function
 
     return register
@@ -306,7 +312,7 @@ def the_gradients_of_a_final_output_and_an_attribute_are_kept(folder):
     return gradients, model.state_dict()
 
 
-@habit("4,1")
+@habit("4,1", alone=True)
 def a_global_changes(folder):
     return train(Keeping(), between=lambda: SETTINGS.update(gain=SETTINGS["gain"] / 2))
 
@@ -423,6 +429,201 @@ def the_model_leaves_the_gpu_and_returns(folder):
     return train(model.cpu().to("cuda"), loss_of)
 
 
+@dataclass(slots=True)
+class Slots:
+    gain: float = 1.0
+    calls: int = 0
+
+
+class Scheduled(Layer):
+    """Reads what only its code names, as a Lightning module reads its trainer's `global_step`."""
+
+    @property
+    def rate(self):
+        return self.scheduler.get_last_lr()[0] + self.scheduler.optimizer.param_groups[0]["momentum"]
+
+    def forward(self, x):
+        self.slots.calls += 1
+        gain = self.rate * self.slots.gain * self.up.weight.gain / (1 + self.scheduler.last_epoch)
+        return super().forward(x) * gain
+
+
+@habit()
+def a_layer_reads_objects_of_a_library_slots_and_a_weights_attribute(folder):
+    model = Net()
+    layer = model.layers[0] = Scheduled()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    layer.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.7)
+    layer.slots = Slots()
+    layer.up.weight.gain = 1.0
+
+    def change():
+        layer.scheduler.step()
+        optimizer.param_groups[0]["momentum"] *= 0.9
+        layer.slots.gain *= 1.1
+        layer.up.weight.gain *= 1.2
+
+    return train(model, between=change, optimizer=optimizer), layer.slots.calls
+
+
+class Reversal(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return -SETTINGS["gain"] * gradient
+
+
+class Reversing(Layer):
+    def forward(self, x):
+        return Reversal.apply(super().forward(x))
+
+
+@habit(alone=True)
+def a_backward_reads_a_global_and_the_last_stage_a_variable(folder):
+    model = Net()
+    model.layers[0] = Reversing()
+    model.layers[2] = Switched()
+
+    def change():
+        SETTINGS["gain"] /= 2
+        os.environ["SPLIT_GAIN"] = str(SETTINGS["gain"])
+
+    return train(model, between=change)
+
+
+@habit()
+def a_plain_tensor_is_unfrozen(folder):
+    model = Net()
+    gain = model.layers[0].gain = torch.tensor(1.0)
+    optimizer = torch.optim.SGD([gain, *model.parameters()], lr=0.1)
+    return train(model, between=lambda: gain.requires_grad_(), optimizer=optimizer), gain.item()
+
+
+@habit()
+def the_whole_model_is_checkpointed(folder):
+    model = Net(batch_norm=True, dropout=0.2)
+    train(model)
+    return train(model, lambda model: checkpoint(model, *batch(), use_reentrant=False).square().mean())
+
+
+@habit()
+def checkpointing_is_switched_off_and_on(folder):
+    model = llama()
+    model.gradient_checkpointing_enable()
+
+    def sample():
+        model.gradient_checkpointing_disable()
+        with torch.no_grad():
+            language_loss(model)
+        model.gradient_checkpointing_enable()
+
+    return train(model, language_loss, between=sample)
+
+
+@habit()
+def a_gan_with_an_averaged_generator(folder):
+    generator = Net(batch_norm=True)
+    critic = nn.Sequential(nn.Linear(CLASSES, 8), nn.LeakyReLU(inplace=True), nn.Linear(8, 1))
+    average = torch.optim.swa_utils.AveragedModel(generator, use_buffers=True)
+    optimizers = [torch.optim.Adam(model.parameters(), eps=1e-3) for model in (critic, generator)]
+    for _ in range(3):
+        fake = generator(*batch())
+        critic.zero_grad()
+        real = torch.randn_like(fake).requires_grad_()
+        (slope,) = torch.autograd.grad(critic(real).sum(), real, create_graph=True)
+        (critic(fake.detach()).mean() - critic(real).mean() + slope.square().sum()).backward()
+        optimizers[0].step()
+        generator.zero_grad()
+        (-critic(fake).mean()).backward()
+        optimizers[1].step()
+        average.update_parameters(generator)
+    return generator.state_dict(), critic.state_dict(), average.state_dict()
+
+
+@habit()
+def a_gan_whose_critic_is_split(folder):
+    generator = nn.Linear(WIDTH, WIDTH)
+    critic = Net()
+    nn.utils.spectral_norm(critic.layers[0].up)
+    optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in (critic, generator)]
+    for _ in range(3):
+        tokens, real = batch()
+        critic.requires_grad_(True).zero_grad()
+        F.softplus(-critic(tokens, real)).mean().backward()
+        fake = generator(torch.randn_like(real))
+        F.softplus(critic(tokens, fake.detach())).mean().backward()
+        optimizers[0].step()
+        critic.requires_grad_(False)
+        generator.zero_grad()
+        F.softplus(-critic(tokens, fake)).mean().backward()
+        optimizers[1].step()
+    return generator.state_dict(), critic.state_dict()
+
+
+def trainer_options(folder):
+    return {
+        "output_dir": folder, "max_steps": 2, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2,
+        "learning_rate": 0.01, "adam_epsilon": 1e-4, "logging_steps": 1, "save_steps": 2, "report_to": [],
+        "use_cpu": True, "bf16": False,
+    }  # fmt: skip
+
+
+def saved_by(trainer, folder):
+    import safetensors.torch
+
+    logs = [(entry.get("loss"), entry.get("grad_norm"), entry.get("eval_loss")) for entry in trainer.state.log_history]
+    return logs, safetensors.torch.load_file(folder / "checkpoint-2" / "model.safetensors")
+
+
+@habit(alone=True, needs="transformers.trainer")
+def a_trainer_with_its_own_step_and_a_callback_that_reads_gradients(folder):
+    import transformers
+
+    rows = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(32, (8, 6))]
+    options = {"eval_strategy": "steps", "eval_steps": 1, "load_best_model_at_end": True, "neftune_noise_alpha": 5}
+    arguments = transformers.TrainingArguments(**trainer_options(folder), **options)
+    sums = []
+
+    class Reading(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, args, state, control, model, **_):
+            sums.extend(weight.grad.sum().item() for weight in model.parameters())
+
+    class Stepping(transformers.Trainer):
+        def training_step(self, model, inputs, num_items_in_batch=None):
+            loss = model.train()(**inputs).loss
+            self.accelerator.backward(loss)
+            return loss.detach()
+
+    trainer = Stepping(llama(), arguments, train_dataset=rows, eval_dataset=rows, callbacks=[Reading()])
+    trainer.train()
+    return saved_by(trainer, folder), sums
+
+
+@habit(alone=True, needs="trl.trainer.grpo_trainer")
+def grpo_generates_through_the_stages(folder):
+    import tokenizers
+    import transformers
+    import trl
+
+    import datasets
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({f"w{index}": index for index in range(32)}, "w0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="w0", eos_token="w2")
+
+    def reward(completion_ids, **_):
+        return [float(sum(ids)) for ids in completion_ids]
+
+    arguments = trl.GRPOConfig(**trainer_options(folder), num_generations=2, max_completion_length=4)
+    prompts = datasets.Dataset.from_dict({"prompt": ["w3 w4", "w5", "w6 w7 w8", "w9 w10"]})
+    trainer = trl.GRPOTrainer(llama(), reward, arguments, train_dataset=prompts, processing_class=tokenizer)
+    trainer.train()
+    return saved_by(trainer, folder)
+
+
 # --- refused
 
 
@@ -513,17 +714,113 @@ def no_optimiser(folder):
     plain_loss(Net()).backward()
 
 
+class Overwriting(Layer):
+    def forward(self, x):
+        return super().forward(x).exp().mul_(2)  # the backward needs what this overwrites
+
+
 @habit(refusal="a backward has failed while it ran beside the model's next call (RuntimeError")
 def a_failed_backward_that_the_program_skips(folder):
     model = Net()
-    model.layers[2].gain = torch.tensor(1.0)
-    gain = model.layers[2].gain.detach()  # a write to this does not complete the backward first
+    model.layers[2] = Overwriting()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(3):
         with contextlib.suppress(RuntimeError):
             plain_loss(model).backward()
-            gain.mul_(0.5)
     optimizer.step()
+
+
+@habit(refusal="has written to layers.2.gain through a view or an array")
+def a_write_through_an_array_while_a_backward_waits(folder):
+    model = Net()
+    gain = np.ones(1, dtype=np.float32)
+    model.layers[2].gain = torch.from_numpy(gain)
+    train(model, between=lambda: gain.fill(gain[0] / 2))
+
+
+@habit(refusal="has written to head.weight through a view or an array")
+def a_write_to_a_weights_array_while_a_backward_waits(folder):
+    model = Net()
+    train(model)
+    values = model.head.weight.detach().numpy()
+    train(model, between=lambda: values.fill(0.1))
+
+
+@habit(refusal="changed torch.nn.functional:layer_norm since", alone=True)
+def a_function_of_a_library_is_replaced(folder):
+    train(Net(), between=lambda: setattr(F, "layer_norm", lambda x, *args: x))
+
+
+@habit(refusal="Layer.forward since", alone=True)
+def a_method_is_replaced(folder):
+    train(Net(), between=lambda: setattr(Layer, "forward", lambda self, x: self.down(self.up(x))))
+
+
+class Switched(Layer):
+    def forward(self, x):
+        return super().forward(x) * float(os.environ.get("SPLIT_GAIN", "1"))
+
+
+@habit(refusal="changed the environment variable SPLIT_GAIN since", alone=True)
+def a_layer_reads_a_variable_that_has_changed(folder):
+    model = Net()
+    model.layers[0] = Switched()
+    train(model, between=lambda: os.environ.update(SPLIT_GAIN="2"))
+
+
+@habit(refusal="changed layers.0.gain since")
+def a_later_parameter_is_hidden_in_a_list(folder):
+    model = Net()
+    model.layers[0] = Listing()
+    train(model, between=lambda: setattr(model.layers[0], "gain", [nn.Parameter(torch.ones(()))]))
+
+
+class Listing(Layer):
+    def __init__(self):
+        super().__init__()
+        self.gain = [1.0]
+
+    def forward(self, x):
+        return x + self.gain[0] * self.down(self.up(x))
+
+
+@habit(refusal="embedding.weight has a gradient hook")
+def a_later_hook_on_a_tied_weight(folder):
+    model = Net(tied=True)
+    train(model, between=lambda: model.head.weight.register_hook(torch.sign))
+
+
+@habit(refusal="a hook on the grad_fn")
+def a_hook_on_the_node_of_a_hidden_state(folder):
+    def loss_of(model):
+        output = model(*batch(), with_hidden=True)
+        output["hidden"][-1].grad_fn.register_prehook(lambda gradients: gradients)
+        return output["logits"].sum()
+
+    train(Net(), loss_of)
+
+
+@habit(refusal="cannot be traced, scripted or exported")
+def the_trained_model_is_traced(folder):
+    model = Net()
+    train(model)
+    torch.jit.trace(model, batch())
+
+
+@habit(refusal="cannot be traced, scripted or exported")
+def the_graph_of_the_trained_model_is_recorded_as_for_onnx(folder):
+    model = Net()
+    train(model)
+    torch.jit._get_trace_graph(model, batch())
+
+
+@habit(refusal="forward-mode gradients")
+def a_directional_derivative(folder):
+    model = Net()
+    train(model)
+    tokens, features = batch()
+    with torch.autograd.forward_ad.dual_level():
+        model(tokens, torch.autograd.forward_ad.make_dual(features, torch.ones_like(features)))
 
 
 @habit(refusal="torch.autograd.grad")
@@ -576,7 +873,7 @@ class Dying(Layer):
         return super().forward(x)
 
 
-@habit("2,2,1", refusal="stage 0 on here has gone away")
+@habit("2,2,1", refusal="stage 0 on here has gone away", alone=True)
 def a_lost_stage(folder):
     model = Net()
     model.layers[0] = Dying()

@@ -91,6 +91,9 @@ class Loop:
     average: str | None = None
     resume: str | None = None
     steps: int = 3
+    refusal = None
+    alone = False
+    needs = None
 
     @property
     def tolerance(self) -> float:

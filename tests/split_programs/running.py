@@ -1,24 +1,33 @@
-"""Run a program plainly and in stages, each time in forked processes, and compare the results."""
+"""Run programs plainly and in stages, in forked processes, and compare the results.
+
+A process runs its part of a whole batch of programs, one after another, since forking it costs more than a program.
+Each program has connections and patches of its own, and starts from the same state of torch.
+"""
 
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import random
 import signal
-import sys
 import traceback
 import warnings
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.utils.hooks import RemovableHandle
+from transformers import GenerationMixin
 
 from pipeline.api.mapped_loading import moves
+from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
+from pipeline.split import refusal
 from pipeline.split.link import Link
 from pipeline.split.program import Program
 from pipeline.transport.protocol import WorkerId
@@ -26,26 +35,65 @@ from pipeline.transport.torch_dist import TorchTransport
 from tests.simulated_gpu import Machine, counters
 
 TIMEOUT_S = int(os.environ.get("SPLIT_TIMEOUT", "120"))
+BATCH = 20  # programs
+AT_ONCE = len(os.sched_getaffinity(0)) + 1  # batches; the stages of one mostly take turns
 
 
-def verdict(program, folder: Path) -> str:
-    """Return "" if a program does in stages what it does in one process, or is refused as it should be."""
-    refusal = getattr(program, "refusal", None)
-    if program.resume == "at the start":
-        _wait(_fork(program, folder / "before", partial(program.before_resuming(), folder / "before")))
-    stages = 2 if program.partition is None else program.partition.count(",") + 1
+class _Served(BaseException):
+    """Ends a serving stage's run of a program."""
+
+
+def verdicts(programs: dict, folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield each program's name, with "" if it does in stages what it does in one process or is rightly refused."""
+    waiting = deque(_batches(programs))
+    running = deque()
+    while waiting or running:
+        while waiting and len(running) < AT_ONCE:
+            batch = waiting.popleft()
+            running.append((batch, _start({folder / name: program for name, program in batch.items()})))
+        batch, processes = running.popleft()
+        for process in processes:
+            os.waitpid(process, 0)
+        for name, program in batch.items():
+            yield name, _verdict(program, folder / name)
+
+
+def _stages(program) -> int:
+    return 2 if program.partition is None else program.partition.count(",") + 1
+
+
+def _batches(programs: dict) -> list[dict]:
+    kinds = defaultdict(list)
+    for name, program in programs.items():
+        kinds[name if program.alone else (program.gpu, _stages(program))].append((name, program))
+    batches = [dict(items[start : start + BATCH]) for items in kinds.values() for start in range(0, len(items), BATCH)]
+    return sorted(batches, key=len, reverse=True)
+
+
+def _start(batch: dict[Path, object]) -> list[int]:
+    """Start the processes that run these programs, each in its folder."""
+    first = next(iter(batch.values()))
+    stages = _stages(first)
+    earlier = {
+        folder: program.before_resuming() for folder, program in batch.items() if program.resume == "at the start"
+    }
+    if earlier:
+        os.waitpid(_fork(earlier, "before", _run_plainly, gpu=first.gpu), 0)
     processes = [
-        _fork(
-            program, folder / f"stage {stage}", partial(_run_stage, program, folder, stage, stages), stages - 1 - stage
-        )
+        _fork(batch, f"stage {stage}", partial(_run_stage, stage, stages), gpu=first.gpu, seed=stages - 1 - stage)
         for stage in range(stages)
     ]
-    if refusal is None:
-        processes.append(_fork(program, folder / "plain", partial(program, folder / "plain")))
-    _wait(*processes)
-    actual = _outcome(folder / f"stage {stages - 1}")
-    if refusal is not None:
-        return "" if refusal in actual.get("refusal", "") else f"expected the refusal {refusal!r}, got {actual!r:.3000}"
+    compared = {folder: program for folder, program in batch.items() if program.refusal is None}
+    if compared:
+        processes.append(_fork(compared, "plain", _run_plainly, gpu=first.gpu))
+    return processes
+
+
+def _verdict(program, folder: Path) -> str:
+    actual = _outcome(folder / f"stage {_stages(program) - 1}")
+    if program.refusal is not None:
+        is_refused = program.refusal in actual.get("refusal", "")
+        return "" if is_refused else f"expected the refusal {program.refusal!r}, got {actual!r:.3000}"
     expected = _outcome(folder / "plain")
     if "result" not in expected:
         return f"the plain program fails: {expected['error']}"
@@ -54,15 +102,20 @@ def verdict(program, folder: Path) -> str:
     return _difference(expected["result"], actual["result"], program.tolerance, "result")
 
 
-def _run_stage(program, folder: Path, stage: int, stages: int):
+def _run_plainly(program, folder: Path):
+    return program(folder)
+
+
+def _run_stage(stage: int, stages: int, program, folder: Path):
     def connect() -> Link:
-        store = dist.FileStore(str(folder / "store"), stages)
+        store = dist.FileStore(str(folder.parent / "store"), stages)
         group = dist.ProcessGroupGloo(store, stage, stages, timedelta(seconds=TIMEOUT_S))
         return Link(TorchTransport(group, who=WorkerId(stage), timeout_s=TIMEOUT_S), stage, ["here"] * stages)
 
     def leave(link: Link):
         link.flush()
-        os._exit(0)
+        link.close()
+        raise _Served
 
     if stage < stages - 1:
         os.environ["SERVING"] = "1"
@@ -70,55 +123,67 @@ def _run_stage(program, folder: Path, stage: int, stages: int):
         moves.LARGE_MODULE_BYTES = 4000
         moves.defer_moves_for_split()
     running = Program(connect, leave, program.partition)
-    if (generation := sys.modules.get("transformers.generation.utils")) is not None:
-        generation.GenerationMixin.generate = running.without_cache(generation.GenerationMixin.generate)
-    with running.patched():
-        result = program(folder / f"stage {stage}")
+    generate = running.without_cache(GenerationMixin.generate)
+    with patches.GENERATION_WITHOUT_CACHE.applied(GenerationMixin, generate=generate), running.patched():
+        result = program(folder)
         torch.save(result, folder / "result.pt")  # while the stages still serve
         running.finish()
     assert running.model is not None, "nothing was split"
     return torch.load(folder / "result.pt", weights_only=False)
 
 
-def _fork(program, folder: Path, run: Callable, seed: int = 0) -> int:
-    """Start a process with generators in this state, which stands for chance, and write its outcome to `folder`."""
-    folder.mkdir(parents=True)
+def _fork(batch: dict[Path, object], role: str, run: Callable, *, gpu: bool, seed: int = 0) -> int:
+    """Start a process that runs each program with generators in this state, which stands for chance."""
     if process := os.fork():
         return process
     try:
-        with open(folder / "output.txt", "w") as output:
-            os.dup2(output.fileno(), 1)
-            os.dup2(output.fileno(), 2)
         faulthandler.enable(2)
         faulthandler.register(signal.SIGALRM, 2, chain=True)
-        signal.alarm(TIMEOUT_S)
         warnings.simplefilter("ignore")
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        if program.gpu:
+        if gpu:
             Machine(gpus=1).install()
             torch.cuda._initialized = True  # or a checkpoint would recompute with other dropout masks
-        torch.manual_seed(seed)
-        random.seed(seed)
-        try:
-            outcome = {"result": run()}
-            assert not counters.faults, counters.faults
-        except (UserError, PeerLost) as error:
-            outcome = {"refusal": str(error), "error": traceback.format_exc()}
-        except Exception:
-            outcome = {"error": traceback.format_exc()}
-        torch.save(outcome, folder / "outcome.pt")
+        for folder, program in batch.items():
+            _reset(seed)
+            _write_outcome(partial(run, program, folder / role), folder / role)
     except BaseException:
         traceback.print_exc()
     finally:
         os._exit(0)
 
 
-def _wait(*processes: int) -> None:
-    for process in processes:
-        os.waitpid(process, 0)
+def _reset(seed: int) -> None:
+    signal.alarm(TIMEOUT_S)
+    refusal._failures.clear()
+    counters.faults.clear()
+    gc.collect()
+    RemovableHandle.next_id = 1_000_000
+    torch.set_default_dtype(torch.float32)
+    torch.manual_seed(seed)
+    random.seed(seed)
+
+
+def _write_outcome(run: Callable, folder: Path) -> None:
+    folder.mkdir(parents=True)
+    with open(folder / "output.txt", "w") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    try:
+        outcome = {"result": run()}
+        assert not counters.faults, counters.faults
+    except _Served:
+        return
+    except (UserError, PeerLost) as error:
+        outcome = {"refusal": str(error), "error": traceback.format_exc()}
+    except Exception:
+        outcome = {"error": traceback.format_exc()}
+    torch.save(outcome, folder / "outcome.pt")
 
 
 def _outcome(folder: Path) -> dict:
+    if not folder.exists():
+        return {"error": f"{folder.name} has crashed or hung in an earlier program"}
     if not (folder / "outcome.pt").exists():
         return {"error": f"{folder.name} has crashed or hung: {(folder / 'output.txt').read_text()[-3000:]}"}
     return torch.load(folder / "outcome.pt", weights_only=False)

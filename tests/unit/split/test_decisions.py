@@ -17,7 +17,7 @@ from pipeline.cluster.rank_info import RankInfo
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost
 from pipeline.split.balance import StageDevice, balanced_counts, expected_gain
-from pipeline.split.link import CPU, Parcel, decode, encode
+from pipeline.split.link import CPU, FRAME_BYTES, Parcel, decode, encode, framed, unframed
 from pipeline.split.process import own_gpu, partition_in
 from pipeline.split.program import possible_models
 from pipeline.split.servers import Servers
@@ -82,6 +82,15 @@ def test_values_keep_their_types_and_tensors_their_layouts():
     plain_again, tensors_again = decode(json.loads(text), parcel.take)
     assert repr(plain_again) == repr(plain)
     torch.testing.assert_close(tensors_again, tensors, rtol=0, atol=0, check_stride=True)
+
+
+def test_small_tensors_share_one_frame_with_the_text():
+    blobs = [torch.randint(256, (size,), dtype=torch.uint8) for size in (3, FRAME_BYTES + 1, 0, 100)]
+    message = framed({"text": "two\nlines"}, blobs)
+    assert [len(tensor) for tensor in message] == [FRAME_BYTES, FRAME_BYTES + 1]
+    content, blobs_again = unframed(message)
+    assert content == {"text": "two\nlines"}
+    torch.testing.assert_close(blobs_again, blobs)
 
 
 def test_an_interrupt_leaves_no_answer_for_the_next_question():

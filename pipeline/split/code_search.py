@@ -1,0 +1,184 @@
+"""Find the functions, methods and attributes of libraries' objects that a model's forward names.
+
+`Reachable` looks at all of the program's own data, but not into libraries: a Lightning module refers to its trainer,
+and that to everything. This search opens only what the bytecode names, as in `self.trainer.global_step` or `F.gelu`.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from functools import cache, cached_property, partial
+from itertools import pairwise
+from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
+from typing import Any
+
+from torch import Tensor, nn
+
+from pipeline.models.python_state import Variable, contents_of, is_ours, is_users_file, names_in
+from pipeline.split.link import SCALARS
+
+MAX_ELEMENTS = 64  # of a list or dict whose elements are opened
+
+Names = frozenset[str]
+_NO_NAMES = Names()
+
+
+class CodeSearch:
+    """The variables that the forwards of a model's modules, and these further functions, may read.
+
+    Args:
+        covered: the ids of the objects' dicts that are watched as a whole already.
+
+    Attributes:
+        code: name -> a global or a class's attribute that holds a function or a class.
+        data: name -> an attribute of an object.
+    """
+
+    def __init__(self, model: nn.Module, functions: Iterable[FunctionType], covered: Collection[int]) -> None:
+        self.code: dict[str, Variable] = {}
+        self.data: dict[str, Variable] = {}
+        self._covered = covered
+        self._variables: set[tuple[int, str]] = set()
+        self._followed: dict[tuple[Any, ...], Names] = {}
+        self._pending = deque[Callable[[], None]]()
+        for path, module in model.named_modules():
+            self._read(path, module, "forward", _NO_NAMES)
+            self._read(path, module, "__call__", _NO_NAMES)
+        for function in functions:
+            self._run(function)
+        while self._pending:
+            self._pending.popleft()()
+
+    def _is_new(self, key: tuple[Any, ...], names: Names) -> bool:
+        """Whether something is met for the first time, or with further names."""
+        before = self._followed.get(key)
+        self._followed[key] = names | (before or _NO_NAMES)
+        return self._followed[key] != before
+
+    def _add(self, table: dict[str, Variable], name: str, variable: Variable) -> None:
+        if variable.identity not in self._variables:
+            self._variables.add(variable.identity)
+            while name in table:
+                name += " "
+            table[name] = variable
+
+    def _run(self, function: Any, path: str = "", owner: Any = None, names: Names = _NO_NAMES) -> None:
+        """Follow a function. If it is a method, `owner` is its object; `names` may be read from its result."""
+        if type(function) is not FunctionType or not self._is_new((id(function), id(owner)), names):
+            return
+        code = function.__code__
+        self._run(vars(function).get("__wrapped__"), path, owner, names)
+        module = str(function.__globals__.get("__name__"))
+        is_users = is_users_file(code.co_filename)
+        is_of_torch = module.startswith("torch.") and not module.startswith(("torch.nn.modules.", "torch.optim."))
+        if is_of_torch or _is_infrastructure(module):
+            return
+        names |= Names(names_in(code))
+        if owner is not None:
+            for attribute in _attributes_of_self(code):
+                self._pending.append(partial(self._read, path, owner, attribute, names))
+        self._pending.append(partial(self._read_globals, function.__globals__, Names(names_in(code)), is_users))
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            for value in contents_of(cell):
+                self._run(value, path, owner)
+                if is_users:
+                    self._pending.append(partial(self._open, name, value, names))
+
+    def _read_globals(self, namespace: dict[str, Any], names: Names, is_users: bool) -> None:
+        module = str(namespace.get("__name__"))
+        if not self._is_new((id(namespace), names), names):
+            return
+        for name in sorted(names & namespace.keys()):
+            value = namespace[name]
+            if issubclass(type(value), ModuleType):
+                file = vars(value).get("__file__")
+                if not _is_infrastructure(vars(value).get("__name__", "")):
+                    self._read_globals(vars(value), names, bool(file) and is_users_file(file))
+                continue
+            if callable(value) and not is_users:  # `Reachable` has all globals of the program
+                self._add(self.code, f"{module}:{name}", Variable(namespace, name))
+            self._run(value)
+            if issubclass(type(value), type):
+                for method in sorted(names):
+                    self._read_method(name, value, None, method, _NO_NAMES)
+            elif is_users:
+                self._open(name, value, names)
+
+    def _open(self, path: str, value: Any, names: Names) -> None:
+        """Follow each of these names that is an attribute of a value, or of its elements."""
+        kind = type(value)
+        if kind in SCALARS or issubclass(kind, type | FunctionType) or not self._is_new((id(value),), names):
+            return
+        elements: list[Any] = []
+        if kind in (list, tuple, dict) and len(value) <= MAX_ELEMENTS:
+            elements = list(value.values() if kind is dict else value)
+        elif issubclass(kind, nn.ModuleList | nn.ModuleDict | nn.Sequential):
+            elements = list(value._modules.values())
+        elif issubclass(kind, Tensor):
+            for name in sorted(names & vars(value).keys()):
+                if type(vars(value)[name]) in SCALARS:
+                    self._add(self.data, f"{path}.{name}", Variable(vars(value), name))
+        elif kind.__name__ == "SimpleNamespace" or not _is_infrastructure(str(kind.__module__)):
+            for name in sorted(names):
+                self._pending.append(partial(self._read, path, value, name, names))
+        for index, element in enumerate(elements):
+            self._pending.append(partial(self._open, f"{path}[{index}]", element, names))
+
+    def _read(self, path: str, owner: Any, name: str, names: Names) -> None:
+        """Follow `owner.name`, from which these further names may be read."""
+        if not self._is_new((id(owner), name), names):
+            return
+        kind = type(owner)
+        self._read_method(path, kind, owner, name, names)
+        full_name = f"{path}.{name}".lstrip(".")
+        attributes = vars(owner) if kind.__dictoffset__ else {}
+        if issubclass(kind, nn.Module):
+            attributes = owner._modules | owner._parameters | owner._buffers | attributes
+        elif name in attributes and id(attributes) not in self._covered:
+            self._add(self.data, full_name, Variable(attributes, name))
+        if name in attributes:
+            self._open(full_name, attributes[name], names)
+        elif type(getattr(kind, name, None)) is MemberDescriptorType and not name.startswith("__"):  # a slot
+            self._add(self.data, full_name, Variable(owner, name))
+            self._open(full_name, getattr(owner, name, None), names)
+
+    def _read_method(self, path: str, kind: type, owner: Any, name: str, names: Names) -> None:
+        for base in kind.__mro__:  # all of them, since a method may call `super()`
+            member = vars(base).get(name)
+            function = function_of(member)
+            if function is None or base is nn.Module or _is_infrastructure(str(base.__module__)):
+                continue
+            for place in (kind, base):
+                self._add(self.code, f"{place.__module__}:{place.__name__}.{name}", Variable(place, name))
+            is_property = isinstance(member, property | cached_property)
+            self._run(function, path, owner, names if is_property else _NO_NAMES)
+
+
+def function_of(member: Any) -> FunctionType | None:
+    """Return the Python function of a class's method, static method, class method or property."""
+    for kind, attribute in ((property, "fget"), (cached_property, "func"), (staticmethod | classmethod, "__func__")):
+        if issubclass(type(member), kind):
+            member = getattr(member, attribute)
+    return member if type(member) is FunctionType else None
+
+
+def _is_infrastructure(module: str) -> bool:
+    """Whether a module is Python's or ours."""
+    return is_ours(module) or (module != "__main__" and module.partition(".")[0] in sys.stdlib_module_names)
+
+
+@cache
+def _attributes_of_self(code: CodeType) -> tuple[str, ...]:
+    """Return the attributes that a method and its inner functions read from `self`."""
+    attributes = []
+    for load, following in pairwise(dis.get_instructions(code)):
+        variable = load.argval[-1] if load.opname.count("LOAD_FAST") == 2 else load.argval
+        if variable == "self" and following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            attributes.append(following.argval)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            attributes += _attributes_of_self(constant)
+    return tuple(dict.fromkeys(attributes))
