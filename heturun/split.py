@@ -22,7 +22,7 @@ def main(words: Sequence[str]) -> None:
     follower, words = load(FOLLOWER).from_words(SPLIT_ENTRY, words)
     with follower.reporting():
         is_one_word = len(words) == 1 and not follower.depth and not os.path.exists(words[0])
-        program = find_program(shlex.split(words[0]) if is_one_word else words)
+        program = find_program(shlex.split(words[0]) if is_one_word else words, SPLIT_ENTRY)
         program.switch_interpreter(SPLIT_ENTRY)
         program.set_import_path()
         if follower.is_child:

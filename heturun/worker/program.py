@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from heturun.name_clash import exit_if_library_is_hidden
-from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, interpreter_of, is_this_python
+from pipeline.core.python_command import EXECUTABLE, SPLIT_ENTRY, TRAINER_ENTRY, interpreter_of, is_this_python
 from pipeline.errors import UserError
 
 
@@ -76,8 +76,8 @@ class Program:
             raise UserError(f"there is no module {self.name}; check its name, and install it on every host")
 
 
-def find_program(words: Sequence[str]) -> Program:
-    """Return the program of `SCRIPT ...`, `-m MODULE ...` or `[--executable] CONSOLE_SCRIPT ...`.
+def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:
+    """Return the program of `SCRIPT ...`, `-m MODULE ...` or `[--executable] CONSOLE_SCRIPT ...` after `entry`.
 
     Raises:
         UserError: there is none, or it is not written in Python.
@@ -85,15 +85,15 @@ def find_program(words: Sequence[str]) -> Program:
     if len(words) > 1 and words[0] == "-m":
         return Program(words[1], words[2:], is_module=True)
     if len(words) > 1 and words[0] == EXECUTABLE:
-        return _executable(words[1], words[2:])
+        return _executable(words[1], words[2:], entry)
     if not words or words[0].startswith("-"):
-        raise UserError(f"nothing to run; give a script, -m MODULE or a console script after -m {TRAINER_ENTRY}")
+        raise UserError(f"nothing to run; give a script, -m MODULE or a console script after -m {entry}")
     if Path(words[0]).is_file() or Path(words[0], "__main__.py").is_file():
         return Program(words[0], words[1:])
-    return _executable(words[0], words[1:])
+    return _executable(words[0], words[1:], entry)
 
 
-def _executable(name: str, arguments: Sequence[str]) -> Program:
+def _executable(name: str, arguments: Sequence[str], entry: str) -> Program:
     path = shutil.which(name)
     if path is None and Path(name).is_file():
         raise UserError(f"cannot start {name!r}: it is not an executable on PATH; write python3 {name}")
@@ -101,9 +101,10 @@ def _executable(name: str, arguments: Sequence[str]) -> Program:
         raise UserError(f"cannot start {name!r}: no such script or program; check the path, on every host")
     interpreter = interpreter_of(path)
     if not interpreter:
+        flag = "--split" if entry == SPLIT_ENTRY else "--trainer"
         raise UserError(
-            f"--trainer: {name} is not a Python program; give the Python command that it runs, or leave out --trainer "
-            f"and write python3 -m {TRAINER_ENTRY} SCRIPT in that command"
+            f"{flag}: {name} is not a Python program; give the Python command that it runs, or leave out {flag} "
+            f"and write python3 -m {entry} SCRIPT in that command"
         )
     return Program(path, arguments, interpreter=interpreter)
 

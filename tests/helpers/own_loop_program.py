@@ -21,6 +21,11 @@ if habit == "ddp":
 (output.parent / f"{os.getpid()}.pid").touch()
 torch.manual_seed(0)
 model = nn.Sequential(*(nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.2)) for _ in range(4)))
+if habit == "graph":
+    from torch.utils.tensorboard import SummaryWriter
+
+    with SummaryWriter(output.parent) as writer:
+        writer.add_graph(model, torch.zeros(4, 8))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 # Plain PyTorch compiles nothing under this stance either, and keeps the wrapper.
 torch.compiler.set_stance("force_eager" if habit == "plain" else "default")

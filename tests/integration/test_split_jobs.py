@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 
 import pytest
 import torch
 
+from heturun.worker.program import find_program
+from pipeline.core.python_command import SPLIT_ENTRY
+from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import LIMIT_S, ROOT, clean_environment, heturun
+from tests.helpers.netns import two_hosts
 from tests.split_programs.habits import HABITS
 
 PROGRAM = str(ROOT / "tests/helpers/own_loop_program.py")
+MODULE = "tests.helpers.own_loop_program"
 QUICK = [
     *("1", "3", "5"),
     *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
 ]
-LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
+LONG = [name for name in (*HABITS, *map(str, range(200))) if name not in QUICK]
 
 
 def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.CompletedProcess[str]:
@@ -28,7 +34,7 @@ def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.Comple
 
 
 def problems_of(names: list[str]) -> dict[str, str]:
-    done = python("tests/split_programs/__main__.py", *names, timeout_s=4 * LIMIT_S + 10 * len(names))
+    done = python("tests/split_programs/__main__.py", *names, timeout_s=4 * LIMIT_S + 5 * len(names))
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     assert len(lines) == len(names), done.stderr
     return {line["name"]: line["problem"] for line in lines if line["problem"]}
@@ -43,17 +49,65 @@ def test_further_programs_are_equal_or_refused():
     assert problems_of(LONG) == {}
 
 
+@pytest.fixture(scope="module")
+def stock_checkpoint(tmp_path_factory):
+    file = tmp_path_factory.mktemp("stock") / "plain.pt"
+    assert python(PROGRAM, str(file), "plain").returncode == 0
+    return torch.load(file)
+
+
 @thorough(except_cases=["itself"])
 @pytest.mark.parametrize("habit", ["itself", "child"])
-def test_an_unchanged_loop_saves_the_stock_checkpoint(tmp_path, habit):
-    assert python(PROGRAM, str(tmp_path / "plain.pt"), "plain").returncode == 0
+def test_an_unchanged_loop_saves_the_stock_checkpoint(tmp_path, stock_checkpoint, habit):
     done = heturun("-w", "2", "--split", sys.executable, PROGRAM, str(tmp_path / "split.pt"), habit, "--device", "x")
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
-    torch.testing.assert_close(torch.load(tmp_path / "split.pt"), torch.load(tmp_path / "plain.pt"), rtol=0, atol=0)
+    torch.testing.assert_close(torch.load(tmp_path / "split.pt"), stock_checkpoint, rtol=0, atol=0)
     assert output.count("] starting") == 1
     assert "--split: Sequential is cut before" in output
     assert f"sees {json.dumps([[], False, ['--device', 'x'] if habit == 'itself' else []])}" in output
+
+
+@thorough
+def test_a_console_script_that_logs_its_graph_saves_the_stock_checkpoint(tmp_path, stock_checkpoint):
+    pytest.importorskip("tensorboard")
+    script = tmp_path / "train-it"
+    script.write_text(f"#!{sys.executable}\nimport {MODULE}\n")
+    script.chmod(0o755)
+    path = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
+    done = heturun("-w", "2", "--split", "train-it", str(tmp_path / "split.pt"), "graph", "-w", "5", PATH=path)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    torch.testing.assert_close(torch.load(tmp_path / "split.pt"), stock_checkpoint, rtol=0, atol=0)
+    assert output.count("add_graph is skipped") == 1
+    assert len(list(tmp_path.glob("events.out.*"))) == 1
+    assert f"sees {json.dumps([[], False, ['-w', '5']])}" in output
+
+
+@thorough
+def test_a_module_on_two_hosts_saves_the_stock_checkpoint_on_the_first(tmp_path, stock_checkpoint):
+    (tmp_path / "two.yml").write_text("nodes:\n  - {host: w0, workers: 1, chief: true}\n  - {host: w1, workers: 2}\n")
+    with two_hosts(private=True) as net:
+        launcher = [sys.executable, "-m", "heturun", "-c", "two.yml", "-i", str(net.key), "--split"]
+        command = net.command("w0", [*launcher, sys.executable, "-m", MODULE, str(net.local / "split.pt")])
+        done = subprocess.run(
+            command, cwd=tmp_path, env=clean_environment(), capture_output=True, text=True, timeout=4 * LIMIT_S
+        )
+        output = done.stdout + done.stderr
+        assert done.returncode == 0, output
+        assert "its 3 stages hold" in output
+        torch.testing.assert_close(torch.load(net.private("w0") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
+        assert len(list(net.private("w1").glob("*.pid"))) == 2
+        assert not (net.private("w1") / "split.pt").exists()
+        assert net.wait_until_empty(within_s=10.0) == {}
+
+
+def test_a_shell_script_is_refused_in_the_words_of_split(tmp_path):
+    script = tmp_path / "train.sh"
+    script.write_text("#!/bin/sh\n")
+    script.chmod(0o755)
+    with pytest.raises(UserError, match=r"^--split: .*not a Python program.*-m heturun\.split SCRIPT"):
+        find_program(["--executable", str(script)], SPLIT_ENTRY)
 
 
 @thorough
