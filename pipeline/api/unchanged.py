@@ -91,7 +91,7 @@ def _adapt_every_trainer(follower: Follower, module: Any) -> None:
         if stock.training_step is not stock_step:
             raise UserError(
                 "--trainer: the program has replaced Trainer.training_step, which the pipeline would bypass; put the "
-                "change into compute_loss"
+                "change into compute_loss, or give --split in place of --trainer"
             )
         follower.begin_training()
         return object.__new__(adapt_trainer(kind))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+SPLIT_REMEDY = "run the stock Trainer with heturun --split"  # the remedy for what needs a loop of its own
 _is_marked = threading.Event()
 
 

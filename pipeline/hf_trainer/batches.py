@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from typing_extensions import override
 
+from pipeline.core.trainer_program import SPLIT_REMEDY
 from pipeline.errors import UserError
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
@@ -86,7 +87,7 @@ class GlobalBatch:
         if not hasattr(inputs, "items"):
             raise UserError(
                 f"the loader yields a {type(inputs).__name__}, but heturun can only divide a dict of tensors; let the "
-                "collator return one. Trainers that generate their batches, such as GRPO and RLOO, are not supported"
+                f"collator return one. For a trainer that generates its batches, such as GRPO, {SPLIT_REMEDY}"
             )
         self._kept = inputs.get(SAMPLES)
         self._collate = collate

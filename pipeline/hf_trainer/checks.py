@@ -18,7 +18,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.core.shares import proportional_shares
 from pipeline.core.tested_versions import tested_range
-from pipeline.core.trainer_program import is_trainer_program
+from pipeline.core.trainer_program import SPLIT_REMEDY, is_trainer_program
 from pipeline.errors import UserError
 from pipeline.models.python_state import is_ours, names_in
 from pipeline.sync.config import selecting_option
@@ -170,7 +170,7 @@ def methods_of_training(args: Any) -> list[str]:
 def check_overrides(kind: type, names: Iterable[str]) -> None:
     """Raise `UserError` if a subclass of Trainer overrides one of these methods so that it bypasses the pipeline."""
     subclasses = [base for base in kind.__mro__ if not is_ours(base.__module__) and base is not transformers.Trainer]
-    remedy = "put the change into compute_loss, or train with transformers' own class"
+    remedy = f"put the change into compute_loss, or {SPLIT_REMEDY}"
     overrides = [(base, name) for name in names for base in subclasses if name in vars(base)]
     for base, name in overrides:
         method = inspect.unwrap(vars(base)[name])
@@ -230,7 +230,8 @@ def check_callbacks(callbacks: Iterable[Any]) -> None:
         if type(callback).on_pre_optimizer_step is not transformers.TrainerCallback.on_pre_optimizer_step:
             raise UserError(
                 f"{type(callback).__name__}.on_pre_optimizer_step would run after the update, since the pipeline makes "
-                "the whole step at once; use on_step_begin, on_optimizer_step or optimizer.register_step_pre_hook"
+                "the whole step at once; use on_step_begin, on_optimizer_step or optimizer.register_step_pre_hook, "
+                f"or {SPLIT_REMEDY}"
             )
 
 

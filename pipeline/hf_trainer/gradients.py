@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
+from pipeline.core.trainer_program import SPLIT_REMEDY
 from pipeline.errors import UserError
 from pipeline.stepped.job import SteppedJob
 
@@ -93,7 +94,9 @@ def refusing_reads(model: nn.Module, reader: str, why: str) -> Iterator[None]:
         if gradient is not None or not parameter.requires_grad or _is_housekeeping(caller):
             return gradient
         if any(parameter is trained for trained in model.parameters()):
-            refusals.append(UserError(f"{_running_callback(caller) or reader} reads the gradients, {why}"))
+            refusals.append(
+                UserError(f"{_running_callback(caller) or reader} reads the gradients, {why}; or {SPLIT_REMEDY}")
+            )
             raise refusals[-1]
         return None
 

@@ -25,7 +25,7 @@ from pipeline.cluster.hidden_group import group_hidden
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.core.trainer_program import divided_by_rank
+from pipeline.core.trainer_program import SPLIT_REMEDY, divided_by_rank
 from pipeline.errors import UserError
 from pipeline.hf_trainer import checks, gradients, records
 from pipeline.hf_trainer.batches import GlobalBatch, Step
@@ -114,7 +114,7 @@ class Training:
     def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
         raise UserError(
             f"{type(self._trainer).__name__} makes a training step of its own, which would bypass the pipeline; call "
-            "super().training_step once for each batch, and put the change into compute_loss"
+            f"super().training_step once for each batch and put the change into compute_loss, or {SPLIT_REMEDY}"
         )
 
     def train(self, resume_from_checkpoint: Any, *more: Any, **named: Any) -> Any:
