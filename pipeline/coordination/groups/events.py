@@ -9,12 +9,16 @@ from typing import NamedTuple
 
 
 class Ready(NamedTuple):
-    """A replica requests a group after `step` updates; `scope` "host" limits it to the replicas of its host."""
+    """A replica requests a group after `step` updates; `scope` "host" limits it to the replicas of its host.
+
+    `elapsed_s` is the time since the first batch of the segment was handed out.
+    """
 
     stage: int
     pipeline: int
     step: int
     scope: str = ""
+    elapsed_s: float = 0.0
 
 
 class Final(NamedTuple):

@@ -50,7 +50,7 @@ class PartialReducePolicy:
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         self.waiting[event.pipeline] = None
-        self._wait.arrived(event.pipeline, now)
+        self._wait.arrived(event.pipeline, now, event.elapsed_s)
         return self._settle(now)
 
     def absent(self, pipeline: int, now: float) -> list[Form]:

@@ -28,7 +28,8 @@ GAIN = 0.3  # the value of one more member, in batches
 BUDGET = 0.1  # the fraction of its compute time that a worker waits on average, at most
 OUTLIER = 1.5  # a compute time above this multiple of the typical one is a pause
 BURST = 0.6  # the longest single wait, as a fraction of the compute time
-FIRST_WAIT_S = 0.002  # while nothing is known yet
+FIRST_WAIT_S = 0.002  # for a worker whose compute time is unknown
+LONGEST_FIRST_WAIT_S = 1.0  # while that holds for all
 
 
 class Deadline(NamedTuple):
@@ -41,7 +42,8 @@ class Deadline(NamedTuple):
 class Wait(Protocol):
     """The waiting rule of one stage. The group scheduler reports every event to it."""
 
-    def arrived(self, pipeline: int, now: float) -> None: ...
+    def arrived(self, pipeline: int, now: float, elapsed_s: float = 0.0) -> None:
+        """Record a request, `elapsed_s` after the segment began."""
 
     def answered(self, pipeline: int, now: float, *, size: int, held: bool) -> None:
         """Record that a pipeline got a group of `size`; `held` means that something other than this rule delayed it."""
@@ -141,6 +143,9 @@ class AdaptiveWait:
     Waiting for `d` seconds costs the sum of `d / compute time` over the waiting replicas, in batches. One more member
     is worth GAIN batches: twice that if a replica would otherwise be alone, a quarter if the group is full. On average
     no replica waits longer than BUDGET of its compute time. Hidden waiting is free, up to BURST.
+
+    The first round waits for BUDGET of the first step's time. Replicas that it splits would stay out of step for dozens
+    of rounds, since their averages take unequal times.
     """
 
     def __init__(self, pipelines: int) -> None:
@@ -154,8 +159,9 @@ class AdaptiveWait:
         self._worth_end: float | None = None  # until when waiting pays; recomputed when a replica comes or goes
         self._must_guess = True
         self._latest: _History | None = None  # the last worker with a known compute time
+        self._first_wait_s = FIRST_WAIT_S
 
-    def arrived(self, pipeline: int, now: float) -> None:
+    def arrived(self, pipeline: int, now: float, elapsed_s: float = 0.0) -> None:
         worker = self._workers[pipeline]
         if worker.began is not None:
             if worker.typical_s:
@@ -166,6 +172,9 @@ class AdaptiveWait:
             self._opened = now
             self._budget_end = inf
             self._rate = 0.0
+            self._first_wait_s = FIRST_WAIT_S
+            if self._latest is None:
+                self._first_wait_s = min(max(FIRST_WAIT_S, BUDGET * elapsed_s), LONGEST_FIRST_WAIT_S)
         worker.since = worker.asked_at = now
         worker.there = True
         worker.turn += 1
@@ -238,7 +247,9 @@ class AdaptiveWait:
 
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
         if self._latest is None or self._rate <= 0:
-            return Deadline(self._opened + FIRST_WAIT_S, "the first one came, and nothing is known about the others")
+            return Deadline(
+                self._opened + self._first_wait_s, "the first one came, and nothing is known about the others"
+            )
         expected = self._expected
         workers = self._workers
         while expected and (workers[expected[0][2]].turn != expected[0][3] or expected[0][1] <= now):
@@ -298,7 +309,7 @@ class SdPipeWait:
         self._waiting: set[int] = set()
         self._deadline = inf
 
-    def arrived(self, pipeline: int, now: float) -> None:
+    def arrived(self, pipeline: int, now: float, elapsed_s: float = 0.0) -> None:
         if not self._waiting:
             self._deadline = now + self._waits_s[pipeline]
         self._waiting.add(pipeline)

@@ -179,6 +179,8 @@ def batch_index(job: JobState, requester: Requester, request: NextBatch, now: fl
     except ValueError as error:
         return Refusal("refused", str(error))
     pipeline.keep(segment, k, granted)
+    if segment not in job.first_batch_at:
+        job.first_batch_at = {segment: now}
     return BatchGranted(granted, more=tuple(job.work_queue.ahead(pipeline.index, k)))
 
 
@@ -192,7 +194,8 @@ def ready(job: JobState, requester: Requester, request: JoinGroup, now: float) -
         reason = f"pipeline {member.pipeline} is not whole"
         return GroupFormed(ALONE, alone, reason, job.membership.generations_of(alone))
     section = job.membership.section(member, request.section)
-    return job.join_round(requester, Ready(section, member.pipeline, request.step, request.scope), now)
+    elapsed_s = now - job.first_batch_at.get(job.segment.segment, now)
+    return job.join_round(requester, Ready(section, member.pipeline, request.step, request.scope, elapsed_s), now)
 
 
 def final(job: JobState, requester: Requester, request: JoinFinal, now: float) -> Message | None:

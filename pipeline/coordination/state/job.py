@@ -87,6 +87,7 @@ class JobState:
         self._steps: dict[tuple[int, int], int] = {}  # the step of that request, if its scope is all replicas
         self._synced_step = 0  # the last such step of this segment at which a group was formed, at any stage
         self._wake_at = NEVER  # the scheduler's next deadline
+        self.first_batch_at: dict[int, float] = {}  # of the latest segment that has handed one out
         self._check_heartbeats_at = NEVER  # no heartbeat can expire before this time
         self._check_hangs_at = 0.0
         self._beyond_recovery = False  # pipelines that diverge are no longer taken out

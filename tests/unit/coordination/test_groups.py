@@ -326,3 +326,11 @@ def test_hidden_wait_avoids_singleton_groups_when_phases_drift() -> None:
         total = sum(size * times for size, times in scheduler.sizes.items())
         alone[wait] = scheduler.sizes[1] / total
     assert alone["hidden"] < 0.01 < alone["reference"]
+
+
+@pytest.mark.parametrize(("first_step_s", "wait_s"), [(0.001, 0.002), (2.0, 0.2), (60.0, 1.0)])
+def test_the_first_round_waits_for_a_tenth_of_the_first_step(first_step_s: float, wait_s: float) -> None:
+    scheduler = GroupScheduler(1, 2, Rules())
+    assert scheduler.handle(Ready(0, 0, 1, elapsed_s=first_step_s), 0.0) == [WakeAt(wait_s)]
+    (form,) = scheduler.handle(Ready(0, 1, 1, elapsed_s=first_step_s), 0.9 * wait_s)
+    assert form.members == (0, 1)
