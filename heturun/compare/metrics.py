@@ -1,7 +1,7 @@
 """Extract a training run's metrics from its --metrics file, its summary.json or its printed log.
 
 The --metrics file reports loss and throughput per window of steps. Throughput is taken from the windows that start
-after the warm-up.
+after the warm-up. Of many windows the last is left out too, in which the pipelines drain and wait for a straggler.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ EPOCH = re.compile(r"TRAIN\s+loss (\S+).* time ([\d.]+)")
 VALIDATION = re.compile(r"EVAL\s+loss (\S+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
+MANY_WINDOWS = 10
 RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
 NOT_METRICS = ("epoch", "update", "samples", "format")  # the other numbers of a validation's record
 
@@ -127,7 +128,8 @@ def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, 
     samples = counted_s = steps = 0.0  # totals after the warm-up
     for window in windows:
         seconds = window["step_s"] * max(1, window["update"] - update)
-        if update >= warmup:
+        drains = window is windows[-1] and len(windows) >= MANY_WINDOWS and counted_s > 0
+        if update >= warmup and not drains:
             samples += window["samples_per_s"] * seconds
             counted_s = counted_s + seconds
             steps = steps + window["update"] - update

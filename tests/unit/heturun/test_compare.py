@@ -213,6 +213,9 @@ def test_the_speed_is_that_of_all_windows_after_the_warm_up() -> None:
     assert figures.step_s == pytest.approx(8 / 20)
     assert extract_metrics(events=WINDOWS, warmup=0).samples_per_s == pytest.approx(240 / 58)
     assert extract_metrics(events=WINDOWS, warmup=30).samples_per_s is None
+    steady = [{"event": "window", "update": update, "step_s": 1.0, "samples_per_s": 8.0} for update in range(1, 12)]
+    draining = {"event": "window", "update": 12, "step_s": 8.0, "samples_per_s": 1.0}
+    assert extract_metrics(events=[*steady, draining], warmup=2).samples_per_s == 8.0
 
 
 def test_updates_repeated_after_a_resume_count_once() -> None:
