@@ -259,6 +259,7 @@ def build_job(
         lagged_norm=settings.lags_norm(workers),
         seed=settings.seed,
         extra_in_flight=settings.extra_in_flight,
+        early_backwards=costs.early_backwards,
         recompute=costs.recompute,
         cores=costs.cores,
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),

@@ -27,7 +27,7 @@ from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
-from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.train.choices.layout_costs import allows_early_backwards, layout_costs
 from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.plan import microbatch_size
 from pipeline.zoo import make_model
@@ -48,6 +48,7 @@ class StageCosts:
         tied: the parameters that blocks share.
         recompute: whether forwards run again during the backward pass.
         cores: the hosts whose workers share CPU cores.
+        early_backwards: as in `PipelineSpec`.
         unequal: the costs of each pipeline, if their partitions differ; the other fields are then the first one's.
     """
 
@@ -58,6 +59,7 @@ class StageCosts:
     tied: Sequence[TiedSize] = ()
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
+    early_backwards: int = 0
     unequal: tuple[StageCosts, ...] = ()
 
     def of(self, pipeline: int) -> StageCosts:
@@ -111,7 +113,18 @@ def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
 
     partitions = _partitions(settings, placement, model, balanced)
     costs = StageCosts(blocks=blocks, counts=(), seconds={}, input_bytes=blocks[0].output_bytes, tied=tied)
-    return costs.with_partitions(partitions, dict.fromkeys(placement.hosts, blocks))
+    costs = costs.with_partitions(partitions, dict.fromkeys(placement.hosts, blocks))
+    if not settings.emulates_profile:
+        return costs
+    return _with_early_backwards(costs, settings, placement, emulated_profile(settings))
+
+
+def _with_early_backwards(costs: StageCosts, settings: Settings, placement: Placement, profile: Profile) -> StageCosts:
+    """Add the choice that a real run makes if it has the profile."""
+    if costs.unequal or not allows_early_backwards(settings):
+        return costs
+    layout = layout_costs(settings, placement, profile, costs.tied)
+    return replace(costs, early_backwards=layout.early_backwards(costs.counts))
 
 
 def _partitions(
@@ -164,7 +177,8 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         tied=tied,
         recompute=settings.recompute,
     )
-    return costs.with_partitions(partitions, {host: on.costs for host, on in profile_of_host.items()})
+    costs = costs.with_partitions(partitions, {host: on.costs for host, on in profile_of_host.items()})
+    return _with_early_backwards(costs, settings, placement, profile)
 
 
 def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:

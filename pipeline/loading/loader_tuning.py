@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import ceil
 from time import perf_counter
 from typing import Literal, TypeVar
 
 from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+from pipeline.loading.loader import Samples
 
 logger = get_logger(__name__)
 T = TypeVar("T")
 
 MIN_DECODING_WORKERS = 2
-DECODING_WORKERS_PER_STAGE = 16  # the most; a GPU trains about as many images as 7 to 17 cores decode
+DECODING_WORKERS_PER_STAGE = 16  # if nothing is measured; a GPU trains about as many images as 7 to 17 cores decode
+TIMED_SAMPLES = 16
+HEADROOM = 3  # over the measured need: a process is slower on a busy host, and waits for files that are not cached
 MAX_DECODING_WORKERS = 64  # each holds two micro-batches in shared memory
 MAX_AUGMENTING_WORKERS = 4  # small images that are in memory already
 MICROBATCHES_PER_WORKER = 10  # of an epoch, at least
@@ -22,7 +27,14 @@ SLOW_SHARE = 0.1  # of the time, lost to waiting for data
 
 
 def default_loader_workers(
-    *, on_gpu: bool, decodes: bool, augments: bool, spare_cores: int, stages: int, microbatches: int
+    *,
+    on_gpu: bool,
+    decodes: bool,
+    augments: bool,
+    spare_cores: int,
+    stages: int,
+    microbatches: int,
+    busy_cores: float | None = None,
 ) -> int:
     """Return the number of loader processes of a rank that reads inputs, where `--workers` is not given.
 
@@ -36,14 +48,31 @@ def default_loader_workers(
         stages: the devices of its pipeline, which train that many times as fast as one.
         microbatches: its pipeline's in an epoch. Each process claims two in advance, and the other pipelines cannot
             take over what a straggler has claimed.
+        busy_cores: the cores that decoding occupies at the pipeline's measured speed; it replaces `stages`.
     """
     fewest = MIN_DECODING_WORKERS if decodes else 0
     if not on_gpu or not (decodes or augments):
         return fewest
     most = MAX_AUGMENTING_WORKERS
     if decodes:
-        most = min(MAX_DECODING_WORKERS, DECODING_WORKERS_PER_STAGE * stages)
+        needed = DECODING_WORKERS_PER_STAGE * stages
+        if busy_cores is not None:
+            needed = ceil(HEADROOM * busy_cores)
+        most = min(MAX_DECODING_WORKERS, needed)
     return max(fewest, min(most, spare_cores, microbatches // MICROBATCHES_PER_WORKER))
+
+
+def seconds_per_sample(samples: Samples, *, now: Callable[[], float] = perf_counter) -> float | None:
+    """Return the mean time of reading a sample, or None if one of the first few cannot be read."""
+    count = min(TIMED_SAMPLES, len(samples))
+    try:
+        samples[0]  # opens files and loads the decoder
+        began = now()
+        for index in range(count):
+            samples[index]
+    except (UserError, OSError):  # the loader deals with it when training reaches it
+        return None
+    return (now() - began) / count
 
 
 class LoadingMonitor:

@@ -38,6 +38,7 @@ Indices = NDArray[np.int64]
 Link = tuple[str, str]  # from this host to that one
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
 CONTENTION = 0.5  # the share of the other stages' exchanges that a stage's own queues behind, on a common link
+EXPOSED_OF_A_WAVE = 0.75  # of its path through the host; in simulations, the batches in flight hide the rest
 
 
 class Tie(NamedTuple):
@@ -289,6 +290,8 @@ class CostTables:
         strategy = self.strategy
         if strategy.synchroniser == "allreduce":
             hidden_s = averaging_s + backward_s * self.exchanges
+        elif strategy.overlap and strategy.uses_servers and strategy.shared:
+            hidden_s = batch_s - backward_s  # in simulations, only about a forward's time is hidden
         elif strategy.overlap:
             hidden_s = batch_s * strategy.overlap * strategy.fragments / strategy.local_steps
         else:
@@ -309,8 +312,8 @@ class CostTables:
             return np.zeros_like(busy)
         is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
         link_s = self._exchange_times(hosts)[:, None]
-        if strategy.combines_hosts:  # on a CPU, that path is part of the work
-            path_s = np.stack([self._host_path_times(row) for row in hosts])[:, None]
+        if strategy.synchroniser != "allreduce" and not strategy.gathered:  # on a CPU, that path is part of the work
+            path_s = np.stack([self._host_path_times(row, len(hosts)) for row in hosts])[:, None]
             link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
         work = np.where(np.isfinite(busy), busy, 0.0)
         exposed_s = self.exposed_exchange(
@@ -355,11 +358,16 @@ class CostTables:
             return list(dict.fromkeys(hosts))
         return hosts
 
-    def _host_path_times(self, hosts: Sequence[str]) -> Floats:
-        """Return (i, j) seconds per batch in which the replicas on these hosts copy, sum and encrypt an average."""
+    def _host_path_times(self, hosts: Sequence[str], stages: int) -> Floats:
+        """Return (i, j) seconds per batch in which the replicas on these hosts copy, sum and encrypt their weights."""
         members = Counter(hosts)
         sent_share = self.strategy.sent_share(len(members))
-        per_byte_s = max(MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n) for n in members.values())
+        sharing = members.values() if self.strategy.combines_hosts else [1]
+        if self.strategy.uses_servers:  # a push, and then a pull
+            sent_share = 2 * sent_share
+        if self.strategy.in_waves:
+            sent_share = sent_share * EXPOSED_OF_A_WAVE / stages
+        per_byte_s = max(MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n) for n in sharing)
         return self.trained * per_byte_s * self.exchanges
 
     def line(self, source: str, to: str) -> tuple[float, float]:

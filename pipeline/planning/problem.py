@@ -75,6 +75,7 @@ class Strategy:
         uses_servers: the replicas push to parameter servers, and pull from them.
         in_waves: they do so once for as many batches as the pipeline has stages.
         extra_in_flight: as in `PipelineSpec`.
+        allows_early_backwards: a blocking round follows every backward, and the next backward may run beside it.
         fragments: the parts of the weights that are exchanged in turn.
         gathered: if not 0, each replica sends this share of its weights' bytes to every other one, in place of a ring.
         allows_shares: pipelines may have different numbers of micro-batches.
@@ -102,6 +103,7 @@ class Strategy:
     uses_servers: bool = False
     in_waves: bool = False
     extra_in_flight: int = 0
+    allows_early_backwards: bool = False
 
     @cached_property
     def definition(self) -> Schedule:

@@ -9,6 +9,9 @@ per stage of the trip, which leaves no time for the transfers. The slowest round
 
 A wait for the replicas after every micro-batch is part of the round trips that start at its stage. A rarer and longer
 one outlasts the micro-batches in flight, and holds up every trip through its stage.
+
+A stage with early backwards (`schedules/passes.py`) has a batch fewer in flight. In return, its wait for the replicas
+is part of no round trip, and delays only its forward.
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ from __future__ import annotations
 import numpy as np
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
-from pipeline.planning.problem import Assignment
+from pipeline.planning.problem import MIN_GAIN, Assignment
+from pipeline.schedules.pipeline_spec import PipelineSpec
+
+MAX_EARLY_BACKWARDS = 8  # stages; bounds the time of a search
 
 
 class SteadyTimes:
@@ -29,6 +35,10 @@ class SteadyTimes:
         self._passes = np.stack(
             [tables.passes(stage, stages)[tables.kinds_of(row)].max(0) for stage, row in enumerate(assignment)]
         )
+        self._forwards = np.stack([tables.forwards[tables.kinds_of(row)].max(0) for row in assignment])
+        self._most_early = 0
+        if tables.strategy.allows_early_backwards and len(assignment[0]) > 1:
+            self._most_early = min(stages - 1, MAX_EARLY_BACKWARDS)
         self._updates, self._waits = tables.between_passes(assignment)
         batches_per_exchange = tables.strategy.batches_per_wave(stages) / tables.exchanges
         self._waits_rarely = self._microbatches * batches_per_exchange > 1
@@ -36,25 +46,44 @@ class SteadyTimes:
 
     def seconds(self, counts: Indices) -> Floats:
         """Return the (partition,) seconds per batch of (partition, stage) numbers of blocks."""
+        seconds, _ = self._fastest(counts)
+        return seconds
+
+    def early_backwards(self, counts: Indices) -> Indices:
+        """Return each partition's `PipelineSpec.early_backwards`, which `seconds` assumes."""
+        _, early_backwards = self._fastest(counts)
+        return early_backwards
+
+    def _fastest(self, counts: Indices) -> tuple[Floats, Indices]:
+        """Return the seconds and the stages with early backwards; there are none unless they gain clearly."""
+        seconds = np.stack([self._seconds(counts, early) for early in range(self._most_early + 1)])
+        early_backwards = np.where(seconds.min(0) * MIN_GAIN < seconds[0], seconds.argmin(0), 0)
+        return seconds[early_backwards, np.arange(len(counts))], early_backwards
+
+    def _seconds(self, counts: Indices, early_backwards: int) -> Floats:
         ends = counts.cumsum(1).T
         starts = ends - counts.T
         stages = np.arange(len(ends))[:, None]
         passes_s = self._passes[stages, starts, ends]  # (stage, partition)
         waits_s = self._waits[stages, starts, ends]
-        between_s = self._updates[stages, starts, ends]
-        if not self._waits_rarely:
-            between_s = between_s + waits_s
+        updates_s = self._updates[stages, starts, ends]
+        between_s = updates_s if self._waits_rarely else updates_s + waits_s
         entering_s = self._microbatches * self._messages[stages, starts]
+        spec = PipelineSpec(stages=len(ends), early_backwards=early_backwards)
+        is_early = [spec.has_early_backwards(stage) for stage in range(len(ends))]
+        in_flight = np.subtract(self._in_flight, is_early)
 
         slowest_s: Floats = entering_s.max(0)
         for first in range(len(ends)):
             trip_s = between_s[first]  # the later stages update while the gradient travels on
+            if is_early[first]:
+                slowest_s = np.maximum(slowest_s, self._forwards[first, starts[first], ends[first]] + trip_s)
+                trip_s = updates_s[first]
             for last in range(first, len(ends)):
                 trip_s = trip_s + passes_s[last]
                 if last > first:
                     trip_s = trip_s + 2 * entering_s[last]
-                sharing = max(1, self._in_flight[first] - self._in_flight[last] + 1)
-                batch_s = trip_s / sharing
+                batch_s = trip_s / max(1, in_flight[first] - in_flight[last] + 1)
                 if self._waits_rarely:
                     batch_s = batch_s + waits_s[first : last + 1].max(0)
                 slowest_s = np.maximum(slowest_s, batch_s)

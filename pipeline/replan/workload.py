@@ -206,6 +206,7 @@ def _read_strategy(raw: Any) -> Strategy:
         in_background="in_background" in strategy and strategy["in_background"] is True,
         combines_hosts="combines_hosts" in strategy and strategy["combines_hosts"] is True,
         extra_in_flight=strategy.optional_count("extra_in_flight") or 0,
+        allows_early_backwards="allows_early_backwards" in strategy and strategy["allows_early_backwards"] is True,
         fragments=_count(strategy, "fragments"),
         gathered=strategy.number("gathered", most=LARGEST_COUNT),
         allows_shares=strategy["allows_shares"] is True,

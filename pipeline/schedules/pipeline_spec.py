@@ -51,6 +51,7 @@ class PipelineSpec:
         v_shaped: whether each worker's two stages are placed in a V.
         microbatches: micro-batches per batch; 1 for PipeDream, whose unit is the batch.
         extra_in_flight: under PipeDream, the batches in flight beyond one per worker.
+        early_backwards: under PipeDream, how many workers before the last run their backwards during rounds of mixing.
         accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
         first: the batch from which accumulation is counted in a resumed epoch or a segment.
         replicas: the pipelines that reduce gradients together.
@@ -71,6 +72,7 @@ class PipelineSpec:
     v_shaped: bool = False
     microbatches: int = 1
     extra_in_flight: int = 0
+    early_backwards: int = 0
     accumulate: int = 1
     batches_per_epoch: int | None = None
     first: int = 0
@@ -107,6 +109,10 @@ class PipelineSpec:
     def last_worker(self) -> int:
         """The worker that holds the last stage, and so has the targets and the loss."""
         return self.worker_of(self.stages - 1)
+
+    def has_early_backwards(self, worker: int) -> bool:
+        """Return whether a worker follows each update with a backward instead of a forward (`with_early_backwards`)."""
+        return 0 < self.workers - 1 - worker <= self.early_backwards
 
     def worker_of(self, stage: int) -> int:
         """Return the worker that holds a stage."""

@@ -18,6 +18,7 @@ from pipeline.schedules.orders import Program, Schedule, one_forward_one_backwar
 from pipeline.schedules.passes import (
     with_borrowed_weights,
     with_delayed_weights,
+    with_early_backwards,
     with_lagged_norm,
     with_mixing,
     with_norm,
@@ -35,6 +36,8 @@ MAX_KEPT_BY_LAYER = 8  # micro-batches in flight; with more, the inputs of all t
 def updates_of(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Return one worker's forwards, backwards and updates, without any communication."""
     order = with_updates(schedule.order(worker, spec, feed), spec.ends_update, stages=spec.stages_per_worker)
+    if spec.has_early_backwards(worker):
+        return with_early_backwards(order)
     return with_delayed_weights(order, spec.ends_update) if schedule.delayed else order
 
 
@@ -92,7 +95,9 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
         order = with_pacing(order)
     if not spec.mixing:
         return order
-    return with_mixing(order, spec.mixing, spec.mixed, first_come=spec.first_come)
+    # A request before an early backward would have to wait for the last round.
+    first_come = spec.first_come or spec.has_early_backwards(worker)
+    return with_mixing(order, spec.mixing, spec.mixed, first_come=first_come)
 
 
 def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:

@@ -202,6 +202,7 @@ class Executor:
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
+        self._early_backwards = spec.has_early_backwards(position)
         self._buffers = make_buffers(position, spec)
         self.flight_recorder = FlightRecorder(position, spec)
         self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
@@ -255,7 +256,7 @@ class Executor:
         if self._clock is not None:
             self._clock.begin()
         if self.mixer.overlaps:
-            program = with_late_rounds(program)
+            program = with_late_rounds(program, early_backwards=self._early_backwards)
         self._run(program, self._training)
 
     @property

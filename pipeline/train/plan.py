@@ -261,6 +261,7 @@ class RunPlan:
     fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
     unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # and their `ties`
+    peak_samples_per_s: float | None = None  # of a pipeline that never waits, if its blocks were measured
 
     @property
     def settings(self) -> Settings:
@@ -598,6 +599,11 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
     if ordered == plan.spec.ordered:
         return plan
     return _checked(replace(plan, spec=replace(plan.spec, ordered=ordered)))
+
+
+def with_early_backwards(plan: RunPlan, workers: int) -> RunPlan:
+    """Return the plan in which so many workers run backwards during rounds of mixing; it is checked again."""
+    return _checked(replace(plan, spec=replace(plan.spec, early_backwards=workers)))
 
 
 def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:

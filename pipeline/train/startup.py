@@ -55,6 +55,7 @@ from pipeline.train.checks.preflight import check_weights
 from pipeline.train.checks.stages import check_stages
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_if_short
+from pipeline.train.choices.measured_speed import with_measured_speed
 from pipeline.train.choices.microbatches import choose_microbatches
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.choices.schedule import choose_schedule
@@ -212,6 +213,8 @@ def plan_and_check(
     warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
     if trains and not collectives.is_elastic:  # all wait for the slowest device, so name it even if nothing is balanced
         profile.devices.gather(collectives)
+    if trains:
+        plan = with_measured_speed(plan, memory, collectives, profile=profile)
     if trains and is_users_program:
         report_devices(plan, memory, collectives, profile=profile, heading=describe_run(plan, world))
     check_same_data(task, collectives)

@@ -383,8 +383,11 @@ class VirtualWorker:
         )
 
     def _min_overlapped_bytes(self) -> float:
-        """The stand-in weights count as large if they are sliced, or if whole batches can run beside a round."""
-        return 0 if schedule_of(self.job.schedule).delayed else self.job.min_slice_bytes
+        """The stand-in weights count as large if they are sliced, or if passes can run beside a round."""
+        job = self.job
+        if schedule_of(job.schedule).delayed or job.shape(self.place.pipeline).has_early_backwards(self.place.stage):
+            return 0
+        return job.min_slice_bytes
 
     def _make_nccl_carrier(self, endpoint: Endpoint) -> NcclCarrier:
         """Return the real carrier over virtual communicators, which fail only when a peer is lost."""

@@ -9,6 +9,8 @@ to all others. Their bytes also take the path through the host, which works on o
 
     path    [ 0 ][ 1 ][ 2 ][ 3 ]                     at the rates of `core/host_path.py`
     link         [  0  ][  1  ][  2  ][  3  ]        the slower of the two, and one slice of the faster
+
+Their other messages, to neighbours and to parameter servers, are no faster than that path either.
 """
 
 from __future__ import annotations
@@ -72,6 +74,13 @@ class HostLinks:
     def _way(self, source: str, to: str, nbytes: float) -> Callable[[], float]:
         return partial(self.due, source, to, nbytes)
 
+    def message_due(self, source: str, to: str, nbytes: float) -> float:
+        """Return the arrival time of `nbytes` that an elastic replica or a parameter server sends now."""
+        arrival = self.due(source, to, nbytes)
+        if source == to:
+            return arrival
+        return max(arrival, self._engine.now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=nbytes, members=1))
+
     def mean_due(self, hosts: Sequence[str], nbytes: float) -> float:
         """Return when an average of `nbytes` among elastic replicas on these hosts ends."""
         now = self._engine.now
@@ -95,7 +104,9 @@ class HostLinks:
         """Return when an all-gather of `nbytes` per replica among these hosts ends."""
         members = Counter(hosts)
         counts = {(a, b): members[a] * (members[b] - (a == b)) for a, b in product(members, repeat=2)}
-        return self._all_due(counts, nbytes)
+        sent_bytes = nbytes * (len(hosts) - min(members.values()))
+        path_s = MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=1)
+        return max(self._all_due(counts, nbytes), self._engine.now + path_s)
 
     def ring_due(self, hosts: Sequence[str], nbytes: float) -> float:
         """Return when a ring all-reduce among replicas on these hosts, in this order, ends."""

@@ -158,7 +158,7 @@ class TimedRun(JobRun):
         job = self.job
         self.network = HostLinks(self.engine, job.speed_between)
         self.meetings = Collectives(self.engine, job.hosts)
-        self.exchanges = Exchanges(self.engine, job.hosts, self.network.due)
+        self.exchanges = Exchanges(self.engine, job.hosts, self.network.message_due)
         sections = range(len(job.hosts) if job.fixed else 0)
         self.sums = [TimedAllReduce(job, section, self.engine, self.network) for section in sections]
         self._at = {machine_of(number): (host, 0.0) for number, host in enumerate(job.server_hosts)}
@@ -187,7 +187,7 @@ class TimedRun(JobRun):
     def _transfer_s(self, source: str, to: str, nbytes: int) -> float:
         (host, one) = self._at[source]
         (other, another) = self._at[to]
-        return self.network.due(host, other, nbytes * max(one, another)) - self.engine.now
+        return self.network.message_due(host, other, nbytes * max(one, another)) - self.engine.now
 
     @override
     def _delay_s(self) -> float:

@@ -15,6 +15,7 @@ from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SPARSELOCO_DENSITY
+from pipeline.sync.protocol import declares
 from pipeline.sync.registry import (
     ASYNCHRONOUS,
     GOSSIPING,
@@ -51,6 +52,7 @@ def strategy_of(settings: Settings) -> Strategy:
         uses_servers=name in SERVED,
         in_waves=registered is not None and registered.servers and bool(registered.schedule),
         extra_in_flight=settings.extra_in_flight,
+        allows_early_backwards=allows_early_backwards(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
     )
@@ -60,6 +62,17 @@ def strategy_of(settings: Settings) -> Strategy:
     overlap = settings.overlap_steps or 0
     fragments = settings.fragments or 1
     return replace(strategy, compressed=False, overlap=overlap, fragments=fragments, gathered=streamed)
+
+
+def allows_early_backwards(settings: Settings) -> bool:
+    """Return whether each backward is followed by a blocking average that can run on a thread, beside the next one."""
+    if settings.pipeline != "pipedream" or settings.accumulate > 1 or settings.sync_buffers:
+        return False
+    if settings.synchroniser not in MIXING or settings.replica_transport == "nccl":
+        return False
+    sync = make_synchroniser(settings)
+    blocks_every_update = sync.timing == "blocking" and sync.every == 1
+    return blocks_every_update and declares(sync, "mix_is_mean")
 
 
 def _streamed_share(settings: Settings) -> float:

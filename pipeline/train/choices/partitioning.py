@@ -68,7 +68,7 @@ def resolve_partitions(
     pipelines = separate_pipelines(settings, world)
     is_static = all(static_partition(settings, task, world, pipeline) for pipeline in pipelines)
     # Ranks may differ in their devices, and in the checkpoints that they see.
-    may_leave_reference = resume is not None or _may_use_gpus(settings, world.placement)
+    may_leave_reference = resume is not None or may_use_gpus(settings, world.placement)
     has_reference = any(_defaults_to_reference(settings, task, world, pipeline) for pipeline in pipelines)
     if is_static and not (has_reference and may_leave_reference):
         return choose()
@@ -111,7 +111,7 @@ def choose_partitions(
     return tuple(partitions)
 
 
-def _may_use_gpus(settings: Settings, placement: Placement) -> bool:
+def may_use_gpus(settings: Settings, placement: Placement) -> bool:
     if placement.is_shape:
         return settings.device != "cpu"
     return any(worker.device.kind == "gpu" for worker in placement.workers())

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import torch
 
+from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
@@ -34,23 +35,36 @@ Gains = dict[str, float]  # an option as it is typed -> its predicted speed-up
 
 def log_speed_advice(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
     """Log one line if other options are predicted to be much faster. Only long runs on GPUs measure anything for it."""
-    settings = plan.settings
-    world = memory.world
-    is_long = plan.step_schedule is not None and plan.step_schedule.total_updates >= LONG_RUN_UPDATES
-    may_measure = world.device.type == "cuda" and is_long and settings.emulate is None
-    has_costs = settings.emulates_profile or profile.quick is not None or isinstance(attempt(profile.read), Profile)
-    if plan.unequal or not (has_costs or may_measure):
-        return
-    gains = attempt(lambda: _gains_of_run(plan, memory, profile, may_measure=may_measure))
+    gains = attempt(lambda: _gains_of_run(plan, memory, profile))
     if not isinstance(gains, UserError) and (line := describe_gains(gains)):  # training needs no costs
         logger.info(line)
 
 
-def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache, *, may_measure: bool) -> Gains:
+def is_long(plan: RunPlan) -> bool:
+    return plan.step_schedule is not None and plan.step_schedule.total_updates >= LONG_RUN_UPDATES
+
+
+def _repays_measuring(plan: RunPlan, world: World) -> bool:
+    return world.device.type == "cuda" and is_long(plan) and plan.settings.emulate is None
+
+
+def costs_of_plan(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> Profile | None:
+    """Return the costs of the blocks of equal pipelines, if they are known or the run repays measuring them."""
+    settings = plan.settings
+    has_costs = settings.emulates_profile or profile.quick is not None or isinstance(attempt(profile.read), Profile)
+    if plan.unequal or not (has_costs or _repays_measuring(plan, memory.world)):
+        return None
+    measured = measured_profile(settings, memory.task, memory.world, profile)
+    if len(measured.costs) != sum(plan.counts):  # a profile of whole levels
+        return None
+    return measured
+
+
+def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> Gains:
     settings = plan.settings
     world = memory.world
-    measured = measured_profile(settings, memory.task, world, profile)
-    if len(measured.costs) != sum(plan.counts):  # a profile of whole levels
+    measured = costs_of_plan(plan, memory, profile)
+    if measured is None:
         return {}
     with GENERATOR_LOCK:
         tied = tied_size(profile.model)
@@ -71,7 +85,7 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache, *, 
         best_counts=best_counts,
         tied=tied,
         by_rank=costs_of_ranks(settings, measured, world, profile),
-        mixed=_mixed_precision(settings, memory) if may_measure else None,
+        mixed=_mixed_precision(settings, memory) if _repays_measuring(plan, world) else None,
         fits=fits,
     )
 

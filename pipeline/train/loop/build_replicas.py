@@ -158,6 +158,13 @@ def make_sync_components(
     )
 
 
+def _min_overlapped_bytes(plan: RunPlan, worker: int) -> float:
+    """Return the size of weights from which a blocking round runs on a thread."""
+    if plan.settings.sync_buffers:  # forwards change the statistics
+        return inf
+    return 0 if plan.spec.has_early_backwards(worker) else MIN_SLICE_BYTES
+
+
 def _make_builder(
     plan: RunPlan,
     collectives: ElasticCollectives,
@@ -206,7 +213,7 @@ def _make_builder(
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
             replans=current_attempt(os.environ) is not None,
-            min_overlapped_bytes=inf if settings.sync_buffers else MIN_SLICE_BYTES,  # forwards change the statistics
+            min_overlapped_bytes=_min_overlapped_bytes(plan, collectives.world.stage),
             consensus_every=settings.consensus_every,
             first_logs=plan.spec.last_worker == 0,
         ),

@@ -451,7 +451,7 @@ class FitLoop(Worker):
         self.hooks.inputs = None
         self.hooks.targets = None
         if self.world.stage == 0:
-            inputs = iter(self._feed(train.inputs, *span, self._workers()))
+            inputs = iter(self._feed(train.inputs, *span, self._workers))
             if self.world.rank in input_ranks(self.world)[:1]:  # one rank per host warns
                 inputs = self._loading.watch(inputs)
             self.hooks.inputs = InputSupply(inputs)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from functools import partial
+from functools import cached_property, partial
 from threading import RLock
 from time import perf_counter, time
 from typing import Any
@@ -32,7 +32,7 @@ from pipeline.loading.loader import (
     MicrobatchSampler,
     Samples,
 )
-from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
+from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.min_batch_size import has_batch_norm
@@ -182,7 +182,7 @@ class Worker(ABC):
         )
         inputs = None
         if world.stage == 0:
-            inputs = self._feed(data.inputs, sampler, 0, None, self._workers())
+            inputs = self._feed(data.inputs, sampler, 0, None, self._workers)
         targets = None
         if world.is_last_stage:
             targets = self._feed(data.targets, sampler, 0, None, 0)
@@ -197,8 +197,9 @@ class Worker(ABC):
         program = schedules.forward_only(self.plan.spec, world.stage, range(sampler.count))
         return run_validation(self.executor, self.transport, program, hooks)
 
+    @cached_property
     def _workers(self) -> int:
-        """Return the number of processes that read inputs."""
+        """The number of processes that read inputs."""
         return loader_workers(self.settings.workers, self.plan, self.task, self.world)
 
     def _feed(
@@ -308,7 +309,7 @@ class Worker(ABC):
             record=self.recorder.record if self.cuda_timer is None else None,
         )
         self.executor = self._make_executor()
-        self._loading = LoadingMonitor(workers=self._workers(), busy_s=lambda: self.executor.busy_s)
+        self._loading = LoadingMonitor(workers=self._workers, busy_s=lambda: self.executor.busy_s)
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
@@ -471,11 +472,18 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
         return 0
     if given is not None:
         return given
+    on_gpu = world.device.type == "cuda"
+    busy_cores = None
+    if on_gpu and task.imagenet_style and world.stage == 0 and plan.peak_samples_per_s is not None:
+        sample_s = seconds_per_sample(task.train.inputs)
+        if sample_s is not None:
+            busy_cores = plan.peak_samples_per_s * sample_s
     return default_loader_workers(
-        on_gpu=world.device.type == "cuda",
+        on_gpu=on_gpu,
         decodes=task.imagenet_style,
         augments=isinstance(task.train.inputs, DeviceNormalisable),
         spare_cores=int((threads_per_worker(1) - world.local_size) * share_of_cores(plan, world)),
         stages=world.num_stages,
         microbatches=plan.steps.batches_per_epoch * plan.microbatches,
+        busy_cores=busy_cores,
     )

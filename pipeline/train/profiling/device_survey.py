@@ -63,16 +63,16 @@ class DeviceSurvey:
     def __init__(self, model: LayeredModel, amp: str) -> None:
         self._model = model
         self._amp = amp
-        self._is_gathered = False
+        self.is_gathered = False
         self._devices: dict[int, RankDevice] = {}  # by rank
         self._speeds: dict[str, float] = {}  # FLOP/s by name, if there are several
 
     def gather(self, collectives: Collectives) -> None:
         """Tell the leader of every rank's device. All ranks call it; a second call does nothing."""
         world = collectives.world
-        if self._is_gathered or world.size == 1:
+        if self.is_gathered or world.size == 1:
             return
-        self._is_gathered = True
+        self.is_gathered = True
         collectives.connect()
         if not collectives.joined_late:
             rows = collectives.gather_to_zero([world.rank, *rank_device(world, world.device)])
