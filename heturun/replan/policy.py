@@ -26,6 +26,7 @@ from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
+CLEARLY_OFF = 1.8  # the same for a short measurement, which a busy moment on one host can distort
 MOSTLY = 0.8  # the share of its recent measurements that must be off
 LEAST_MEASUREMENTS = 3
 MIN_GAIN = 1.1
@@ -209,6 +210,19 @@ class ReplanState:
         workers = self.times[-1][1] if self.times else {}
         return {name: median(times[name] for _, times in self.times if name in times) for name in workers}
 
+    @property
+    def trusted_ratios(self) -> dict[str, float]:
+        """The `ratios` for planning. Until they span `patience_s`, those that do not clearly differ count as equal."""
+        ratios = self.ratios
+        if not ratios or self._has_measured_since(self.times[-1][0] - self.rules.patience_s):
+            return ratios
+        usual = median_low(ratios.values())
+        similar = {name: usual for name, ratio in ratios.items() if usual / CLEARLY_OFF < ratio < usual * CLEARLY_OFF}
+        return ratios | similar
+
+    def _has_measured_since(self, start: float) -> bool:
+        return len(self.times) >= LEAST_MEASUREMENTS and self.times[0][0] <= start
+
     def decide(self, situation: Situation, now: float) -> tuple[ReplanState, Decision | None]:
         """Return the new state and what to do about a running attempt. After PLAN, call it only once that is done."""
         if situation.coordinator not in (None, *situation.hosts, *situation.leaving):
@@ -338,7 +352,7 @@ class ReplanState:
 
     def _off_speed(self, now: float) -> str:
         """Name the worker that has been furthest off its prediction throughout the last `patience_s`."""
-        if len(self.times) < LEAST_MEASUREMENTS or self.times[0][0] > now - self.rules.patience_s:
+        if not self._has_measured_since(now - self.rules.patience_s):
             return ""
         off = {}
         for name in self.times[-1][1]:

@@ -135,7 +135,7 @@ class Review:
 
     def calibrate(self, job: ReplannedJob) -> None:
         """Correct the planner's speeds of the devices by what has been measured."""
-        ratios = self.state.ratios
+        ratios = self.state.trusted_ratios
         self._replanner.calibrate(
             {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
         )

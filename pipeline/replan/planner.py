@@ -245,12 +245,14 @@ class _Model:
         workload = self._workload
         profile = self._workload.profile
         same_benchmark = SAME_CPU if profile.conditions.device == CPU else SAME_BENCHMARK
+        offered = list[float]()
         benchmarks = [1.0]
         speeds = [1.0]
         keys = list[tuple[float, float]]()
         devices = []
         for offer, slowdown in zip(offers, self._slowdowns, strict=True):
             relative = offer.speed / workload.speed if offer.speed and workload.speed else 1.0
+            relative = _rounded(relative, offered, same_benchmark)  # equal devices may be near the limit from 1
             speed = _rounded(_rounded(relative, benchmarks, same_benchmark) / slowdown, speeds, SAME_SPEED)
             key = speed, room * (offer.memory_bytes or workload.memory_bytes[0])
             keys += [] if key in keys else [key]

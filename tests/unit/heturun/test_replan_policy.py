@@ -42,6 +42,14 @@ def decisions(state: ReplanState, times: list[dict[str, float]]) -> list[tuple[i
     return found
 
 
+@pytest.mark.parametrize(("seconds", "slower", "planned"), [(4, 1.5, 1.0), (4, 3.0, 3.0), (40, 1.5, 1.5)])
+def test_a_short_measurement_moves_work_only_on_a_clear_difference(seconds, slower, planned) -> None:
+    state = training()
+    for now in range(seconds):
+        state = state.measured({"x": 2.0, "y": 2.0 * slower}, now)
+    assert state.trusted_ratios == {"x": 2.0, "y": 2.0 * planned}
+
+
 def test_a_worker_that_stays_slow_is_named_once_the_patience_is_over() -> None:
     even = {"x": 1.0, "y": 1.0, "z": 1.0}
     slow = {"x": 1.0, "y": 3.0, "z": 1.0}

@@ -176,3 +176,9 @@ def test_the_benchmarks_of_cpus_move_work_only_if_they_clearly_differ(ratio, sha
     job = replace(job, profile=replace(job.profile, conditions=Conditions("m", 2, "4", "cpu", "float32")))
     best = replan(job, offers(2, speed=[1e12, ratio * 1e12]))
     assert tuple(sorted(best.layout.microbatches)) == shares
+
+
+def test_equal_hosts_get_equal_shares_even_if_the_model_was_measured_on_a_busy_one():
+    job = workload(Layout(((24,),), (8,), "1f1b"))
+    job = replace(job, profile=replace(job.profile, conditions=Conditions("m", 2, "4", "cpu", "float32")))
+    assert replan(job, offers(2, speed=[1.9e12, 2.1e12])).layout.microbatches == (4, 4)
