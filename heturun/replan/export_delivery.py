@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Callable
 
 from heturun.launch.events import JobEvent, Published
@@ -12,6 +14,8 @@ from heturun.replan.replanned_job import ReplannedJob
 from pipeline.cluster.launcher_client import EXPORT_WANTED, EXPORTED
 
 TRANSFER_S = 24 * 3600.0  # the receiver gives up by itself when no byte arrives
+RETRY_FOR_S = 120.0  # from a host's first failure; one whose address has changed dials again within that
+RETRY_EVERY_S = 2.0
 
 
 class ExportDelivery:
@@ -23,6 +27,7 @@ class ExportDelivery:
         self._job: ReplannedJob | None = None
         self._has_asked = False
         self._source: str | None = None  # the host whose worker has written them
+        self._has_given_up = threading.Event()
 
     def begin(self, job: ReplannedJob) -> None:
         self._job = job
@@ -46,14 +51,32 @@ class ExportDelivery:
             return
 
         def deliver_to(member: Member) -> None:
-            try:
-                self._members.ask(member.name, {"type": RECEIVE, "peer": source.id}, timeout_s=TRANSFER_S)
-            except OSError as error:
-                self._note(f"warning: host {member.name} has not received the trained weights: {error}")
-            else:
+            problem = self._send(member.name, source.id)
+            if problem is None:
                 self._note(f"host {member.name} has received the trained weights")
+            else:
+                self._note(f"warning: host {member.name} has not received the trained weights: {problem}")
 
         in_parallel(deliver_to, self._receivers())
+
+    def give_up(self) -> None:
+        """Repeat no transfer any more, since the launcher is to exit."""
+        self._has_given_up.set()
+
+    def _send(self, host: str, source_id: str) -> str | None:
+        """Have a host fetch the weights, again if the transfer fails; return why it has not."""
+        deadline = None
+        while True:
+            try:
+                return self._members.ask(host, {"type": RECEIVE, "peer": source_id}, timeout_s=TRANSFER_S).get(
+                    "problem"
+                )
+            except OSError as error:
+                if deadline is None:
+                    deadline = time.monotonic() + RETRY_FOR_S
+                    self._note(f"sending the weights to host {host} has failed ({error}); trying for {RETRY_FOR_S:g} s")
+                if time.monotonic() >= deadline or self._has_given_up.wait(RETRY_EVERY_S):
+                    return str(error)
 
     def _receivers(self) -> list[Member]:
         return [member for member in self._members.alive() if member.wants_export]

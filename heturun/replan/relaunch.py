@@ -155,6 +155,7 @@ class Relauncher:
             return end.status
         finally:
             has_ended.set()
+            self._delivery.give_up()
 
     def _adopt(self) -> None:
         """Continue the job of a lost launcher, if the hosts have one."""

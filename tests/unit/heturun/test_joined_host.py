@@ -3,10 +3,14 @@
 import socket
 import threading
 from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from heturun.launch.events import Published
 from heturun.launch.supervisor.job_view import HostView, JobView, WorkerView
+from heturun.replan import export_delivery
 from heturun.replan.host import exports, requests
 from heturun.replan.host.status import JobStatus
 from heturun.replan.host_views import describe_share
@@ -14,6 +18,7 @@ from heturun.replan.replanner import Launch
 from heturun.top.table import render_lines
 from pipeline.cluster.channel import Channel
 from pipeline.cluster.cipher import Cipher
+from pipeline.cluster.launcher_client import EXPORTED
 from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
@@ -111,3 +116,24 @@ def test_an_export_with_a_damaged_file_leaves_nothing(tmp_path, name, content):
     with pytest.raises(ValueError, match=name):
         receive(tmp_path, {"model.safetensors": WEIGHTS, name: content})
     assert list((tmp_path / "received").iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("replies", "retry_for_s", "last_line"),
+    [
+        ([ConnectionError("broke"), TimeoutError(), {}], 60, "host w1 has received the trained weights"),
+        ([ConnectionError("broke")], 0, "has not received the trained weights: broke"),
+        ([{"problem": "damaged"}], 60, "has not received the trained weights: damaged"),
+    ],
+)
+def test_a_failed_transfer_of_the_weights_is_repeated_until_a_deadline(monkeypatch, replies, retry_for_s, last_line):
+    monkeypatch.setattr(export_delivery, "RETRY_EVERY_S", 0)
+    monkeypatch.setattr(export_delivery, "RETRY_FOR_S", retry_for_s)
+    friend = SimpleNamespace(name="w1", id="1", wants_export=True)
+    members = SimpleNamespace(alive=lambda: [friend], ask=Mock(side_effect=replies))
+    lines = []
+    delivery = export_delivery.ExportDelivery(members, lines.append)
+    delivery.begin(SimpleNamespace(plan=SimpleNamespace(who=lambda rank: SimpleNamespace(host="w1"))))
+    delivery.observe(Published(rank=0, key=EXPORTED, value=""))
+    delivery.deliver()
+    assert members.ask.call_count == len(replies) and lines[-1].endswith(last_line)
