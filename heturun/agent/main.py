@@ -1,6 +1,6 @@
 """The per-host agent: runs the job's processes, forwards their output to the launcher and cleans up after them.
 
-    launcher <=== control channel ===> agent ----> the command, in its own session
+    launcher <=== control channel ===> agent ----> the command, in its own session; maybe a fork of the standby
 
 There is one agent per host with the local and ssh launchers, and one per rank under mpirun. If the connection breaks,
 the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import ctypes
 import json
 import os
 import signal
@@ -25,11 +24,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from queue import Empty
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 from heturun.agent import mpi_cleanup
 from heturun.agent.send_queue import SendQueue
@@ -37,10 +36,14 @@ from heturun.launch.event_queue import EventQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
 from pipeline.cluster.addresses import resolve
+from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
 from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
+from pipeline.cluster.standby.client import ForkedProcess, fork_worker, with_recorder
+from pipeline.cluster.standby.protocol import Declined
 from pipeline.cluster.version_check import version_info
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.extra_arguments import STANDBY
 
 GRACE_S = DEADLINES.terminate_s
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
@@ -50,8 +53,6 @@ LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
 CLOSE_S = 5.0
-PR_SET_PDEATHSIG = 1
-PR_SET_CHILD_SUBREAPER = 36
 
 
 class Ended(NamedTuple):
@@ -72,7 +73,7 @@ class StopRequest(NamedTuple):
 class Child:
     """One rank's process and its termination state."""
 
-    def __init__(self, rank: int, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, rank: int, process: subprocess.Popen[bytes] | ForkedProcess) -> None:
         self.rank = rank
         self.process = process
         self.killed = False
@@ -112,9 +113,8 @@ class Agent:
             "HETURUN_LOST_AFTER": str(self.lost_s),
             "HETURUN_ADDRESS": advertised_address(start["address"], start["interface"], self.channel.local_address),
         }
-        prepare = partial(_prepare_worker, start.get("ignored", ()))
         for process in start["processes"]:
-            self._spawn(process, start["directory"], changes, prepare)
+            self._spawn(process, start["directory"], changes, start.get("ignored", ()))
         self.send_queue.start()
         for child in self.children.values():  # start threads only now: forking with running threads is unsafe
             threading.Thread(target=self._follow, args=(child,), daemon=True).start()
@@ -181,26 +181,40 @@ class Agent:
             time.sleep(0.01)
 
     def _spawn(
-        self, spec: wire.ControlMessage, directory: str, changes: dict[str, str | None], prepare: Callable[[], None]
+        self, spec: wire.ControlMessage, directory: str, changes: dict[str, str | None], ignored: Sequence[int]
     ) -> None:
         rank = int(spec["rank"])
         self.open.add(rank)
+        env = with_threads(_merged({**changes, **spec["env"]}))
+        if "HETURUN_HELPER" in env:
+            env.pop(STANDBY, None)
         try:
-            process = subprocess.Popen(
+            process = self._fork(rank, spec["command"], directory, env, ignored) or subprocess.Popen(
                 spec["command"],
                 cwd=directory,
-                env=with_threads(_merged({**changes, **spec["env"]})),
+                env=with_recorder(spec["command"], env),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 start_new_session=True,
-                preexec_fn=prepare,
+                preexec_fn=partial(_prepare_worker, ignored),
             )
         except OSError as error:
             self._report_spawn_error(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
             return
         self.children[rank] = Child(rank, process)
         self.send_queue.put({"type": "started", "rank": rank, "pid": process.pid})
+
+    def _fork(
+        self, rank: int, command: Sequence[str], directory: str, env: dict[str, str], ignored: Sequence[int]
+    ) -> ForkedProcess | None:
+        """Return a fork of this host's standby, if that is ready and can stand in for a fresh process."""
+        try:
+            return fork_worker(command, directory, env, ignored)
+        except Declined as reason:
+            line = f"heturun: this worker starts afresh, since {reason}"
+            self.send_queue.put({"type": "output", "rank": rank, "stream": "stderr", "lines": [line]})
+            return None
 
     def _report_spawn_error(self, rank: int, why: str) -> None:
         """Report a command that could not be started, with status 127 as a shell does."""
@@ -320,33 +334,16 @@ def explain_spawn_error(error: OSError, command: Sequence[str], directory: str) 
     return f"cannot start {command[0]!r} on {host}: {error.strerror}; is it on the PATH of every host?"
 
 
-def _prctl(option: int, value: int) -> None:
-    if _LIBC is not None:
-        _LIBC.prctl(option, value, 0, 0, 0)
-
-
 def die_with_parent() -> None:
     """Have the kernel send SIGTERM to this process when the thread that started it exits. For `preexec_fn`."""
-    _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 def _prepare_worker(ignored: Sequence[int]) -> None:
     """Tie a worker's life to its agent and ignore the signals that the launcher ignores. For `preexec_fn`."""
-    _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in ignored:
         signal.signal(number, signal.SIG_IGN)
-
-
-def _kill_orphans() -> None:
-    """Kill descendants that moved to another session; as their subreaper, this process has adopted them."""
-    for _ in range(100):
-        children = [int(pid) for task in Path("/proc/self/task").glob("*/children") for pid in task.read_text().split()]
-        if not children:
-            return
-        for pid in children:
-            with contextlib.suppress(ProcessLookupError, ChildProcessError):
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
 
 
 def _arguments(argv: list[str] | None) -> argparse.Namespace:
@@ -383,7 +380,7 @@ def main(argv: list[str] | None = None) -> int:
     for number in (*PREEMPTION_SIGNALS, signal.SIGINT, signal.SIGHUP):
         if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN:  # PDEATHSIG needs SIGTERM
             signal.signal(number, lambda number, _: agent.events.put(StopRequest("signal", number=number)))
-    _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may die silently
+    prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may die silently
     ranks = [int(rank) for rank in options.ranks.split(",")]
     channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **version_info()})
     start = channel.receive()
@@ -433,21 +430,11 @@ def _run(agent: Agent, start: wire.ControlMessage, options: argparse.Namespace, 
 
 
 def _run_as_subreaper(agent: Agent, start: wire.ControlMessage) -> None:
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)  # adopt orphans from now on, but not the cleanup process
+    prctl(PR_SET_CHILD_SUBREAPER, 1)  # adopt orphans from now on, but not the cleanup process
     try:
         agent.run(start)
     finally:
-        _kill_orphans()
-
-
-def _load_libc() -> Any:
-    try:
-        return ctypes.CDLL(None) if sys.platform == "linux" else None
-    except OSError:
-        return None
-
-
-_LIBC = _load_libc()  # loaded before any fork
+        kill_orphans()
 
 
 if __name__ == "__main__":

@@ -166,12 +166,12 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
     """Run the pending trials in order, saving after each so that an interrupted comparison can resume."""
     from heturun.compare.progress import ProgressDisplay
     from heturun.compare.results import next_trial
-    from heturun.compare.runner import exit_on_signal, run_trial
+    from heturun.compare.runner import exit_on_signal, run_trial, standby_for_trials
     from heturun.compare.storage import save_comparison, write_report
 
     failed: list[Trial] = []
     _check_target(comparison)
-    with ProgressDisplay(len(trials)) as display, exit_on_signal():
+    with ProgressDisplay(len(trials)) as display, exit_on_signal(), standby_for_trials() as standby:
         try:
             if next_trial(trials, comparison, failed) is None:
                 save_comparison(out, comparison)  # the target may be a new one
@@ -180,7 +180,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 )
             while (trial := next_trial(trials, comparison, failed)) is not None:
                 display.begin(trials.index(trial), str(trial))
-                result = run_trial(trial, comparison, out, printed=display.printed)
+                result = run_trial(trial, comparison, out, standby, printed=display.printed)
                 comparison = comparison.with_result(result)
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []

@@ -30,7 +30,7 @@ from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
 from heturun.replan.invitation import read_address
 from pipeline.cluster.channel import split_address
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
-from pipeline.core.extra_arguments import USER_ARGS, arguments_in
+from pipeline.core.extra_arguments import NO_STANDBY, USER_ARGS, arguments_in
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.errors import UserError
@@ -64,6 +64,7 @@ def parser() -> Parser:
         metavar="S",
         help=f"seconds to wait for a launcher, at the start and after losing one (default: {WAIT_S:g})",
     )
+    add("--no-standby", action="store_true", help="start every worker afresh, not as a fork with preloaded libraries")
     add_trainer_option(result)
     return result
 
@@ -155,6 +156,8 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     cluster = this_machine(workers=1, servers=0)
     own_bin = os.path.dirname(sys.executable)
     env = common_environment(os.environ, cluster=cluster, given=moved_arguments, timeout_s=None, own_bin=own_bin)
+    if options.no_standby:
+        env[NO_STANDBY] = "1"
     if shutil.which(given[0], path=env["PATH"]) is None:
         raise UserError(f"cannot start {given[0]!r}: no such program; give it as you would to the launcher")
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)

@@ -22,7 +22,14 @@ from heturun.commands.split_option import apply_split, with_program_on_first_hos
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.config.output import GRACE_VARIABLE
-from pipeline.core.extra_arguments import COLUMNS, NO_ENCRYPTION, REQUIRE_ENCRYPTION, USER_ARGS, arguments_in
+from pipeline.core.extra_arguments import (
+    COLUMNS,
+    NO_ENCRYPTION,
+    NO_STANDBY,
+    REQUIRE_ENCRYPTION,
+    USER_ARGS,
+    arguments_in,
+)
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
@@ -91,6 +98,7 @@ def parser() -> Parser:
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
+    add("--no-standby", action="store_true", help="start every worker afresh, not as a fork with preloaded libraries")
 
     add = result.add_argument_group("security").add_argument
     add("--require-encryption", action="store_true", help="refuse a job whose tensors would cross hosts unencrypted")
@@ -252,6 +260,8 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
         options.env = [*options.env, f"{REQUIRE_ENCRYPTION}=1"]
     if options.no_encryption:
         options.env = [*options.env, f"{NO_ENCRYPTION}=1"]
+    if options.no_standby:
+        options.env = [*options.env, f"{NO_STANDBY}=1"]
     return options
 
 

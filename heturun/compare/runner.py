@@ -7,14 +7,16 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import count
+from math import inf
 from pathlib import Path
 
 from heturun.agent.main import die_with_parent
 from heturun.compare.metrics import IDLE, RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
+from pipeline.cluster.standby.owner import Standby
 from pipeline.core.extra_arguments import TRIAL
 from pipeline.errors import UserError
 
@@ -76,14 +78,24 @@ def exit_on_signal() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
-def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Callable[[str], object]) -> Result:
+def standby_for_trials() -> closing[Standby]:
+    """Return a standby that makes its imports only between two trials, where it disturbs no measurement."""
+    return closing(Standby(os.environ, delay_s=inf))
+
+
+def run_trial(
+    trial: Trial, comparison: Comparison, out: Path, standby: Standby, *, printed: Callable[[str], object]
+) -> Result:
     """Run a trial in a new directory under `out` and read its metrics."""
+    standby.warm_up()
     number = next(number for number in count(1) if not (out / "trials" / f"{number:03}").exists())
     directory = out / "trials" / f"{number:03}"
     log = directory / "log.txt"
+    subcommand, *arguments = comparison.argv(trial, str(directory))
+    variables = [f"--env={name}={value}" for name, value in standby.variables.items()]
     try:
         directory.mkdir(parents=True)
-        status = run_heturun(comparison.argv(trial, str(directory)), log, printed=printed)
+        status = run_heturun([subcommand, *variables, *arguments], log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     why = ""

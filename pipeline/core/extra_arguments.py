@@ -16,10 +16,12 @@ SPLIT_SEED = "HETURUN_SPLIT_SEED"  # drawn by the launcher, for a program under 
 STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
 NO_ENCRYPTION = "HETURUN_NO_ENCRYPTION"
 NO_PLOTS = "HETURUN_NO_PLOTS"
+NO_STANDBY = "HETURUN_NO_STANDBY"
 REQUIRE_ENCRYPTION = "HETURUN_REQUIRE_ENCRYPTION"
 HOST_DIRECTORY = "HETURUN_HOST_DIRECTORY"  # under --replan: where this host keeps its state of the job
 ATTEMPT = "HETURUN_ATTEMPT"  # under --replan: the number of the attempt
 RELAY_GATEWAY = "HETURUN_RELAY_GATEWAY"  # under --relay: the name of this host's gateway
+STANDBY = "HETURUN_STANDBY"  # for the agents: the directory of their host's standby
 TRIAL = "HETURUN_TRIAL"  # the run is a measurement of `heturun compare`, whose weights nobody needs
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
 

@@ -19,6 +19,7 @@ from heturun.agent.main import LOOPBACK, explain_spawn_error, with_threads
 from heturun.launch.backends.launchers import tied
 from heturun.launch.process_plan import is_outer_job_variable
 from heturun.replan.host.assignment import HostConfig, JobShape
+from pipeline.cluster.standby.client import with_recorder
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import UserError
 from pipeline.placement import Device
@@ -53,7 +54,7 @@ def probe(
         outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}
         changed = {**outer, **plan.env, **plan.processes[0].env, **probe_variables}
         env = with_threads({name: value for name, value in changed.items() if value is not None})
-        status = _run(config, env, log)
+        status = _run(config, with_recorder(config.command, env), log)
         answer = json.loads(path.read_text())
         if "problem" not in answer:
             last = [line.strip() for line in log.read_text(errors="replace").splitlines() if line.strip()][-1:]

@@ -51,6 +51,7 @@ from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.relay.protocol import is_service_name
 from pipeline.cluster.snapshots.handlers import snapshot_handlers
+from pipeline.cluster.standby.owner import Standby
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
 
@@ -103,7 +104,6 @@ class HostService:
     """
 
     def __init__(self, config: HostConfig, options: ServiceOptions, key: bytes, note: Callable[[str], None]) -> None:
-        self._config = config
         self._options = options
         self._key = key
         self._note = note
@@ -114,7 +114,9 @@ class HostService:
         self._id = secrets.token_hex(8)
         self._version = version_info()
         self._network = HostNetwork(self._id, key, self._serve_requests, local_only=options.local_only)
-        self._agents = Agents(config, self.directory, self._network)
+        self._standby = Standby({**os.environ, **config.env})
+        self._config = replace(config, env={**config.env, **self._standby.variables})
+        self._agents = Agents(self._config, self.directory, self._network)
         self._events: EventQueue[Exit | int] = EventQueue()  # a number is a signal's
         self._lock = threading.RLock()
         self._channel: wire.Channel | None = None
@@ -160,6 +162,7 @@ class HostService:
             self._closed = True
             channel = self._channel
         self._agents.end(before=inf, within_s=EXIT_S if end.status == 0 else 0.0)
+        self._standby.close()
         self._state.close(finished=end.finished)
         if channel is not None:
             channel.close()  # last, since the launcher takes it to mean that all is done
@@ -358,6 +361,9 @@ class HostService:
             return {"type": "probed", "problem": str(error)}
         except OSError as error:
             return {"type": "probed", "problem": f"it cannot write a temporary file ({error.strerror}); free its disk"}
+        if self._standby.is_pending():  # now, while the job still trains
+            self._note("preloading the libraries, so that the job pauses only briefly for this host")
+            self._standby.warm_up()
         return {"type": "probed", "problem": None, "devices": self._devices}
 
     def _store(self, job: StoredJob) -> bool:
@@ -409,9 +415,11 @@ class HostService:
         return {}
 
     def _receive_export(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
-        """Fetch the final weights from the member that has them."""
+        """Fetch the final weights from the member that has them. The reply has a problem that no retry would mend."""
         if self._options.export is None:
             raise ValueError("this host has not asked for the weights")
+        if self.export_problem is None:  # the launcher has not heard of it
+            return {}
         target = Path(self._options.export)
         attempt = number(message["attempt"])
         try:
@@ -421,9 +429,12 @@ class HostService:
                 with closing(self._network.connect(message)) as channel:
                     channel.set_timeout(wire.OUTAGE_S)
                     exports.receive_export(target, attempt, channel)
-        except (OSError, KeyError, TypeError, ValueError) as error:
+        except OSError as error:
             self.export_problem = str(error)
             raise
+        except (KeyError, TypeError, ValueError) as error:
+            self.export_problem = str(error)
+            return {"problem": self.export_problem}
         self.export_problem = None
         return {}
 

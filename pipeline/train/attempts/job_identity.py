@@ -17,6 +17,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cache, partial
+from importlib import import_module
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, NoReturn
@@ -32,6 +33,7 @@ from pipeline.cluster.launcher_client import DIFFERS, EARLIER_IDENTITY, IDENTITY
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.relay.gloo import check_translation
 from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
+from pipeline.cluster.standby.recorder import end_recording, is_recording
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.cluster.version_check import version_string
 from pipeline.cluster.world import World
@@ -334,6 +336,9 @@ def _answer_probe(identity: Identity, program: Program | None, measure: Measure)
         devices = measure(workers=request["workers"], gpus=request["gpus"])
     if not problem and program is not None and request.get("directory"):
         write_program(Path(request["directory"]), request["identity"], program)
+    if not problem and is_recording():
+        import_module("torch._dynamo")  # as the workers will for their optimisers; it takes as long as torch
+        end_recording()
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)
 

@@ -19,6 +19,7 @@ from typing import Annotated, Any, NamedTuple
 import torch
 
 from pipeline.cluster.signals import current_watch
+from pipeline.cluster.standby.recorder import end_recording
 from pipeline.core.agreement import Fold
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.options.value_parsers import duration_s
@@ -128,6 +129,7 @@ class Session:
     """One worker's votes, signals, clocks and saving. Unless noted, all live ranks call each method."""
 
     def __init__(self, worker: Worker) -> None:
+        end_recording()  # start-up is over, and with it the imports
         self._worker = worker
         self._world = worker.world
         self._collectives = worker.collectives

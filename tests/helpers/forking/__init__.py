@@ -8,6 +8,9 @@ mpirun or a shell, is run like this:
                            ^   ------------------------- signals ------------------------------->     |
                            +-------------------------- exit status -----------------------------------+
 
+The server is that of heturun's standby (`pipeline/cluster/standby/`), with a fixed list of imports. Jobs get no standby
+of their own unless HETURUN_NO_STANDBY is 0.
+
 The proxy is the process that was started: `site/sitecustomize.py` takes it over before it has imported anything. It
 ends as the script ends, and the script is killed if the proxy is. The launcher, its agents, the coordinator and
 parameter servers are not scripts and stay ordinary processes. So does a script whose interpreter, namespaces or

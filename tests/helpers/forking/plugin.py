@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from pipeline.core.extra_arguments import NO_STANDBY
 from tests.helpers.forking.site import cost_events
 from tests.helpers.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
 
@@ -52,14 +53,16 @@ def python_path() -> str:
 
 def start_servers(directory: Path, owner: int, preload: Sequence[str]) -> None:
     """Start the servers, unless another xdist worker has, and wait until they listen."""
-    from tests.helpers.forking.proxy import SERVERS  # imports modules that only Unix has
+    # These import modules that only Unix has.
+    from pipeline.cluster.standby.server import PADDING
+    from tests.helpers.forking.proxy import SERVERS
 
     directory.mkdir(exist_ok=True)
     with (directory / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (directory / "servers.log").exists():
             return
-        environment = {**os.environ, "PYTHONPATH": python_path(), "PADDING": " " * 65536}
+        environment = {**os.environ, "PYTHONPATH": python_path(), "PADDING": PADDING}
         environment.pop(cost_events.CURRENT_TEST, None)
         servers = {}
         with (directory / "servers.log").open("w") as log:
@@ -89,6 +92,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     # Scripts that tests start import this checkout, tests.helpers included.
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (python_path(), os.environ.get("PYTHONPATH"))))
+    os.environ.setdefault(NO_STANDBY, "1")  # a standby of its own would make each job dearer; set it to 0 to have one
     if config.getoption("fork_server") and sys.platform == "linux" and not hasattr(config, "workerinput"):
         directory = tempfile.mkdtemp(prefix="fork-", dir="/tmp")  # a socket's path must be short
         os.environ[SESSION] = f"{os.getpid()}:{directory}"

@@ -1,17 +1,20 @@
 """The client of the fork server: stands in for a script that the server runs. Imports the standard library only."""
 
 import contextlib
-import marshal
 import os
 import resource
+import runpy
 import signal
 import socket
 import sys
+import types
+
+# By path: the script may have another version of heturun, and must not find this one imported if it goes on.
+_PROTOCOL = os.path.normpath(os.path.join(__file__, "../../../../pipeline/cluster/standby/protocol.py"))
+protocol = types.SimpleNamespace(**runpy.run_path(_PROTOCOL))
 
 # Forks share their server's hash seed. With two servers, ranks that depend on the order of a set still disagree.
 SERVERS = 2
-MAX_MESSAGE_BYTES = 1 << 17
-MAX_FILES = 64
 # Prefixes of the variables that the interpreter or a preloaded library reads once, when it is loaded.
 READ_AT_IMPORT = (
     "PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
@@ -21,8 +24,6 @@ READ_AFTER_FORK = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL", "TORCH_NCCL_", "XDG_STATE_HOME",
     "HF_DEACTIVATE_ASYNC_LOAD",
 )  # fmt: skip
-LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
-CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
 
 def is_read_at_import(variable: str) -> bool:
@@ -31,16 +32,12 @@ def is_read_at_import(variable: str) -> bool:
 
 def fingerprint() -> set:
     """Return the properties of this process that a fork cannot take on, and that must equal the server's."""
-    with open("/proc/self/cgroup") as file:
-        cgroup = file.read()
     # mpirun adds the directory of Open MPI's libraries, which they also find without it.
     libraries = set(os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep)) - {"", os.path.join(sys.prefix, "lib")}
     return {
         ("interpreter", sys.prefix, *sys.flags, *sys.warnoptions, *sys._xoptions),
-        ("user", os.getuid(), os.getgid()),
-        ("cgroup", cgroup),
         ("LD_LIBRARY_PATH", *sorted(libraries)),
-        *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts", "ipc", "user")),
+        *protocol.process_identity(),
         *(f"{name}={value}" for name, value in os.environ.items() if is_read_at_import(name)),
     }
 
@@ -51,34 +48,26 @@ def hand_over(directory: str) -> None:
     Returns if no server takes the script, which then runs in this process.
     """
     files = _open_files()
-    if not os.path.isfile(sys.argv[0]) or files[:3] != [0, 1, 2] or len(files) > MAX_FILES:
+    if not os.path.isfile(sys.argv[0]) or files[:3] != [0, 1, 2] or len(files) > protocol.MAX_FILES:
         return
     # Pipeline neighbours and the replicas of a stage mostly differ in the parity of their rank's bits.
     rank = os.environ.get("RANK", "")
     server = int(rank).bit_count() % SERVERS if rank.isdecimal() else 0
     # heturun's agent signals a worker's whole process group, and kills the group when the worker has ended.
     whole_group = "HETURUN_CONTROL" in os.environ
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, CATCHABLE)  # until they can be forwarded
+    request = {**_describe_process(), "files": files, "whole_group": whole_group}
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, protocol.CATCHABLE)  # until they can be forwarded
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         try:
-            connection.connect(os.path.join(directory, f"{server}.socket"))
-            request = {
-                **_describe_process(),
-                "files": files,
-                "whole_group": whole_group,
-                "blocked": [*map(int, blocked)],
-            }
-            socket.send_fds(connection, [marshal.dumps(request)], files)
-            reply = connection.recv(32)
-        except OSError:
-            reply = b""
-        if reply:
-            for number in files[3:]:
-                os.close(number)
-            _forward_signals(-int(reply) if whole_group else int(reply))
-            signal.pthread_sigmask(signal.SIG_SETMASK, ())
-            _exit_with(int(connection.recv(32) or -signal.SIGKILL))
-    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+            pid = protocol.request_fork(connection, os.path.join(directory, f"{server}.socket"), request, files)
+        except (OSError, protocol.Declined):
+            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+            return
+        for number in files[3:]:
+            os.close(number)
+        _forward_signals(-pid if whole_group else pid)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        _exit_with(protocol.receive_status(connection))
 
 
 def _open_files() -> list[int]:
@@ -87,10 +76,8 @@ def _open_files() -> list[int]:
 
 
 def _describe_process() -> dict:
-    umask = os.umask(0)
-    os.umask(umask)
-    streams = (sys.stdin, sys.stdout, sys.stderr)
     return {
+        **protocol.inherited_state(),
         "fingerprint": fingerprint(),
         "executable": sys.executable,
         "argv": sys.argv,
@@ -98,11 +85,7 @@ def _describe_process() -> dict:
         "path": sys.path,
         "environment": dict(os.environb),
         "directory": os.getcwd(),
-        "umask": umask,
-        "cores": os.sched_getaffinity(0),
-        "limits": {limit: resource.getrlimit(limit) for limit in LIMITS},
-        "ignored": [number for number in CATCHABLE if signal.getsignal(number) == signal.SIG_IGN],
-        "streams": [(each.encoding, each.errors, each.line_buffering, each.write_through) for each in streams],
+        "streams": protocol.describe_streams([sys.stdin, sys.stdout, sys.stderr]),
     }
 
 
@@ -111,7 +94,7 @@ def _forward_signals(target: int) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(target, number)
 
-    for number in CATCHABLE:
+    for number in protocol.CATCHABLE:
         signal.signal(number, forward)
 
 

@@ -1,0 +1,18 @@
+"""The standby: a process that has imported a job's libraries, and from which the workers of a relaunch are forked.
+
+    a fresh worker ── what it has imported ──► standby ── forks ──► worker
+                                                 ▲   │                ▲
+                    command, variables, files    │   │ exit status    │ signals
+                                                 │   ▼                │
+                                                 agent ───────────────┘
+
+    recorder.py     in a fresh worker: records its imports, as far as they do not depend on the script
+    preloading.py   in the standby: repeats them, as far as a fork can inherit them, and notices changes
+    main.py         the standby's process
+    server.py       forks, and gives a fork the state of a process that has just been started
+    protocol.py     the request for a fork
+    client.py       the agent's side
+    owner.py        starts and ends a standby
+
+Whatever goes wrong here, the agent starts the worker afresh. Linux only.
+"""

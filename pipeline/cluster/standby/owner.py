@@ -1,0 +1,109 @@
+"""Start and end the standby of a host. Its directory has mode 0700, so only its user reaches its socket."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from pipeline.cluster.standby.recorder import RECORDING
+from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
+
+SOCKET = "socket"
+CLAIMED = "claimed"  # the recording, while its imports are made
+HURRY = "hurry"  # exists while the owner waits for them
+LOG = "log"
+DELAY_S = 10.0  # of training; a shorter job pays for no imports
+READY_S = 300.0
+EXIT_S = 2.0
+POLL_S = 0.2
+
+
+def standby_arguments(directory: Path, delay_s: float) -> list[str]:
+    """Return the arguments with which any Python runs this installation's standby, with its usual `sys.path`."""
+    package_parent = str(Path(__file__).resolve().parents[3])
+    code = (
+        f"import sys, time; started_ns = time.time_ns(); sys.path[:] = [{package_parent!r}, *filter(None, sys.path)]; "
+        "from pipeline.cluster.standby.main import main; del sys.path[0]; main(started_ns)"
+    )
+    return ["-c", code, str(directory), str(delay_s)]
+
+
+def standby_directory(environment: Mapping[str, str | None]) -> Path | None:
+    """Return the directory that `environment` names, if it is on this host and private to this user."""
+    name = environment.get(STANDBY)
+    if not name or is_switched_on(environment, NO_STANDBY):
+        return None
+    try:
+        status = os.lstat(name)
+    except OSError:
+        return None
+    return Path(name) if status.st_uid == os.getuid() and status.st_mode & 0o777 == 0o700 else None
+
+
+class Standby:
+    """The standby of a job whose workers get `environment`. It does nothing if that names one already, or forbids it.
+
+    Args:
+        delay_s: how long a worker must have trained before the standby repeats its imports.
+
+    Attributes:
+        variables: what to add to the workers' environment, from which their agents take it.
+    """
+
+    def __init__(self, environment: Mapping[str, str | None], *, delay_s: float = DELAY_S) -> None:
+        self.variables: dict[str, str] = {}
+        self._process: subprocess.Popen[bytes] | None = None
+        if not is_switched_on(environment, NO_STANDBY) and standby_directory(environment) is None:
+            with suppress(OSError):  # such as a full disk, or an old kernel
+                self._start(delay_s)
+
+    def _start(self, delay_s: float) -> None:
+        if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
+            return
+        os.close(os.pidfd_open(os.getpid()))
+        self._directory = Path(tempfile.mkdtemp(prefix="heturun.standby.")).absolute()
+        with (self._directory / LOG).open("wb") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, *standby_arguments(self._directory, delay_s)],
+                env={name: value for name, value in os.environ.items() if not name.startswith("HETURUN_")},
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self.variables = {STANDBY: str(self._directory)}
+
+    def is_pending(self) -> bool:
+        """Return whether a worker has reported imports that the standby has yet to make."""
+        if self._process is None or self._process.poll() is not None or (self._directory / SOCKET).exists():
+            return False
+        return (self._directory / RECORDING).exists() or (self._directory / CLAIMED).exists()
+
+    def warm_up(self) -> None:
+        """Have the pending imports made now, and wait for them."""
+        if not self.is_pending():
+            return
+        deadline = time.monotonic() + READY_S
+        with suppress(OSError):  # the job has ended meanwhile
+            (self._directory / HURRY).touch()
+            while self.is_pending() and time.monotonic() < deadline:
+                time.sleep(POLL_S / 4)
+            (self._directory / HURRY).unlink()
+
+    def close(self) -> None:
+        """End the standby, and with it any worker that was forked from it."""
+        if self._process is None or self._process.stdin is None:
+            return
+        self._process.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(EXIT_S)
+        self._process.kill()
+        self._process.wait()
+        shutil.rmtree(self._directory, ignore_errors=True)
