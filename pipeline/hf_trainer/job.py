@@ -171,12 +171,12 @@ class TrainerJob:
         return self._loop.is_main
 
     @contextmanager
-    def call(self) -> Iterator[None]:
+    def call(self, *, runs_model: bool = True) -> Iterator[None]:
         """Run the body as `SteppedJob.call` does, on a model that has its own methods."""
         if self.is_closed:
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
         self.state.stop_being_awaited()
-        with self.methods.originals(), self._loop.call():
+        with self.methods.originals(), self._loop.call(runs_model=runs_model):
             yield
         self.gradients.attach()  # a callback's call has cleared them
 
@@ -311,7 +311,7 @@ class TrainerJob:
 
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
         """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
-        with self.call():
+        with self.call(runs_model=False):
             return self._loop.vote(wishes)
 
     def synchronise(self) -> None:

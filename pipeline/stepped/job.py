@@ -11,7 +11,7 @@ import atexit
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -203,15 +203,20 @@ class SteppedJob:
         return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
 
     @contextmanager
-    def call(self) -> Iterator[None]:
-        """Run a method of the caller; after an error other than the user's, no other rank is waited for."""
+    def call(self, *, runs_model: bool = True) -> Iterator[None]:
+        """Run a method of the caller; after an error other than the user's, no other rank is waited for.
+
+        Args:
+            runs_model: whether the body needs the model in training mode, which takes a look at all of its modules.
+        """
         if self.is_closed:
             raise UserError(
                 "this Pipeline is closed, by close(), its `with` block or the start of another job; call its methods "
                 "before that"
             )
+        mode = training_mode(self.model) if runs_model else nullcontext()
         try:
-            with logging_rank(self.world.rank), kept_torch_generators(self.world.device), training_mode(self.model):
+            with logging_rank(self.world.rank), kept_torch_generators(self.world.device), mode:
                 if self._started is not None and not self.script_has_model:
                     self._worker.stage.weights.accept_changes()
                 yield

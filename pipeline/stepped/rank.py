@@ -25,7 +25,7 @@ from pipeline.cluster.world import World
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.loading.user_batches import UserData
-from pipeline.models.modes import all_modules
+from pipeline.models.modes import all_modules, training_mode
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.meta import Stored
@@ -207,7 +207,8 @@ class SteppedRank:
             if not vote.exports:
                 return vote
             (path,) = vote.exports
-            self._export(Path(path), merge=vote.merge)
+            with training_mode(self._model):  # also in a call that does not run the model
+                self._export(Path(path), merge=vote.merge)
             if call in (JobCall.EXPORT, JobCall.GENERATE):
                 return vote
 
