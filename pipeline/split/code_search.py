@@ -136,12 +136,13 @@ class CodeSearch:
         full_name = f"{path}.{name}".lstrip(".")
         attributes = vars(owner) if kind.__dictoffset__ else {}
         if issubclass(kind, nn.Module):
-            attributes = owner._modules | owner._parameters | owner._buffers | attributes
+            tables = (owner._modules, owner._parameters, owner._buffers, attributes)
+            attributes = {key: value for table in tables for key, value in table.items() if key == name}
         elif name in attributes and id(attributes) not in self._covered:
             self._add(self.data, full_name, Variable(attributes, name))
         if name in attributes:
             self._open(full_name, attributes[name], names)
-        elif type(getattr(kind, name, None)) is MemberDescriptorType and not name.startswith("__"):  # a slot
+        elif _is_slot(kind, name):
             self._add(self.data, full_name, Variable(owner, name))
             self._open(full_name, getattr(owner, name, None), names)
 
@@ -149,7 +150,7 @@ class CodeSearch:
         for base in kind.__mro__:  # all of them, since a method may call `super()`
             member = vars(base).get(name)
             function = function_of(member)
-            if function is None or base is nn.Module or _is_infrastructure(str(base.__module__)):
+            if function is None or base in (nn.Module, Tensor) or _is_infrastructure(str(base.__module__)):
                 continue
             for place in (kind, base):
                 self._add(self.code, f"{place.__module__}:{place.__name__}.{name}", Variable(place, name))
@@ -163,6 +164,11 @@ def function_of(member: Any) -> FunctionType | None:
         if issubclass(type(member), kind):
             member = getattr(member, attribute)
     return member if type(member) is FunctionType else None
+
+
+def _is_slot(kind: type, name: str) -> bool:
+    members = (vars(base).get(name) for base in kind.__mro__ if "__slots__" in vars(base))
+    return any(type(member) is MemberDescriptorType for member in members)
 
 
 def _is_infrastructure(module: str) -> bool:

@@ -9,6 +9,7 @@ from time import perf_counter
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -190,6 +191,7 @@ def _divide(servers: Servers, division: Division, counts: Sequence[int], tensors
         positions = [position for position, tensor in enumerate(listed) if division.server_of(tensor) == stage]
         names = list(tensors)
         for position, node in zip(positions, servers.ask(stage, "hand_over", positions)[0], strict=True):
+            _redirect_earlier_graphs(listed[position])
             become(listed[position], received_remote(servers, stage, node))
             vars(listed[position])["weight_name"] = names[position]
     with torch.no_grad():
@@ -201,6 +203,23 @@ def _divide(servers: Servers, division: Division, counts: Sequence[int], tensors
             else:
                 alias.data = view
                 Remote.operations.data_aliases[alias] = None
+
+
+def _redirect_earlier_graphs(weight: Tensor) -> None:
+    """Let a weight that is about to become remote get the gradients of what was computed from it before the first call.
+
+    Such a graph, as of a penalty or of `inputs_embeds`, ends at the memory that the weight has now.
+    """
+
+    def add(gradients: tuple[Tensor | None, ...]) -> None:
+        if gradients[0] is None:
+            return
+        if weight.grad is None:
+            weight.grad = torch.zeros_like(weight)
+        weight.grad.add_(gradients[0])
+
+    if weight.requires_grad:
+        get_gradient_edge(weight).node.register_prehook(add)  # without such a graph, the node is freed at once
 
 
 def _aliases(tensors: Sequence[Tensor], division: Division) -> list[tuple[Tensor, Tensor, int]]:

@@ -495,6 +495,21 @@ def a_backward_reads_a_global_and_the_last_stage_a_variable(folder):
 
 
 @habit()
+def weights_are_used_before_each_call(folder):
+    def loss_of(model):
+        tokens, features = batch()
+        penalty = sum(weight.square().sum() for weight in model.parameters())
+        return F.cross_entropy(model(tokens, model.embedding(tokens) * features), tokens) + 0.01 * penalty
+
+    return train(Net(), loss_of)
+
+
+@habit()
+def a_penalty_comes_before_each_call(folder):
+    return train(Net(), lambda model: model.layers[0].up.weight.square().sum() + plain_loss(model))
+
+
+@habit()
 def a_plain_tensor_is_unfrozen(folder):
     model = Net()
     gain = model.layers[0].gain = torch.tensor(1.0)
@@ -812,6 +827,13 @@ def the_graph_of_the_trained_model_is_recorded_as_for_onnx(folder):
     model = Net()
     train(model)
     torch.jit._get_trace_graph(model, batch())
+
+
+@habit(refusal="layers.0.norm is TorchScript")
+def a_scripted_layer(folder):
+    model = Net()
+    model.layers[0].norm = torch.jit.script(model.layers[0].norm)
+    train(model)
 
 
 @habit(refusal="forward-mode gradients")
