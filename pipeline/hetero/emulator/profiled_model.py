@@ -1,9 +1,10 @@
 """The model of --emulate FILE: the blocks of `model.py`, each with the weights and the output size of a profiled one.
 
-    (x, loss so far)  ->  block 0  ->  (x, + loss), filler  ->  block 1  ->  ...  ->  last block  ->  (x, loss)
+    (x, loss so far)  ->  block 0  ->  filler, (x, + loss)  ->  block 1  ->  ...  ->  last block  ->  (x, loss)
 
 The filler is zeros that stand for a block's activations, and gets a gradient of its own size. Both take memory only
-where they travel between two stages.
+where they travel between two stages. The filler comes first, as a real model's activations do, since Gloo receives only
+a message's first tensor ahead of its use.
 """
 
 from __future__ import annotations
@@ -56,11 +57,13 @@ class ProfiledBlock(nn.Module):
         self._memory = BufferPool()  # of gradients
 
     @override
-    def forward(self, x: Tensor, filler: Tensor | None = None) -> Tensors:
+    def forward(self, *inputs: Tensor) -> Tensors:
+        x = inputs[-1]
+        filler = inputs[0] if len(inputs) > 1 else None
         for parameter in self.parameters():
             x = EmulatedOp.apply(x, parameter, self._memory)
         x, filler = _Filler.apply(x, filler, self._width)
-        return (x, filler) if self._width else (x,)
+        return (filler, x) if self._width else (x,)
 
 
 def profiled_model(costs: Sequence[BlockCost], tied: Sequence[TiedSize], *, batch: int) -> LayeredModel:
