@@ -430,6 +430,9 @@ def _job_of(
         recompute=settings.recompute,
         input_bytes=problem.input_bytes // strategy.microbatches,
     ).with_partitions(tuple(plan.counts for plan in proposal.pipelines), {})
+    if strategy.allows_early_backwards and not proposal.unequal:
+        layout = LayoutCosts(replace(problem, strategies=(strategy,)), proposal.assignment)
+        costs = replace(costs, early_backwards=layout.early_backwards(proposal.counts))
     job = build_job(settings, placement, costs, speed_between=speed_between)
     memories = worker_memories(settings, job, costs, placement)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
