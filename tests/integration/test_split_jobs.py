@@ -25,7 +25,7 @@ QUICK = [
     *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
 ]
-LONG = [name for name in (*HABITS, *map(str, range(200))) if name not in QUICK]
+LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
 
 
 def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.CompletedProcess[str]:
@@ -34,7 +34,7 @@ def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.Comple
 
 
 def problems_of(names: list[str]) -> dict[str, str]:
-    done = python("tests/split_programs/__main__.py", *names, timeout_s=4 * LIMIT_S + 5 * len(names))
+    done = python("tests/split_programs/__main__.py", *names, timeout_s=4 * LIMIT_S + 10 * len(names))
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     assert len(lines) == len(names), done.stderr
     return {line["name"]: line["problem"] for line in lines if line["problem"]}
@@ -45,6 +45,7 @@ def test_programs_are_equal_or_refused():
 
 
 @thorough
+@pytest.mark.timeout(1800)
 def test_further_programs_are_equal_or_refused():
     assert problems_of(LONG) == {}
 

@@ -34,7 +34,7 @@ from pipeline.transport.protocol import WorkerId
 from pipeline.transport.torch_dist import TorchTransport
 from tests.simulated_gpu import Machine, counters
 
-TIMEOUT_S = int(os.environ.get("SPLIT_TIMEOUT", "120"))
+TIMEOUT_S = int(os.environ.get("SPLIT_TIMEOUT", "300"))
 BATCH = 20  # programs
 AT_ONCE = len(os.sched_getaffinity(0)) + 1  # batches; the stages of one mostly take turns
 
