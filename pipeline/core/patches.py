@@ -13,6 +13,18 @@ IMPORT_HOOK = Patch(
     "Loader.exec_module",
     "A library is adapted when the script imports it, since the script may set its variables first.",
 )
+RECORDED_IMPORTS = Patch(
+    "os",
+    "os.putenv os.unsetenv sys.meta_path",
+    "A library that the standby has preloaded cannot see a variable that the script sets before importing it.",
+    assigned_in="cluster/standby/recorder.py",
+)
+VARIABLES_READ = Patch(
+    "os",
+    "_Environ.__getitem__",
+    "A worker is forked only if it agrees with the standby in the variables that the libraries have read at import.",
+    assigned_in="cluster/standby/preloading.py",
+)
 SINGLE_PROCESS_STATE = Patch(
     "accelerate",
     "PartialState.__init__ PartialState.distributed_type PartialState.backend PartialState.num_processes "

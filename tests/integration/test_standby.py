@@ -100,7 +100,7 @@ def host(tmp_path):
 def ready(tmp_path_factory):
     for host in open_host(tmp_path_factory.mktemp("standby")):
         yield host.prepare(
-            first="os.environ['SET_BY_FIRST'] = 'yes'", second="ORDER = dict(os.environ)['SET_BY_FIRST']"
+            first="os.environ['SET_BY_FIRST'] = 'yes'; os.umask(7)", second="ORDER = dict(os.environ)['SET_BY_FIRST']"
         )
 
 
@@ -119,7 +119,7 @@ def has_ended(pid):
 ACTIONS = {
     "state": "print(sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd(), sorted(os.environ.items()), "
     "os.listdir('/dev/fd'), sys.stdin.read(), sys.stdout, os.getsid(0) == os.getpid(), os.nice(0), second.ORDER, "
-    "open('/proc/self/oom_score_adj').read(), "
+    "open('/proc/self/oom_score_adj').read(), os.umask(0), "
     "[str(signal.getsignal(n)) for n in range(1, 32)], signal.pthread_sigmask(signal.SIG_BLOCK, ()))",
     "proc": "print([sorted(set(open(f'/proc/self/{name}').read().split(chr(0)))) for name in ('cmdline', 'environ')])",
     "status": "print('\\xe9', file=sys.stderr); sys.exit(3)",
@@ -222,6 +222,12 @@ def test_only_imports_that_a_fork_can_inherit_are_preloaded(host, imports, secon
     host.prepare(imports, second=second)
     action = "print(first.SETTING, second.SETTING)"
     assert host.run(action) == host.run(action, fork=False)._replace(preloaded=preloaded)
+
+
+@thorough
+def test_the_checkouts_datasets_package_hides_no_library(host):
+    host.prepare(second="import importlib.util; assert importlib.util.find_spec('datasets')")
+    assert host.run().preloaded == "first second"
 
 
 @thorough

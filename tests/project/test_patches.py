@@ -42,10 +42,8 @@ NO_PATCHES = {
     "train/loop/fit_loop.py": "is_empty name_of",
     "train/loop/stepped.py": "* name_of",
     "zoo/cifar/densenet.py": "autocast",
-    # of the interpreter, while imports are observed, or as a fork takes on the state of a new process
+    # of a module that is being built, or of a fork that takes on the state of a new process
     "cluster/standby/hook/sitecustomize.py": "__file__",
-    "cluster/standby/preloading.py": "__getitem__",
-    "cluster/standby/recorder.py": "meta_path putenv unsetenv",
     "cluster/standby/server.py": "* __builtins__ __cached__ __file__ __loader__ executable orig_argv tempdir",
     # of a copy that is being built
     "api/export.py": "*",

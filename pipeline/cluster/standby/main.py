@@ -104,13 +104,18 @@ class _Standby:
         # Setting a variable copies it out of the range that a fork overwrites, to which a library might keep a pointer.
         os.environ.update({**recording.environment, **os.environ})
         _set_oom_score(FIRST_TO_KILL)
+        fresh_state = protocol.inherited_state()
         preloader = self._import(recording, steps)
         if not preloader.note_versions(started_ns):
             self._forget_imports(recording)
+        changed_state = {
+            name: value for name, value in protocol.inherited_state().items() if value != fresh_state[name]
+        }
         set_by_imports = dict(os.environ.items() - recording.environment.items())
         unset_by_imports = recording.environment.keys() - os.environ.keys()
 
         call = self._serve(recording, preloader)
+        call.request.update(changed_state)  # such as a limit that a library has raised
         _become_worker(call, recording)
         environment = dict(os.environ)
         os.environ.update(set_by_imports)

@@ -90,10 +90,13 @@ class Preloader:
         self._seed_watch = SeedWatch()
         self._wants_mpi = False  # a library may catch the error
         self._versions = dict(recording.users_files)
+        self._origins: set[str] = set()  # of the packages that have been found; one may put another in its place
         self.variables_read: set[str] = set()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         self._wanted.add(name.partition(".")[0])
+        if path is None and (spec := PathFinder.find_spec(name)) is not None and spec.origin is not None:
+            self._origins.add(os.path.realpath(spec.origin))
         if name == STARTS_MPI:
             self._wants_mpi = True
             raise ImportError(f"the standby does not import {name}")
@@ -155,7 +158,7 @@ class Preloader:
 
     def note_versions(self, started_ns: int) -> bool:
         """Remember the imported files; return False if one has changed since `started_ns`, maybe after its import."""
-        files = {sys.executable, *map(file_of, list(sys.modules.values()))} - {""}
+        files = {sys.executable, *self._origins, *map(file_of, list(sys.modules.values()))} - {""}
         versions = {file: file_version(file) for file in files}
         self._versions.update(versions)
         return all(version[0] < started_ns for version in versions.values())
@@ -193,7 +196,8 @@ class Preloader:
                 spec = PathFinder.find_spec(name, [directory])
                 if spec is None or spec.origin is None or name in ("__main__", "sitecustomize"):
                     continue
-                if os.path.realpath(spec.origin) != os.path.realpath(file_of(sys.modules.get(name))):
+                origin = os.path.realpath(spec.origin)
+                if origin not in self._origins and origin != os.path.realpath(file_of(sys.modules.get(name))):
                     return f"{spec.origin} has the name of a library"
         return None
 
@@ -256,7 +260,7 @@ def _has_threads_after_fork() -> bool:
 def _has_fixed_seed() -> bool:
     """Return whether a generator has been seeded, which the same import may have created."""
     torch = sys.modules.get("torch")
-    if torch is not None and torch.initial_seed() < 2**32:  # one that torch draws has 53 bits
+    if torch is not None and torch.initial_seed() < 2**32:  # one that torch draws has 64 bits
         return True
     numpy_random = sys.modules.get("numpy.random")
     return numpy_random is not None and numpy_random.mtrand._rand._bit_generator._seed_seq is None
