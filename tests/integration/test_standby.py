@@ -400,7 +400,7 @@ def test_the_workers_after_a_failure_are_forked_and_train_the_plain_loops_weight
     import torch
     from safetensors.torch import load_file
 
-    flags = ["--placement", "2x1", "--pipeline", "1f1b", "--checkpoint", "saved", "--export", "final"]
+    flags = ["--placement", "2x1", "--pipeline", "1f1b", "--checkpoint", "saved", "--export", "final.safetensors"]
     flags += ["--lr-schedule", "constant", "--momentum", "0", "--weight-decay", "0"]
     output = run_with_standby(tmp_path, "-w", "2", *options.split(), sys.executable, "train.py", *flags)
     assert starts(output) == ["fresh", "fresh", "forked", "forked"], output
@@ -414,7 +414,7 @@ def test_the_workers_after_a_failure_are_forked_and_train_the_plain_loops_weight
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs), labels).backward()
         optimizer.step()
-    torch.testing.assert_close(load_file(tmp_path / "final/model.safetensors"), dict(model.state_dict()))
+    torch.testing.assert_close(load_file(tmp_path / "final.safetensors"), dict(model.state_dict()))
 
 
 @thorough
