@@ -20,6 +20,7 @@ from pipeline.core.extra_arguments import STANDBY
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
+from tests.simulated_gpu.processes import stop_server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")
 
@@ -341,6 +342,7 @@ def problems_on_a_gpu(names):
 @pytest.mark.xdist_group("simulated_gpu")
 def test_a_library_that_queries_cuda_at_import_is_not_preloaded():
     pytest.importorskip("bitsandbytes")
+    stop_server()  # it may have imported bitsandbytes for other tests
     names = ["torch._dynamo", "pipeline.api.fit", "bitsandbytes"]
     assert simulated_gpu.run(problems_on_a_gpu, names) == [None, None, "starts CUDA"]
 

@@ -126,12 +126,12 @@ def _ask_server(request: Request) -> list[int | None]:
         server.stdin.flush()
         return pickle.load(server.stdout)
     except BaseException:  # its answer must not reach the next test
-        _stop_server()
+        stop_server()
         raise
 
 
 @atexit.register
-def _stop_server() -> None:
+def stop_server() -> None:
     """End the server's input; it exits once it has ended the ranks of its last request."""
     while _servers:
         server = _servers.pop()
