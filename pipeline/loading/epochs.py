@@ -21,7 +21,8 @@ A segment is the stretch between two sync points. Dispatched batches have global
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from bisect import bisect_right
+from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
@@ -182,6 +183,10 @@ class Segments:
     @cached_property
     def sync_points(self) -> tuple[int, ...]:
         """The batch counts, per pipeline, at which segments end."""
+        return self._scheduled_sync_points
+
+    @cached_property
+    def _scheduled_sync_points(self) -> tuple[int, ...]:
         sync_points = []
         at = self.step_schedule.start
         while at < self.step_schedule.total_batches:
@@ -214,8 +219,8 @@ class Segments:
         """
         before = list(self.sync_points[:segment])
         before += [batches] * (segment - len(before))  # empty segments stand for the cuts that it has missed
-        after = replace(self).sync_points  # as scheduled
-        self.sync_points = (*before, batches, *(point for point in after if point > batches))
+        scheduled = self._scheduled_sync_points
+        self.sync_points = (*before, batches, *scheduled[bisect_right(scheduled, batches) :])
 
     def checkpoints(self, segment: int) -> bool:
         """Whether a checkpoint follows a segment: by the schedule, or because the segment was ended early for one."""
@@ -226,8 +231,8 @@ class Segments:
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """Return the half-open range of a segment's global batch indices."""
-        sync_points = (self.step_schedule.start, *self.sync_points)
-        return self.batch_index(sync_points[segment]), self.batch_index(sync_points[segment + 1])
+        start = self.sync_points[segment - 1] if segment else self.step_schedule.start
+        return self.batch_index(start), self.batch_index(self.sync_points[segment])
 
     def batch_index(self, batch: int) -> int:
         """Return the first global index that belongs to a batch of the schedule."""

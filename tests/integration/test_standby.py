@@ -186,6 +186,18 @@ BETWEEN = "import first\n{}\nimport second"
         pytest.param(BETWEEN.format("os.environ['SETTING'] = 'x'"), "", "first", id="variable"),
         pytest.param("os.environ['SETTING'] = 'x'\nimport first, second", "", "", id="variable-at-the-top"),
         pytest.param("os.environ['WANDB_MODE'] = 'x'\nimport first, second", "", "first second", id="read-later"),
+        pytest.param(
+            BETWEEN.format("os.environ['WANDB_MODE'] = 'x'"),
+            "SETTING = os.getenv('WANDB_MODE')",
+            "first",
+            id="read-at-import-after-all",
+        ),
+        pytest.param(
+            "import first, second\nos.environ['WANDB_MODE'] = 'x'",
+            "SETTING = os.getenv('WANDB_MODE')",
+            "first second",
+            id="set-after-its-reader",
+        ),
         pytest.param(BETWEEN.format("os.chdir('/')"), "import os; SETTING = os.getcwd()", "first", id="directory"),
         pytest.param(
             BETWEEN.format("first.get = lambda: 'patched'"),
@@ -249,7 +261,8 @@ def test_a_module_of_the_users_is_never_preloaded_and_may_insist_on_being_first(
 
 @thorough
 def test_a_worker_that_sets_a_variable_only_on_its_rank_starts_again(host):
-    host.prepare("if os.environ['RANK'] == '1': os.environ['SETTING'] = 'x'\nimport first, second")
+    as_under_trainer = "import unittest.mock; os.execve = unittest.mock.Mock()"
+    host.prepare(f"if os.environ['RANK'] == '1': {as_under_trainer}; os.environ['SETTING'] = 'x'\nimport first, second")
     assert host.run("print(first.SETTING)") == ("first second", "None\n", "", 0)
     line = "heturun: this worker starts afresh, since it sets SETTING\n"
     assert host.run("print(first.SETTING)", RANK="1") == ("", "x\n", line, 0)
@@ -292,10 +305,17 @@ def test_a_module_is_run_with_its_interpreters_options(host):
     assert host.prepare().run(action) == host.run(action, fork=False)._replace(preloaded="first second")
 
 
+def test_a_python_that_ignores_the_hook_gets_none_of_its_variables(tmp_path):
+    assert with_recorder([sys.executable, "-uI", "script.py"], {STANDBY: str(tmp_path)}) == {}
+    assert "PYTHONPATH" in with_recorder([sys.executable, "-u", "script.py", "-I"], {STANDBY: str(tmp_path)})
+
+
 @thorough
 def test_forks_have_seeds_of_their_own_unless_the_script_sets_them(host):
-    host.prepare("import first, random, numpy.random, torch, second")
+    host.prepare("import first, random, numpy.random, torch, datasets.fingerprint, second")
     draw = "print(random.random(), numpy.random.rand(), torch.rand(1).item())"
+    cache_name = "print(datasets.fingerprint.generate_random_fingerprint())"
+    assert host.run(cache_name).output != host.run(cache_name).output
     one, other = (host.run(draw) for _ in range(2))
     assert one.preloaded == "first second" and not set(one.output.split()) & set(other.output.split())
     seeded = f"random.seed(1); numpy.random.seed(1); torch.manual_seed(1); {draw}"
@@ -334,7 +354,7 @@ def problems_on_a_gpu(names):
         setattr(torch.cuda, function, lambda *more, _answer=answer: questions.append(1) or _answer(*more))
     torch.cuda.is_initialized = lambda: bool(questions)
     torch.default_generator.seed()
-    preloader = Preloader(Recording(sys.executable, [], "", {}, [], set(), [], {}, []))
+    preloader = Preloader(Recording(sys.executable, [], "", {}, [], set(), [], {}, [], {}, {}))
     return [preloader.load(name, find_spec(name).origin) for name in names]
 
 

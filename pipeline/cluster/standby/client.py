@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from itertools import takewhile
 from pathlib import Path
 from typing import IO
 
@@ -88,6 +90,9 @@ def with_recorder(command: Sequence[str], environment: Mapping[str, str]) -> dic
     standby = standby_directory(environment)
     variables = _for_worker(environment)
     if standby is None or not is_python(command[0]) or os.pathsep in HOOK or not Path(HOOK).is_dir():
+        return variables
+    options = takewhile(lambda word: word.startswith("-") and word != "-m", command[1:])
+    if any(re.fullmatch("-[a-zA-Z]*[EIS][a-zA-Z]*", option) for option in options):  # Python would not run the hook
         return variables
     python_path = os.pathsep.join(filter(None, (HOOK, variables.get("PYTHONPATH"))))
     return {**variables, "PYTHONPATH": python_path, RECORD_IN: str(standby)}

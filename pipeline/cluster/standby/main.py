@@ -13,6 +13,7 @@ import fcntl
 import gc
 import marshal
 import os
+import posix
 import select
 import shutil
 import signal
@@ -218,7 +219,7 @@ def _start_afresh_on_change(recording: Recording, preloader: Preloader, environm
     command = list(sys.orig_argv)
 
     def before_change(variable: str) -> None:
-        if not preloader.is_read_at_import(variable):
+        if not preloader.is_read_at_import(variable) or call_site() == recording.later_changes.get(variable):
             return
         is_as_recorded = call_site() == recording.last_change
         if is_as_recorded or os.getpid() != pid or _has_connection():
@@ -226,7 +227,7 @@ def _start_afresh_on_change(recording: Recording, preloader: Preloader, environm
             return
         os.write(2, f"heturun: this worker starts afresh, since it sets {variable}\n".encode(errors="replace"))
         os.chdir(recording.directory)
-        os.execvpe(command[0], command, environment)
+        posix.execve(sys.executable, command, environment)  # --trainer would follow `os.execve` as a new program
 
     stop_watching = watch_variables(before_change)
 

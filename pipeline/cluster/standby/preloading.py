@@ -35,6 +35,8 @@ class Recording(NamedTuple):
         path: its `sys.path` when it began to train.
         users_files: the `file_version` of each module that is no library's.
         last_change: the `call_site` at which it first changed a variable that a later import might have read.
+        later_changes: the `call_site` at which it first changed each variable of `READ_LATER`.
+        changed_before: for each step, those of these variables that had changed when it began.
     """
 
     executable: str
@@ -46,6 +48,8 @@ class Recording(NamedTuple):
     path: list[str]
     users_files: dict[str, tuple[int, ...]]
     last_change: list[tuple[str, int]]
+    later_changes: dict[str, list[tuple[str, int]]]
+    changed_before: dict[str, set[str]]
 
     @property
     def interpreter_options(self) -> list[str]:
@@ -107,11 +111,15 @@ class Preloader:
             modules_before = set(sys.modules)
             before = _ProcessState.now()
             random_state = random.getstate()
+            variables_read: set[str] = set()
             try:
-                with self._observing():
+                with self._observing(variables_read):
                     importlib.import_module(name)
             except BaseException as error:
                 return f"fails with {error!r}"
+            self.variables_read |= variables_read
+            if changed := variables_read & self._recording.changed_before.get(name, set()):
+                return f"reads {min(changed)}, which the script has changed"
             if self._wants_mpi:
                 return "starts MPI"
             for new_name in sys.modules.keys() - modules_before:
@@ -128,7 +136,7 @@ class Preloader:
         return None
 
     @contextmanager
-    def _observing(self) -> Iterator[None]:
+    def _observing(self, variables_read: set[str]) -> Iterator[None]:
         """Note the modules and variables that the body asks for, and keep its `is_available()` from starting CUDA."""
         environ_class = type(os.environ)
         get_variable = environ_class.__getitem__
@@ -154,7 +162,7 @@ class Preloader:
                 os.environ.pop(NVML_CHECK, None)
         for names in reads.values():
             if not names >= variables:  # a copy of them all is for a subprocess, or to restore them
-                self.variables_read |= names
+                variables_read |= names
 
     def note_versions(self, started_ns: int) -> bool:
         """Remember the imported files; return False if one has changed since `started_ns`, maybe after its import."""

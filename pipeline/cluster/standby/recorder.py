@@ -174,10 +174,14 @@ class Recorder:
         self._after_seed: set[str] = set()  # the steps that have begun with `random` seeded
         self._has_ended = False
         self._last_change: list[tuple[str, int]] = []  # the `call_site` of a variable that has ended the list
+        self._later_changes: dict[str, list[tuple[str, int]]] = {}  # where each variable of `READ_LATER` first changed
+        self._changed_before: dict[str, set[str]] = {}  # those of them that had changed when a step began
         self._stop_watching = watch_variables(self._before_change)
 
     def _before_change(self, variable: str) -> None:
-        if not variable.startswith(READ_LATER):
+        if variable.startswith(READ_LATER):
+            self._later_changes.setdefault(variable, call_site())
+        else:
             self._has_ended = True
             self._last_change = self._last_change or call_site()
 
@@ -203,6 +207,7 @@ class Recorder:
         step = library or name
         self._steps.append(step)
         self._steps_until.setdefault(step, len(self._steps))
+        self._changed_before.setdefault(step, set(self._later_changes))
         if self._seed_watch.is_seeded():
             self._after_seed.add(step)
 
@@ -243,6 +248,8 @@ class Recorder:
             "path": [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)],
             "users_files": versions,
             "last_change": self._last_change,
+            "later_changes": self._later_changes,
+            "changed_before": self._changed_before,
         }
         path = os.path.join(self._directory, RECORDING)
         with open(f"{path}.{self._pid}", "wb") as output:

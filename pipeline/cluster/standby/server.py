@@ -9,6 +9,7 @@ import importlib
 import io
 import marshal
 import os
+import random
 import resource
 import runpy
 import select
@@ -194,6 +195,8 @@ def become(request: Request, files: Sequence[int]) -> None:
         sys.modules["numpy.random"].seed()
     if torch := sys.modules.get("torch"):
         torch.default_generator.seed()
+    if fingerprint := sys.modules.get("datasets.fingerprint"):  # it names cache files, which another fork would load
+        getattr(fingerprint, "fingerprint_rng", random).seed()
 
     for number in protocol.CATCHABLE:
         default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
