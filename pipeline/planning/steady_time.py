@@ -11,12 +11,14 @@ A wait for the replicas after every micro-batch is part of the round trips that 
 one outlasts the micro-batches in flight, and holds up every trip through its stage.
 
 A stage with early backwards (`schedules/passes.py`) has a batch fewer in flight. In return, its wait for the replicas
-is part of no round trip, and delays only its forward.
+is part of no round trip, and delays only its forward. The owner of a tied weight cannot gain in this way, since it
+sends the averaged weight before its next backward.
 """
 
 from __future__ import annotations
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
 from pipeline.planning.problem import MIN_GAIN, Assignment
@@ -39,6 +41,7 @@ class SteadyTimes:
         self._most_early = 0
         if tables.strategy.allows_early_backwards and len(assignment[0]) > 1:
             self._most_early = min(stages - 1, MAX_EARLY_BACKWARDS)
+        self._ties = [tie for tie in tables.ties if not tie.frozen]
         self._updates, self._waits = tables.between_passes(assignment)
         batches_per_exchange = tables.strategy.batches_per_wave(stages) / tables.exchanges
         self._waits_rarely = self._microbatches * batches_per_exchange > 1
@@ -78,6 +81,7 @@ class SteadyTimes:
             trip_s = between_s[first]  # the later stages update while the gradient travels on
             if is_early[first]:
                 slowest_s = np.maximum(slowest_s, self._forwards[first, starts[first], ends[first]] + trip_s)
+                slowest_s[self._lends_a_weight(starts[first], ends[first])] = np.inf
                 trip_s = updates_s[first]
             for last in range(first, len(ends)):
                 trip_s = trip_s + passes_s[last]
@@ -88,3 +92,12 @@ class SteadyTimes:
                     batch_s = batch_s + waits_s[first : last + 1].max(0)
                 slowest_s = np.maximum(slowest_s, batch_s)
         return slowest_s
+
+    def _lends_a_weight(self, starts: Indices, ends: Indices) -> NDArray[np.bool_]:
+        """Return for each range of blocks whether it owns a trained weight that a block outside it borrows."""
+        lends = np.zeros(len(starts), dtype=bool)
+        for tie in self._ties:
+            has_owner = (starts <= tie.owner) & (tie.owner < ends)
+            has_borrower = (starts <= tie.borrower) & (tie.borrower < ends)
+            lends |= has_owner & ~has_borrower
+        return lends

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
+from pipeline.models.forward_code import may_recompute
+from pipeline.models.layered import LayeredModel
 from pipeline.models.profiler import tied_size
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -59,6 +61,12 @@ def _may_reorder(plan: RunPlan) -> bool:
     return plan.pipelines > 1 and plan.spec.workers > 1 and allows_early_backwards(plan.settings)
 
 
+def _backward_may_write_buffers(model: LayeredModel) -> bool:
+    """Return whether a block with buffers may repeat its forward in the backward, whose place then changes results."""
+    with GENERATOR_LOCK:
+        return any(may_recompute(block) and list(block.buffers()) for block in model.skeletons)
+
+
 def _measured_speed(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> MeasuredSpeed:
     settings = plan.settings
     world = memory.world
@@ -70,7 +78,7 @@ def _measured_speed(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -
     peak_samples_per_s = None
     if fastest_s > 0:
         peak_samples_per_s = plan.spec.workers * measured.conditions.batch / fastest_s
-    if not _may_reorder(plan):
+    if not _may_reorder(plan) or _backward_may_write_buffers(memory.task.model):
         return MeasuredSpeed(peak_samples_per_s)
     with GENERATOR_LOCK:
         tied = tied_size(profile.model)

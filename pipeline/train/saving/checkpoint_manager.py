@@ -567,7 +567,7 @@ class CheckpointManager:
                 else:
                     threads.gather(world.stage, attempt(check))
                     states = threads.gather(world.stage, state)
-                    threads.gather(world.stage, write(ChainMap(*states), {}))
+                    threads.gather(world.stage, attempt(lambda: write(ChainMap(*states), {})))
         except UserError as error:
             self._export_failure = str(error)
 

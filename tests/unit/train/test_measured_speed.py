@@ -14,7 +14,8 @@ from pipeline.analysis import stage_costs
 from pipeline.analysis.simulate import predict
 from pipeline.errors import DamagedSample
 from pipeline.loading.loader_tuning import seconds_per_sample
-from pipeline.models.profile_file import save_profile
+from pipeline.models.profile_file import TiedSize, read_profile_file, save_profile
+from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.choices.measured_speed import with_measured_speed
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop import worker
@@ -31,9 +32,9 @@ def gpu(tmp_path):
     return tmp_path / "gpu.json"
 
 
-def started(settings):
+def started(settings, task=None):
     """Return the plan of the leader, for the partition that `simulate` takes."""
-    task = make_emulated(settings, stages=4, pipelines=4)
+    task = task or make_emulated(settings, stages=4, pipelines=4)
     world = world_of(LAYOUT)
     counts = tuple(stage_costs.emulated_costs(settings, LAYOUT).counts)
     plan = plan_run(settings, task, counts, pipelines=4, elastic=True)
@@ -49,6 +50,27 @@ def test_training_and_simulate_choose_the_same_early_backwards(gpu, flags, is_ea
     early_backwards = started(settings).spec.early_backwards
     assert early_backwards == stage_costs.emulated_costs(settings, LAYOUT).early_backwards
     assert (early_backwards > 0) == is_early
+
+
+@pytest.mark.parametrize(("has_buffer", "is_early"), [(False, True), (True, False)])
+def test_a_block_that_checkpoints_itself_and_has_buffers_keeps_its_order(gpu, has_buffer, is_early):
+    settings = settings_for(gpu, "--preduce")
+    task = make_emulated(settings, stages=4, pipelines=4)
+    block = task.model.skeletons[0]
+    block.gradient_checkpointing = True
+    if has_buffer:
+        block.register_buffer("running_mean", torch.zeros(1))
+    assert (started(settings, task).spec.early_backwards > 0) == is_early
+
+
+def test_the_owner_of_a_tied_weight_runs_no_early_backward(gpu):
+    profile = read_profile_file(gpu)
+    settings = settings_for(gpu, "--preduce")
+    counts = tuple(stage_costs.emulated_costs(settings, LAYOUT).counts)
+    third_stages_block = profile.costs[sum(counts[:2])].name
+    tie = TiedSize(owner=third_stages_block, borrower=profile.costs[-1].name, name="weight", nbytes=4)
+    assert layout_costs(settings, LAYOUT, profile, []).early_backwards(counts) > 0
+    assert layout_costs(settings, LAYOUT, profile, [tie]).early_backwards(counts) == 0
 
 
 def test_early_backwards_make_blocking_rounds_faster(gpu):
