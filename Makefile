@@ -144,21 +144,8 @@ search: env
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
 
-# ResNet-50 on 16 emulated GPUs. They are 3 times slower than real ones, so that two cores keep up; a stall of 0.3 s
-# therefore stands for --hetero 0.1. A step of data parallelism has four times the samples, so it needs fewer.
-# Its workers are processes, since 16 threads that all-reduce would wait for Python's global lock.
-COMPARE = heturun compare -w 16 --hetero 0 --hetero slow:pipeline=3,stage=0,factor=3 --hetero 0.3
-COMPARED = python3 train_resnet.py --emulate out/compare/gpu.json --batch-size 64 --epochs 1 --momentum 0.5 --no-plots
 compare: env
-	python3 bench/gpu_profiles.py resnet50 out/compare/gpu.json --stretch 3 --shrink 256
-	$(COMPARE) --launcher local --run 'data parallelism, all-reduce: --sync allreduce' \
-	    --run 'data parallelism, partial reduce: --preduce --overlap-sync' \
-	    --warmup 2 --steps 10 --out out/compare/replicas -- $(COMPARED) --placement 1x16 --pipeline dp
-	$(COMPARE) --launcher threads --run 'pipelines, all-reduce: --extra-in-flight 2' \
-	    --run 'pipelines, HetPipe: --pipeline hetpipe' --run 'pipelines, AD-PSGD: --adpsgd --extra-in-flight 2' \
-	    --run 'pipelines, partial reduce: --preduce --overlap-sync --extra-in-flight 2' \
-	    --warmup 6 --steps 24 --out out/compare/pipelines -- $(COMPARED) --placement 4x4
-	heturun report out/compare/replicas out/compare/pipelines --out out/compare
+	python3 bench/comparison.py
 
 references: env
 	python3 examples/references/run_references.py $(if $(DATA),--data "$(DATA)") $(REFERENCES)

@@ -34,6 +34,7 @@ from pipeline.models.profile_file import (  # noqa: E402
 )
 from pipeline.planning.device_types import resized  # noqa: E402
 
+GPUS = 16
 BATCH = 64
 FLOPS = 11e12
 VALUE_S = 1.1e-10  # forward and backward
@@ -124,6 +125,11 @@ def read_timings(path: Path) -> Profile:
     profile = read_profile_file(path)
     costs = resized(profile.costs, BATCH / profile.conditions.batch)
     return Profile(replace(profile.conditions, batch=BATCH), costs, data=profile.data)
+
+
+def limit_of(profile: Profile) -> float:
+    """Return the samples per second of all GPUs if they never communicated."""
+    return GPUS * BATCH / sum(cost.forward_s + cost.backward_s for cost in profile.costs)
 
 
 def on_two_hosts(profile: Profile, *, gbit: float, stretch: float = 1.0, shrink: float = 1.0) -> Profile:

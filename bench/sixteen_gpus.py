@@ -1,6 +1,6 @@
 """The main job on 16 emulated GPUs of two hosts: its share of the limit, and the error of `heturun simulate`.
 
-    python bench/sixteen_gpus.py                          about eight minutes; needs root and Linux
+    python bench/sixteen_gpus.py                          about seven minutes; needs root and Linux
     python bench/sixteen_gpus.py --only readme --gbit 10 --timings resnet50.json
     python bench/sixteen_gpus.py --simulate-only          seconds, anywhere
 
@@ -12,7 +12,7 @@ So that two cores are not the bottleneck, --stretch slows the blocks, all links 
 one factor. --shrink divides the weights, the activations and those speeds by another; `--shrink 1 --stretch 100` sends
 every byte. Results are scaled back. The simulation is of the job at its real size and speed.
 
-    samples/s     while the pipelines are full
+    samples/s     while the pipelines are full, without the first third of that time
     limit         the speed of 16 GPUs that never communicate
     round         updates from one average to the next, on the stage with the rarest ones
     error         simulated / measured samples per second - 1; the status is 1 if one exceeds 10 %
@@ -21,37 +21,33 @@ every byte. Results are scaled back. The simulation is of the job at its real si
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from bench.gpu_profiles import BATCH, MODELS, on_two_hosts, read_timings  # noqa: E402
+from bench.forked_jobs import Cluster, open_cluster  # noqa: E402
+from bench.gpu_profiles import BATCH, MODELS, limit_of, on_two_hosts, read_timings  # noqa: E402
 from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.core.trace import kind  # noqa: E402
 from pipeline.models.profile_file import Profile, save_profile  # noqa: E402
 from pipeline.placement import load_placement  # noqa: E402
-from pipeline.report.recording import read_recordings  # noqa: E402
 from pipeline.report.summary import RankReport  # noqa: E402
-from tests.helpers.forking import plugin, proxy  # noqa: E402
-from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
+from tests.helpers.netns import why_not  # noqa: E402
 
-GPUS = 16
 MAX_ERROR = 0.1
+GOODPUT = 0.943  # of a link's rate, after TCP's headers (bench/encryption.py); `heturun profile` would measure this
 SIMULATED_STEPS = 400  # so that filling and draining the pipelines is negligible
-START_S = 120
+WARM_UP = 1 / 3  # of the updates; partial reduce takes about ten to learn how long to wait
 WORKER = ROOT / "bench" / "sixteen_gpus_worker.py"
 PLAIN = "--pipeline pipedream --preduce"
+RING = "--pipeline dp --no-shared-memory"  # as NCCL; CPU workers would first sum within each host
 FAST = f"{PLAIN} --overlap-sync"
-README = f"{FAST} --extra-in-flight 2 --momentum 0.5"
+README = f"{FAST} --extra-in-flight 2 --momentum 0.5 --learning-rate 0.25 --lr-schedule linear --weight-decay 1e-4"
 
 
 class Case(NamedTuple):
@@ -65,12 +61,12 @@ class Case(NamedTuple):
 
 
 CASES = (
-    Case("readme", "resnet50", "pipe_4_4", README, 30),
-    Case("readme, slow GPU", "resnet50", "pipe_4_4", f"{README} --hetero slow:pipeline=3,stage=1,factor=3", 30),
-    Case("plain", "resnet50", "pipe_4_4", PLAIN, 18),
-    Case("all-reduce", "resnet50", "pipe_16_1", "--pipeline dp", 6),
-    Case("all-reduce, slow GPU", "resnet50", "pipe_16_1", "--pipeline dp --hetero slow:pipeline=3,factor=3", 4),
-    Case("bert", "bert-base", "pipe_4_4", FAST, 10),
+    Case("readme", "resnet50", "pipe_4_4", README, 36),
+    Case("readme, slow GPU", "resnet50", "pipe_4_4", f"{README} --hetero slow:pipeline=3,stage=1,factor=3", 36),
+    Case("plain", "resnet50", "pipe_4_4", PLAIN, 42),
+    Case("all-reduce", "resnet50", "pipe_16_1", RING, 5),
+    Case("all-reduce, slow GPU", "resnet50", "pipe_16_1", f"{RING} --hetero slow:pipeline=3,factor=3", 3),
+    Case("bert", "bert-base", "pipe_4_4", FAST, 16),
 )
 
 
@@ -94,81 +90,26 @@ def simulated(case: Case, profile: Profile, directory: Path, *, steps: int = SIM
     return Speed(prediction.samples_per_s, max(worker.updates_per_round or 0.0 for worker in prediction.workers))
 
 
-class Cluster:
-    """The two hosts, each with a server that forks the workers, which then need not import torch one by one."""
-
-    def __init__(self, net: TwoHosts) -> None:
-        self._net = net
-        self._environment = {
-            "PATH": os.environ["PATH"],
-            "HOME": os.path.expanduser("~root"),
-            "LANG": "C.UTF-8",
-            "LC_CTYPE": "C.UTF-8",  # else Python sets it under ssh, and a server forks only for its own environment
-            "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": str(ROOT),
-        }
-
-    def _on(self, host: str, argv: Sequence[str]) -> list[str]:
-        """Return a command that runs in the namespaces of a host's ssh server."""
-        sshd = self._net.sshds[NAMES.index(host)]
-        return ["nsenter", "--target", str(sshd.pid), "--net", "--mount", "--uts", f"--wd={ROOT}", *argv]
-
-    @contextmanager
-    def fork_servers(self) -> Iterator[None]:
-        address = self._net.local / "fork" / "0.socket"
-        argv = [sys.executable, "-m", "tests.helpers.forking.server", str(address), str(os.getpid())]
-        argv += ["torch", "torch._dynamo", "torch.utils.tensorboard", "bench.sixteen_gpus_worker"]
-        environment = {**self._environment, "PADDING": " " * 65536}
-        directories = [self._net.private(host) / "fork" for host in NAMES]
-        with ExitStack() as servers:
-            for host, directory in zip(NAMES, directories, strict=True):
-                directory.mkdir()
-                for number in range(1, proxy.SERVERS):
-                    (directory / f"{number}.socket").symlink_to(address.name)
-                server = servers.enter_context(subprocess.Popen(self._on(host, argv), env=environment))
-                servers.callback(server.kill)
-            deadline = time.monotonic() + START_S
-            while time.monotonic() < deadline and not all((path / address.name).exists() for path in directories):
-                time.sleep(0.1)
-            yield
-
-    def measured(
-        self, case: Case, profile: Profile, directory: Path, *, gbit: float, stretch: float, shrink: float
-    ) -> Speed:
-        """Run a case, and return its speed as it would be without `stretch`."""
-        path = directory / "stretched.json"
-        save_profile(path, on_two_hosts(profile, gbit=gbit, stretch=stretch, shrink=shrink))
-        for host in NAMES:
-            self._net.limit(host, f"{round(gbit * 1e6 / stretch / shrink)}kbit")
-        launcher = [sys.executable, "-m", "heturun", "-c", "config/w0_w1.yml", "-i", str(self._net.key)]
-        launcher += ["--launcher", "ssh", "--env", f"BENCH_STRETCH={stretch}", "--env", f"BENCH_SHRINK={shrink}"]
-        outputs = ["--trace", str(directory / "trace"), "--out", str(directory), "--runs", str(directory / "runs")]
-        script = [sys.executable, str(WORKER), *arguments(case, path, case.steps), "--no-plots", *outputs]
-        environment = {
-            **self._environment,
-            "PYTHONPATH": os.pathsep.join([str(ROOT), str(plugin.SITE)]),
-            plugin.ENABLED: str(self._net.local / "fork"),
-        }
-        job = subprocess.run(
-            self._on(NAMES[0], [*launcher, *script]),
-            env=environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=START_S + 2 * stretch * case.steps,
-        )
-        if job.returncode:
-            raise SystemExit(f"{case.name} ended with status {job.returncode}:\n{job.stdout[-4000:]}")
-        reports = [recording.report for recording in read_recordings(directory / "trace")]
-        samples_per_s = sum(steady_updates_per_s(report) * BATCH for report in reports if report.stage == 0)
-        return Speed(stretch * samples_per_s, max(map(updates_per_round, reports)))
+def measured(
+    cluster: Cluster, case: Case, profile: Profile, directory: Path, *, gbit: float, stretch: float, shrink: float
+) -> Speed:
+    """Run a case, and return its speed as it would be without `stretch`."""
+    path = directory / "stretched.json"
+    save_profile(path, on_two_hosts(profile, gbit=GOODPUT * gbit, stretch=stretch, shrink=shrink))
+    cluster.limit(f"{round(gbit * 1e6 / stretch / shrink)}kbit")
+    scale = ["--env", f"BENCH_STRETCH={stretch}", "--env", f"BENCH_SHRINK={shrink}"]
+    command = [*scale, sys.executable, str(WORKER), *arguments(case, path, case.steps)]
+    reports = cluster.train(command, directory, timeout_s=2 * stretch * case.steps)
+    samples_per_s = sum(steady_updates_per_s(report) * BATCH for report in reports if report.stage == 0)
+    return Speed(stretch * samples_per_s, max(map(updates_per_round, reports)))
 
 
 def steady_updates_per_s(report: RankReport) -> float:
-    """Return a first stage's rate from its first update to the one after its last forward, when the drain begins."""
+    """Return a first stage's rate from the end of the warm-up to the update after its last forward."""
     last_forward = max(span.start for span in report.spans if kind(span.action) == "F")
     ends = [span.end for span in report.spans if kind(span.action) == "U"]
-    steady = ends[: 1 + sum(end <= last_forward for end in ends)]
+    full = ends[: 1 + sum(end <= last_forward for end in ends)]
+    steady = full[int(WARM_UP * len(full)) :]
     return (len(steady) - 1) / (steady[-1] - steady[0])
 
 
@@ -176,11 +117,6 @@ def updates_per_round(report: RankReport) -> float:
     groups = {name: count for name, count in (report.mixing or {}).items() if name.startswith("groups_of_")}
     rounds = sum(groups.values()) - groups.get("groups_of_1", 0)
     return report.samples / BATCH / rounds if rounds else 0.0
-
-
-def limit_of(profile: Profile) -> float:
-    """Return the samples per second of all GPUs if they never communicated."""
-    return GPUS * BATCH / sum(cost.forward_s + cost.backward_s for cost in profile.costs)
 
 
 def cells(speed: Speed, profile: Profile) -> str:
@@ -196,8 +132,9 @@ def main() -> None:
     parser.add_argument("--timings", type=Path, help="a profile of ResNet-50 that was measured on a GPU")
     parser.add_argument("--stretch", type=float, default=8.0)
     parser.add_argument("--shrink", type=float, default=128.0)
-    parser.add_argument("--steps", type=int, help="updates per pipeline of every measured run (default: 4 to 30)")
+    parser.add_argument("--steps", type=int, help="updates per pipeline of every measured run (default: 3 to 42)")
     parser.add_argument("--simulate-only", action="store_true")
+    parser.add_argument("--out", type=Path, help="keeps each run's trace and log (default: a temporary directory)")
     options = parser.parse_args()
     if not options.simulate_only and (reason := why_not()):
         sys.exit(f"{reason}; --simulate-only needs no hosts")
@@ -209,21 +146,22 @@ def main() -> None:
 
     errors = []
     with ExitStack() as stack:
+        out = options.out or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster = None
         if not options.simulate_only:
-            cluster = Cluster(stack.enter_context(two_hosts(private=True)))
-            stack.enter_context(cluster.fork_servers())
+            cluster = stack.enter_context(open_cluster())
         print("| job | Gbit/s | simulated samples/s | of the limit | round | measured | of the limit | round | error |")
         print("|---" + "|---:" * 8 + "|")
         for case in cases:
             profile = profiles[case.model]
             for gbit in options.gbit or (10, 100):
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-                prediction = simulated(case, on_two_hosts(profile, gbit=gbit), directory)
+                directory = out.resolve() / f"{case.name.replace(', ', '-').replace(' ', '-')}-{gbit:g}"
+                directory.mkdir(parents=True, exist_ok=True)
+                prediction = simulated(case, on_two_hosts(profile, gbit=GOODPUT * gbit), directory)
                 row = f"| {case.name} | {gbit:g} | {cells(prediction, profile)} |"
                 if cluster is not None:
                     scale = {"stretch": options.stretch, "shrink": options.shrink}
-                    speed = cluster.measured(case, profile, directory, gbit=gbit, **scale)
+                    speed = measured(cluster, case, profile, directory, gbit=gbit, **scale)
                     errors.append(prediction.samples_per_s / speed.samples_per_s - 1)
                     row += f" {cells(speed, profile)} | {errors[-1]:+.1%} |"
                 print(row, flush=True)

@@ -21,8 +21,9 @@ sys.path.insert(0, str(ROOT))
 
 from heturun import run_recipe  # noqa: E402
 from pipeline.cli import parse_resnet  # noqa: E402
-from pipeline.core.host_path import MEASURED_HOST_PATH  # noqa: E402
+from pipeline.core.host_path import MEASURED_HOST_PATH, HostPath  # noqa: E402
 from pipeline.placement import Placement  # noqa: E402
+from pipeline.planning import cost_tables  # noqa: E402
 from pipeline.replicas.p2p.slices import count_slices  # noqa: E402
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier  # noqa: E402
 from pipeline.replicas.sync_driver import CommContext  # noqa: E402
@@ -61,7 +62,11 @@ def main() -> None:
     settings = parse_resnet(sys.argv[1:])
     placement = Placement.from_json(os.environ["HETURUN_PLACEMENT"])
     hosts = [devices[0].host for devices in placement.pipelines]
-    slow_down_averages(hosts, stretch=float(os.environ["BENCH_STRETCH"]), shrink=float(os.environ["BENCH_SHRINK"]))
+    stretch = float(os.environ["BENCH_STRETCH"])
+    shrink = float(os.environ["BENCH_SHRINK"])
+    slow_down_averages(hosts, stretch=stretch, shrink=shrink)
+    # The planner must expect that slower path, or it chooses another partition than at full size.
+    cost_tables.MEASURED_HOST_PATH = HostPath(*(rate / stretch / shrink for rate in MEASURED_HOST_PATH))
     run_recipe(settings, images, classification, directory=ROOT)
 
 
