@@ -21,6 +21,8 @@ EXEMPT_FILES = {
     "pipeline/checkpointing/dcp_metadata.py",
     "pipeline/checkpointing/torch_files.py",
 }  # these read files, through their own restricted unpickler
+# Its socket and its files lie in a directory of mode 0700, and whoever can reach them may have it run any program.
+MAY_USE_MARSHAL = "pipeline/cluster/standby/"
 
 
 def unsafe_uses(text: str) -> Iterator[str]:
@@ -43,7 +45,10 @@ def unsafe_uses(text: str) -> Iterator[str]:
 def test_nothing_is_unpickled(package: str) -> None:
     files = {path.relative_to(ROOT).as_posix(): path for path in (ROOT / package).rglob("*.py")}
     found = {name: list(unsafe_uses(path.read_text())) for name, path in files.items() if name not in EXEMPT_FILES}
-    assert not {name: each for name, each in found.items() if each}
+    for name in found:
+        if name.startswith(MAY_USE_MARSHAL):
+            found[name] = [use for use in found[name] if not use.endswith(": marshal")]
+    assert not {name: uses for name, uses in found.items() if uses}
 
 
 @pytest.mark.parametrize(

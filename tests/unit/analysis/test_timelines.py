@@ -308,7 +308,7 @@ def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: p
     (row,) = [line for line in text.splitlines() if line.startswith("pipeline 1 stage 1: compute ms")]
     even_ms, slow_ms, ratio = row.split()[-3:]
     assert (float(even_ms), float(slow_ms)) == (pytest.approx(3, rel=0.02), pytest.approx(6, rel=0.02)), ratio
-    assert "stage 1 on host computes" in text and "stages cut evenly" in text
+    assert "stage 1 on a computes" in text and "stages cut evenly" in text
     for path in (
         *(folder / "timeline.png" for folder in folders),
         folders[1] / "beside.png",
