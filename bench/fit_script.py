@@ -18,7 +18,7 @@ def main() -> None:
     layers = [nn.Sequential(nn.Conv2d(16, 16, 3, padding=1), nn.ReLU()) for _ in range(4)]
     model = nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(16, 10))
     rows = torch.utils.data.TensorDataset(torch.randn(512, 16, 32, 32), torch.randint(10, (512,)))
-    options = {"batch_size": 64, "epochs": 2_000, "disp_batches": 1}
+    options = {"batch_size": 64, "epochs": 100_000, "disp_batches": 1}
     heturun.fit(model, rows, callbacks=[ReportSteps()], **options)
 
 
