@@ -250,6 +250,14 @@ def check_resumed_data(
 
 def same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
     """Whether two fingerprints are of the same samples, as far as these are repeatable."""
+    if _same_columns(one, other):
+        return True
+    # Padding adds an attention mask as the last input, before the counts. Micro-batches of one sample get none.
+    shorter, longer = sorted((one, other), key=len)
+    return len(longer) == len(shorter) + 1 and _same_columns(shorter, [*longer[:-2], longer[-1]])
+
+
+def _same_columns(one: StoredFingerprint, other: StoredFingerprint) -> bool:
     for column, other_column in zip(one, other, strict=False):
         if column is None or other_column is None:
             continue
