@@ -26,6 +26,9 @@ QUICK = [
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
 ]
 LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
+if not hasattr(torch.jit, "script"):  # this torch has no TorchScript
+    LONG.remove("a_scripted_layer")
+    LONG.remove("the_trained_model_is_traced")
 
 
 def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.CompletedProcess[str]:
