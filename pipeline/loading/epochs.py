@@ -21,8 +21,8 @@ A segment is the stretch between two sync points. Dispatched batches have global
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
-from dataclasses import dataclass
+import sys
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
@@ -168,7 +168,7 @@ class StepSchedule:
 
 @dataclass(kw_only=True)
 class Segments:
-    """A run divided at its sync points, in global batch indices.
+    """A run divided at its sync points, in global batch indices. It may have millions, so they are found on demand.
 
     Attributes:
         global_batches_per_epoch: batches of an epoch, over all pipelines.
@@ -179,24 +179,35 @@ class Segments:
     pipelines: int
     global_batches_per_epoch: int
     first_batch_index: int = 0
-
-    @cached_property
-    def sync_points(self) -> tuple[int, ...]:
-        """The batch counts, per pipeline, at which segments end."""
-        return self._scheduled_sync_points
-
-    @cached_property
-    def _scheduled_sync_points(self) -> tuple[int, ...]:
-        sync_points = []
-        at = self.step_schedule.start
-        while at < self.step_schedule.total_batches:
-            at = self.step_schedule.next_sync_point(at)
-            sync_points.append(at)
-        return tuple(sync_points)
+    _ends: list[int] = field(default_factory=list, init=False)  # of the segments found so far
+    _has_stopped: bool = field(default=False, init=False)
 
     def has(self, segment: int) -> bool:
         """Whether the run goes on to this segment."""
-        return segment < len(self.sync_points)
+        schedule = self.step_schedule
+        ends = self._ends
+        while len(ends) <= segment and not self._has_stopped:
+            start = self.start(len(ends))
+            if start >= schedule.total_batches:
+                break
+            ends.append(schedule.next_sync_point(start))
+        return segment < len(ends)
+
+    def start(self, segment: int) -> int:
+        """Return the batch count, per pipeline, at which a segment starts."""
+        return self.end(segment - 1) if segment else self.step_schedule.start
+
+    def end(self, segment: int) -> int:
+        """Return the batch count, per pipeline, at which a segment ends."""
+        if segment >= len(self._ends) and not self.has(segment):
+            raise IndexError(f"the run ends before segment {segment}")
+        return self._ends[segment]
+
+    @property
+    def sync_points(self) -> tuple[int, ...]:
+        """The ends of all segments."""
+        self.has(sys.maxsize)
+        return tuple(self._ends)
 
     @property
     def after_last(self) -> int:
@@ -205,8 +216,7 @@ class Segments:
 
     def updates_before(self, segment: int) -> int:
         """Return the updates of the whole run, including those before a resume, at the start of a segment."""
-        batches = self.sync_points[segment - 1] if segment else self.step_schedule.start
-        return self.step_schedule.updates_after(batches)
+        return self.step_schedule.updates_after(self.start(segment))
 
     def ends_epoch(self, updates: int) -> bool:
         """Whether an epoch is known to end after this many updates."""
@@ -217,22 +227,26 @@ class Segments:
 
         A rank that has missed earlier cuts gets the right ranges from the next segment on.
         """
-        before = list(self.sync_points[:segment])
+        self.has(segment)
+        before = self._ends[:segment]
         before += [batches] * (segment - len(before))  # empty segments stand for the cuts that it has missed
-        scheduled = self._scheduled_sync_points
-        self.sync_points = (*before, batches, *scheduled[bisect_right(scheduled, batches) :])
+        self._ends = [*before, batches]
+
+    def stop_before(self, segment: int) -> None:
+        """End the run where a segment would start."""
+        self.has(segment)
+        self._ends = self._ends[:segment]
+        self._has_stopped = True
 
     def checkpoints(self, segment: int) -> bool:
         """Whether a checkpoint follows a segment: by the schedule, or because the segment was ended early for one."""
         schedule = self.step_schedule
-        batches = self.sync_points[segment]
-        start = self.sync_points[segment - 1] if segment else schedule.start
-        return schedule.checkpoints(batches) or batches < schedule.next_sync_point(start)
+        end = self.end(segment)
+        return schedule.checkpoints(end) or end < schedule.next_sync_point(self.start(segment))
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """Return the half-open range of a segment's global batch indices."""
-        start = self.sync_points[segment - 1] if segment else self.step_schedule.start
-        return self.batch_index(start), self.batch_index(self.sync_points[segment])
+        return self.batch_index(self.start(segment)), self.batch_index(self.end(segment))
 
     def batch_index(self, batch: int) -> int:
         """Return the first global index that belongs to a batch of the schedule."""

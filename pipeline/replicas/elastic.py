@@ -312,7 +312,7 @@ class ElasticReplicas:
         segments = self._planned
         if self._interruptible and segment > 0:
             first = self._group.client.cut(segment).result().first
-            if segment >= len(segments.sync_points) or first != segments.batch_indices(segment)[0]:
+            if not segments.has(segment) or first != segments.batch_indices(segment)[0]:
                 segments.end_early(segment - 1, segments.batch(first))
 
     def _copy_live_replica(self, *, of_segment: int = 0) -> int:

@@ -340,7 +340,7 @@ class JobRun:
     def stopped(self, worker: VirtualWorker, segment: int) -> None:
         for section, numbers in worker.sections.items():
             self.means[segment, section].append(numbers.read())
-        self.sync_points[segment].add(worker.segments.sync_points[segment])
+        self.sync_points[segment].add(worker.segments.end(segment))
 
     def footprint(self) -> object:
         """Return a value that must be equal in every run of this job: event count, end time, weights and batches."""

@@ -444,7 +444,7 @@ class VirtualWorker:
         replicas = self.replicas
         with replicas.rejoin_if_fenced():
             replicas.initial_sync(self.replica_state)
-        while replicas.segment < len(self.segments.sync_points):
+        while self.segments.has(replicas.segment):
             with replicas.rejoin_if_fenced():
                 self.train_segment(replicas.begin_segment())
                 replicas.final_sync()
@@ -506,7 +506,7 @@ class VirtualWorker:
         leaving = {}
         with suppress(*DEFERRED_ERRORS):  # all stages meet them again in the next segment
             leaving = self.elastic_group.agree(vote).seconds_by_team
-        batches = self.segments.sync_points[replicas.segment]
+        batches = self.segments.end(replicas.segment)
 
         def write() -> None:
             replicas.check_may_write()

@@ -103,7 +103,7 @@ class FitLoop(Worker):
     @property
     @override
     def was_already_complete(self) -> bool:
-        return not self.segments.sync_points
+        return not self.segments.has(0)
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
@@ -148,7 +148,7 @@ class FitLoop(Worker):
         replicas = self.replicas
         segments = self.segments
         first_batch_index = None
-        if segments.sync_points and not self.collectives.joined_late:
+        if segments.has(0) and not self.collectives.joined_late:
             first_batch_index = segments.batch_indices(0)[0]
         self.log.begin(self.batches, first_batch_index)
         if self.settings.task != FIT and first_batch_index is not None:
@@ -157,7 +157,7 @@ class FitLoop(Worker):
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
-            while replicas.segment < len(segments.sync_points):  # an unscheduled checkpoint adds one
+            while segments.has(replicas.segment):  # an unscheduled checkpoint adds one
                 with replicas.rejoin_if_fenced():
                     self.train_segment(replicas.begin_segment())
                     replicas.final_sync()
@@ -231,7 +231,7 @@ class FitLoop(Worker):
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
         started = perf_counter()
         self._intervals.append((self._segment_start, started))
-        batches = self.segments.sync_points[segment]
+        batches = self.segments.end(segment)
         self.batches = batches
         self.lr_scheduler.advance(self.step_schedule.updates_after(batches))
         if self._average is not None:
@@ -287,8 +287,8 @@ class FitLoop(Worker):
 
     def _end_after(self, segments: int) -> None:
         """End the run after this many segments."""
-        if segments < len(self.segments.sync_points):
-            self.segments.sync_points = self.segments.sync_points[:segments]
+        if self.segments.has(segments):
+            self.segments.stop_before(segments)
             self.log.info(self.monitor.describe_stop(self.batches))
 
     # --- validation

@@ -17,6 +17,15 @@ def test_a_segment_per_epoch_holds_all_its_batches() -> None:
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
+def test_a_run_of_a_trillion_epochs_starts_without_listing_them_and_can_be_cut_and_stopped() -> None:
+    step_schedule = StepSchedule(batches_per_epoch=4, epochs=10**12)
+    segments = Segments(step_schedule=step_schedule, pipelines=1, global_batches_per_epoch=4)
+    assert segments.batch_indices(2) == (8, 12)
+    segments.end_early(1, 5)
+    segments.stop_before(4)
+    assert segments.sync_points == (4, 5, 8, 12)
+
+
 def test_checkpoints_split_an_epoch_at_the_same_steps_as_under_all_reduce() -> None:
     step_schedule = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
     segments = Segments(step_schedule=step_schedule, pipelines=2, global_batches_per_epoch=8)

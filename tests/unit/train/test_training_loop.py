@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 
 from pipeline.errors import Fenced
+from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.train.loop.fit_loop import FitLoop
 
@@ -58,7 +58,9 @@ def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced
             replicas=replicas,
             train_segment=replicas.train_segment,
             on_sync_point=replicas.on_sync_point,
-            segments=SimpleNamespace(sync_points=(5, 10)),
+            segments=Segments(
+                step_schedule=StepSchedule(batches_per_epoch=5, epochs=2), pipelines=1, global_batches_per_epoch=5
+            ),
         )
         loop(worker)
         assert replicas.calls == expected
