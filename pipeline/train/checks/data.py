@@ -252,7 +252,8 @@ def same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
     """Whether two fingerprints are of the same samples, as far as these are repeatable."""
     if _same_columns(one, other):
         return True
-    # Padding adds an attention mask as the last input, before the counts. Micro-batches of one sample get none.
+    # A sample whose structure is not the example's has one more column, its description, before the counts. That
+    # depends on the size of the micro-batches, since padding gives an example of several samples an attention mask.
     shorter, longer = sorted((one, other), key=len)
     return len(longer) == len(shorter) + 1 and _same_columns(shorter, [*longer[:-2], longer[-1]])
 
