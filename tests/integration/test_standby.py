@@ -15,7 +15,7 @@ import pytest
 
 from pipeline.cluster.standby.client import ForkedProcess, fork_worker, with_recorder
 from pipeline.cluster.standby.owner import HURRY, LOG, SOCKET, Standby
-from pipeline.cluster.standby.protocol import Declined
+from pipeline.cluster.standby.protocol import Declined, without_login_session
 from pipeline.core.extra_arguments import STANDBY
 from tests import simulated_gpu
 from tests.conftest import thorough
@@ -168,6 +168,12 @@ def test_the_standby_is_private_and_has_neither_key_nor_rank(ready):
     assert sorted(os.listdir(ready.state)) == [LOG, SOCKET]
     assert not process.environ().keys() & {"HETURUN_KEY", "RANK"}
     assert {file.path for file in process.open_files()} == {str(ready.state / LOG)}
+
+
+def test_two_ssh_logins_of_a_user_count_as_one_control_group_and_two_users_do_not():
+    first = without_login_session("0::/user.slice/user-1000.slice/session-4.scope\n")
+    assert first == without_login_session("0::/user.slice/user-1000.slice/session-c17.scope\n")
+    assert first != without_login_session("0::/user.slice/user-1001.slice/session-4.scope\n")
 
 
 def test_an_option_always_starts_afresh(ready):

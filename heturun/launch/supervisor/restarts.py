@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from typing_extensions import override
 
-from heturun.launch import hosts
 from heturun.launch.backends.launchers import (
     Routes,
     choose,
@@ -33,9 +31,9 @@ from heturun.launch.supervisor.elastic_policy import (
 )
 from heturun.launch.supervisor.job import End, Job, fault_policy
 from heturun.launch.supervisor.root_cause import RootCause
+from heturun.launch.supervisor.standbys import with_standbys
 from heturun.launch.supervisor.status_server import serve_status
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.standby.owner import Standby
 from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, RESTART_VARIABLE
 
 
@@ -53,15 +51,9 @@ def run_job(
     rules = fault_policy(min_replicas, max_restarts, timeout_s)
     mpirun = choose(launcher, plan)
     with handling_signals() as signals, contextlib.ExitStack() as stack:
-        if max_restarts and _has_own_workers(plan):
-            standby = stack.enter_context(contextlib.closing(Standby({**os.environ, **plan.env})))
-            plan = replace(plan, env={**plan.env, **standby.variables})
+        if max_restarts:
+            plan = stack.enter_context(with_standbys(plan, identity=identity))
         return run_attempts(Restarter(plan, rules, mpirun=mpirun, identity=identity, log_dir=log_dir), signals)
-
-
-def _has_own_workers(plan: ProcessPlan) -> bool:
-    """Return whether workers run on this host, and not as steps of a Slurm job, which have their own control groups."""
-    return plan.allocation is None and any(hosts.is_here(node.host, node.address) for node in plan.nodes)
 
 
 class RestartableJob(Job):

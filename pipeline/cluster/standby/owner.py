@@ -9,12 +9,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from pipeline.cluster.standby.recorder import RECORDING
 from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
 
+PREFIX = "heturun.standby."  # of its directory
 SOCKET = "socket"
 CLAIMED = "claimed"  # the recording, while its imports are made
 HURRY = "hurry"  # exists while the owner waits for them
@@ -52,23 +53,30 @@ class Standby:
 
     Args:
         delay_s: how long a worker must have trained before the standby repeats its imports.
+        directory: the one to create for it; by default, a temporary one.
 
     Attributes:
         variables: what to add to the workers' environment, from which their agents take it.
     """
 
-    def __init__(self, environment: Mapping[str, str | None], *, delay_s: float = DELAY_S) -> None:
+    def __init__(
+        self, environment: Mapping[str, str | None], *, delay_s: float = DELAY_S, directory: Path | None = None
+    ) -> None:
         self.variables: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
         if not is_switched_on(environment, NO_STANDBY) and standby_directory(environment) is None:
             with suppress(OSError):  # such as a full disk, or an old kernel
-                self._start(delay_s)
+                self._start(delay_s, directory)
 
-    def _start(self, delay_s: float) -> None:
+    def _start(self, delay_s: float, directory: Path | None) -> None:
         if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
             return
         os.close(os.pidfd_open(os.getpid()))
-        self._directory = Path(tempfile.mkdtemp(prefix="heturun.standby.")).absolute()
+        if directory is None:
+            directory = Path(tempfile.mkdtemp(prefix=PREFIX))
+        else:
+            directory.mkdir(mode=0o700)
+        self._directory = directory.absolute()
         with (self._directory / LOG).open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, *standby_arguments(self._directory, delay_s)],
@@ -107,3 +115,9 @@ class Standby:
         self._process.kill()
         self._process.wait()
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def main() -> None:
+    """Own a standby for a launcher on another host, in the directory of the command line, until the input closes."""
+    with closing(Standby(os.environ, directory=Path(sys.argv[1]))):
+        sys.stdin.buffer.read()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import marshal
 import os
+import re
 import resource
 import signal
 import socket
@@ -26,10 +27,15 @@ class Declined(Exception):
     """The server has not forked, for the reason in the message."""
 
 
+def without_login_session(cgroup: str) -> str:
+    """Drop the scope that systemd gives each ssh connection. A user's limits are those of the slice above it."""
+    return re.sub(r"(?m)/session-\w+\.scope$", "", cgroup)
+
+
 def process_identity() -> set[object]:
     """Return the properties of this process that a fork cannot take on, and that must equal the server's."""
     with open("/proc/self/cgroup") as file:
-        cgroup = file.read()
+        cgroup = without_login_session(file.read())
     namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts", "ipc", "user")]
     return {("user", os.getuid(), os.getgid()), ("cgroup", cgroup), *namespaces}
 

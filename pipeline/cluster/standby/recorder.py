@@ -31,7 +31,7 @@ HOOK = os.path.join(os.path.dirname(__file__), "hook")
 READ_LATER = (
     "HETURUN_", "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_", "PMI", "PRTE_", "OMPI_", "OPAL_",
     "MV2_", "GLOO_", "NCCL_", "TORCH_NCCL_", "KINETO_", "TOKENIZERS_", "ACCELERATE_", "WANDB_", "MLFLOW_",
-    "HF_DEACTIVATE_ASYNC_LOAD",
+    "HF_DEACTIVATE_ASYNC_LOAD", "SSH_", "XDG_SESSION_",
 )  # fmt: skip
 STARTS_MPI = "mpi4py.MPI"  # its import connects to the other ranks
 _ADMITTING = ("HETURUN_KEY", "HETURUN_CONTROL", "MASTER_", "PMI", "PRTE_", "OMPI_")  # they let a process into the job
@@ -74,9 +74,8 @@ class SeedWatch:
         self._is_seeded = False
 
     def is_seeded(self) -> bool:
-        words = random.getstate()[1][
-            :-1
-        ]  # a Mersenne Twister renews them after as many draws; the last is its position
+        # A Mersenne Twister renews its words after as many draws. The last item is its position.
+        words = random.getstate()[1][:-1]
         for _ in range(0 if self._is_seeded else 100):
             if self._twin.getstate()[1][:-1] == words:
                 return False

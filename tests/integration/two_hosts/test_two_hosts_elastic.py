@@ -12,9 +12,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from heturun.launch.backends.mpi import find_mpirun
+from pipeline.cluster.standby.owner import HURRY, SOCKET
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
@@ -140,6 +142,24 @@ def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_pat
         running.until(r"heturun: pipeline 1 is lost: .*SIGKILL.*; 1 pipeline continues")
         lines = running.end()
     assert lines[-1] == f"heturun: the job succeeded, but lost {KILLED}, and started it again; {KILLED}"
+
+
+@thorough
+@both_launchers
+def test_a_restarted_remote_pipeline_is_forked_from_its_hosts_standby(hosts, tmp_path, launcher):
+    with job(hosts, tmp_path, launcher, "--max-restarts", "1", "--env", "HETURUN_NO_STANDBY=0") as running:
+        commands = " ".join(hosts.processes_in("w1").values())
+        (standby,) = set(map(Path, re.findall(r"/tmp/heturun\.standby\.\w+", commands)))
+        (standby / HURRY).touch()
+        while not (standby / SOCKET).exists():
+            running.until(r"^\[w0/0/0\] Epoch\[0\] Batch ")
+        os.kill(worker_on(hosts, "w1"), signal.SIGKILL)
+        running.until(r"pipeline 1 is live again \(generation \d+\)")
+        parent = psutil.Process(worker_on(hosts, "w1")).parent()
+        assert str(standby) in parent.cmdline(), running.text
+        assert parent.pid in hosts.processes_in("w1")
+        running.end()
+    assert not standby.exists()
 
 
 @thorough

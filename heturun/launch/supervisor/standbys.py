@@ -1,0 +1,67 @@
+"""The standbys of a job with a fixed layout: one on each host that has workers, from the first attempt to the last."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from heturun.launch.backends import ssh
+from heturun.launch.backends.launchers import REMOTE_TMP, find_routes, isolated_command
+from heturun.launch.cluster_config import Node
+from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.supervisor.attempts import private_folder
+from pipeline.cluster.standby.owner import EXIT_S, PREFIX, Standby
+from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
+
+
+@contextmanager
+def with_standbys(plan: ProcessPlan, *, identity: Path | None) -> Iterator[ProcessPlan]:
+    """Start the standbys, and yield the plan in which each worker knows its host's.
+
+    The steps of a Slurm job get none, since each has its own control group.
+    """
+    environment = {**os.environ, **plan.env}
+    if plan.allocation is not None or is_switched_on(environment, NO_STANDBY):
+        yield plan
+        return
+    with private_folder() as folder, ExitStack() as stack:
+        routes = find_routes(plan, folder=folder, identity=identity, nodes=plan.nodes)
+        variables_of: dict[str, dict[str, str]] = {}
+        if routes.here:
+            local = stack.enter_context(closing(Standby(environment)))
+            variables_of = dict.fromkeys(routes.here, local.variables)
+        for node in plan.nodes:
+            if node.host not in routes.here:
+                assert routes.ssh_config is not None
+                variables_of[node.host] = stack.enter_context(_remote_standby(node, routes.ssh_config))
+        processes = [replace(process, env={**process.env, **variables_of[process.host]}) for process in plan.processes]
+        yield replace(plan, processes=tuple(processes))
+
+
+@contextmanager
+def _remote_standby(node: Node, ssh_config: Path) -> Iterator[dict[str, str]]:
+    """Own a standby on another host through ssh, and yield the variables for its workers.
+
+    Nothing waits for it. If it fails or comes late, the agent finds no directory, and starts the workers afresh.
+    """
+    directory = str(REMOTE_TMP / f"{PREFIX}{secrets.token_hex(8)}")
+    owner = shlex.join(["exec", *isolated_command("pipeline.cluster.standby.owner"), directory])
+    with subprocess.Popen(
+        ssh.command(ssh_config, node, owner),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,  # so that Ctrl-C reaches the launcher alone
+    ) as connection:
+        try:
+            yield {STANDBY: directory}
+        finally:
+            with suppress(subprocess.TimeoutExpired):  # its host may be down
+                connection.communicate(timeout=2 * EXIT_S)
+            connection.kill()
