@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from heturun.name_clash import exit_if_library_is_hidden
+from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.python_command import EXECUTABLE, SPLIT_ENTRY, TRAINER_ENTRY, interpreter_of, is_this_python
 from pipeline.errors import UserError
 
@@ -65,6 +66,7 @@ class Program:
         if self.is_module and find_spec(self.name.partition(".")[0]) is None:
             os.execv(sys.executable, [sys.executable, "-m", self.name, *self.arguments])
 
+    @with_room_for_callees
     def run(self) -> None:
         """Run the program as `__main__`."""
         sys.argv = [self.name, *self.arguments]

@@ -16,6 +16,7 @@ from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.rendezvous import share_progress
 from pipeline.cluster.world import World
+from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.io.hf_hub import is_hub_model_id
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError, attempt
@@ -66,6 +67,7 @@ def cut(
         return replay.cut(model, example, loss=loss, stored=stored, options=options)
 
 
+@with_room_for_callees
 def cut_for_run(
     model: nn.Module,
     batches: BatchFormat,

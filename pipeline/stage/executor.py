@@ -22,6 +22,7 @@ from typing import Any, Protocol
 import torch
 
 from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -283,6 +284,7 @@ class Executor:
         self.stage.restore_sums(training_sums)
         return {key: float(value) for key, value in sums.items()}
 
+    @with_room_for_callees
     def _run(self, program: Program, handlers: Handlers) -> None:
         record = self.hooks.record
         updated = self.hooks.updated

@@ -20,6 +20,7 @@ from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.fast_exit import skip_collection_at_exit
+from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
@@ -183,6 +184,7 @@ def open_transport(plan: RunPlan, world: World) -> Transport:
     return choose_transport(plan.settings.backend, world, links, stages_per_worker=per_worker, edges_of=edges_of)
 
 
+@with_room_for_callees
 def plan_and_check(
     decisions: Decisions, task: Task, collectives: Collectives, *, trains: bool = True
 ) -> tuple[RunPlan, Task]:
