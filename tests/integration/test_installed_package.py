@@ -30,7 +30,7 @@ from heturun.commands.init import FIRST_RUN
 from pipeline.cluster import version_check
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.project_files import TEMPLATES, project_files
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, shared_data, thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.training_check import NO_GPUS, ON_CPUS, verdicts
 from tests.integration.test_file_examples import save_tiny
@@ -222,6 +222,42 @@ def test_the_two_host_dry_run_and_bert_work_after_init(installed: Installation, 
     assert "TRAIN loss" in installed.run(f"python3 train_bert.py --bert-config '{config}' {options}", project)
 
 
+@thorough
+@pytest.mark.timeout(900)
+def test_the_main_job_trains_resnet_50_on_imagenets_photographs(release, tmp_path):
+    release.run("heturun init", tmp_path)
+    command = "heturun -c config/local.yml python3 train_resnet.py --model resnet50 --dataset imagenet"
+    short = f"--data {shared_data('imagenet')} --batch-size 2 --max-steps 2 --validate-every 0 --partition 8,10"
+    output = release.run(f"{command} --pipeline pipedream --preduce {short} --export weights.safetensors", tmp_path)
+    assert "2 pipeline(s) x 2 stage(s); schedule pipedream" in output
+    weights = load_file(tmp_path / "weights.safetensors")
+    assert weights["layer4.2.conv3.weight"].shape == (2048, 512, 1, 1)
+    assert weights["bn1.running_mean"].any() and all(tensor.isfinite().all() for tensor in weights.values())
+
+
+OWN_LOOP = """
+import sys, torch
+from safetensors.torch import save_file
+torch.manual_seed(0)
+model = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4)))
+optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+for inputs in torch.randn(3, 4, 8):
+    model(inputs).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+save_file(model.state_dict(), sys.argv[1])
+"""
+
+
+@thorough
+def test_an_unchanged_loop_gives_its_stock_weights(release, tmp_path):
+    (tmp_path / "loop.py").write_text(OWN_LOOP)
+    release.run("python3 loop.py stock.safetensors", tmp_path)
+    output = release.run("heturun -w 2 --split python3 loop.py split.safetensors", tmp_path)
+    assert "--split: Sequential" in output
+    torch.testing.assert_close(load_file(tmp_path / "split.safetensors"), load_file(tmp_path / "stock.safetensors"))
+
+
 USER_SCRIPT = """
 import sys, torch, heturun
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
@@ -277,8 +313,8 @@ def test_an_unchanged_trainer_script_gives_its_stock_weights(release: Installati
 @thorough
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("without_gpus")
-def test_the_training_check_passes(release: Installation, tmp_path: Path) -> None:
-    report = release.run("heturun doctor --train --timeout 60", tmp_path)
+def test_the_training_check_passes(installed: Installation, tmp_path: Path) -> None:
+    report = installed.run("heturun doctor --train --timeout 60", tmp_path)
     assert verdicts(report) == ON_CPUS, report
 
 
