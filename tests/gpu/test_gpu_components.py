@@ -222,6 +222,20 @@ def test_the_loader_pins_only_what_is_on_the_cpu():
     assert simulated_gpu.run(_load_samples_from_the_gpu) == (True, [[0, 0], [1, 1]], True)
 
 
+def _send_views_through_the_host():
+    sender, receiver = (StagedTransport(transport, GPU) for transport in local_transports(2))
+    values = torch.arange(6.0, device=GPU).view(2, 3)
+    sender.send(1, "A", 0, (values[:, :1].expand(-1, 2), values.t(), values[:, ::2]))
+    sender.flush()
+    return [tensor.tolist() for tensor in receiver.recv(0, "A", 0)]
+
+
+@pytest.mark.integration
+def test_expanded_transposed_and_sliced_tensors_cross_between_gpus_through_the_host():
+    received = simulated_gpu.run(_send_views_through_the_host)
+    assert received == [[[0, 0], [3, 3]], [[0, 3], [1, 4], [2, 5]], [[0, 2], [3, 5]]]
+
+
 def _errors_behind_a_hanging_kernel():
     waiter = DeviceWaiter("stage 0 of pipeline 3", timeout_s=0.05)
     x = torch.ones(4, device=GPU)

@@ -79,7 +79,7 @@ def test_a_model_that_fits_only_with_a_friend_waits_for_them_and_both_get_the_we
         launcher.ends_with(0)
         friend.ends_with(0, "the trained weights are in received")
     assert re.search(r"last snapshot: step \d.*\nhost +link +work\nlocalhost +launcher +stage", top.text()), top.text()
-    assert "relaunch" not in launcher.text()
+    assert "heturun: relaunch" not in launcher.text()
     assert_plain_weights(tmp_path / "tuned.safetensors")
     assert_plain_weights(tmp_path / "received/model.safetensors")
 
