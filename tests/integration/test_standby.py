@@ -311,6 +311,17 @@ def test_a_module_is_run_with_its_interpreters_options(host):
     assert host.prepare().run(action) == host.run(action, fork=False)._replace(preloaded="first second")
 
 
+@thorough
+def test_a_script_that_an_entry_module_runs_is_multiprocessings_main_and_the_only_file_of_the_users(host):
+    host.prepare(second="import multiprocessing")
+    files = "[getattr(module, '__dict__', {}).get('__file__') for module in sys.modules.values()]"
+    (host.directory / "inner.py").write_text(
+        f"import sys\nMARK = 7\nprint(sys.modules['__mp_main__'].MARK, 'script.py' in str({files}))"
+    )
+    ended = host.run("import runpy; runpy.run_path('inner.py', run_name='__main__')")
+    assert ended == ("first second", "7 False\n", "", 0)
+
+
 def test_a_python_that_ignores_the_hook_gets_none_of_its_variables(tmp_path):
     assert with_recorder([sys.executable, "-uI", "script.py"], {STANDBY: str(tmp_path)}) == {}
     assert "PYTHONPATH" in with_recorder([sys.executable, "-u", "script.py", "-I"], {STANDBY: str(tmp_path)})

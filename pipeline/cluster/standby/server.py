@@ -237,13 +237,20 @@ def _overwrite_in_proc(field: int, entries: Iterable[bytes]) -> None:
         ctypes.memmove(start, b"\0".join(entries)[: size - 1].ljust(size, b"\0"), size)
 
 
+class _MainAlias(types.ModuleType):
+    """multiprocessing's name for `__main__`. It follows an entry module that hands that role to a script."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(sys.modules["__main__"], name)
+
+
 def run_program() -> None:
     """Run the script or the module of `sys.argv` as `__main__`."""
     main = types.ModuleType("__main__")
     vars(main)["__builtins__"] = builtins
     sys.modules["__main__"] = main
-    if "__mp_main__" in sys.modules:  # multiprocessing's alias
-        sys.modules["__mp_main__"] = main
+    if "__mp_main__" in sys.modules:
+        sys.modules["__mp_main__"] = _MainAlias("__mp_main__")
     if sys.argv[0] == "-m":
         runpy._run_module_as_main(sys.orig_argv[-len(sys.argv)])  # type: ignore[attr-defined]
         return
