@@ -29,6 +29,7 @@ NO_PATCHES = {
     "hf_trainer/loss_mean.py": "change_trained",
     "cluster/rendezvous.py": "reach",
     "core/actions.py": "_value_",
+    "core/frame_stack.py": "__code__",
     "loading/augmented.py": "inputs targets",
     "loading/damaged.py": "inputs targets",
     "models/memory_tracker.py": "atexit",
