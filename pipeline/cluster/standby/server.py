@@ -240,7 +240,7 @@ def _overwrite_in_proc(field: int, entries: Iterable[bytes]) -> None:
 class _MainAlias(types.ModuleType):
     """multiprocessing's name for `__main__`. It follows an entry module that hands that role to a script."""
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Any:  # type: ignore[explicit-override]
         return getattr(sys.modules["__main__"], name)
 
 
