@@ -83,6 +83,9 @@ class Server:
                         return
                     if name in ("answer", "forward", "backward"):
                         getattr(self, name)(*arguments)
+                        # This stage has stopped inside the program's own autocast, which thus never ends. The casts of
+                        # a forward or of a recomputation would outlast the next update.
+                        torch.clear_autocast_cache()
                     else:
                         self._attempt(partial(getattr(self, name), *arguments))
 
@@ -270,7 +273,6 @@ class Server:
                 outputs = self._run.run(division.batches, inputs)
             finally:
                 Unavailable.in_forward = False
-        torch.clear_autocast_cache()  # the program's own autocast, in which this stage has stopped, never ends
         if _other_generators() != other_generators:
             raise refusal("the model's forward draws from Python's or NumPy's generator; draw with torch")
         with_graphs = [tensor for tensor in outputs if tensor.requires_grad and Modes(*modes).grad]
