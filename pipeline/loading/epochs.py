@@ -184,14 +184,18 @@ class Segments:
 
     def has(self, segment: int) -> bool:
         """Whether the run goes on to this segment."""
+        self._find_ends(through=segment)
+        return segment < len(self._ends)
+
+    def _find_ends(self, *, through: int) -> None:
+        """Extend the known ends to include that of a segment, or to the end of the run."""
         schedule = self.step_schedule
         ends = self._ends
-        while len(ends) <= segment and not self._has_stopped:
+        while len(ends) <= through and not self._has_stopped:
             start = self.start(len(ends))
             if start >= schedule.total_batches:
                 break
             ends.append(schedule.next_sync_point(start))
-        return segment < len(ends)
 
     def start(self, segment: int) -> int:
         """Return the batch count, per pipeline, at which a segment starts."""
@@ -206,7 +210,7 @@ class Segments:
     @property
     def sync_points(self) -> tuple[int, ...]:
         """The ends of all segments."""
-        self.has(sys.maxsize)
+        self._find_ends(through=sys.maxsize)
         return tuple(self._ends)
 
     @property
@@ -227,14 +231,14 @@ class Segments:
 
         A rank that has missed earlier cuts gets the right ranges from the next segment on.
         """
-        self.has(segment)
+        self._find_ends(through=segment)
         before = self._ends[:segment]
         before += [batches] * (segment - len(before))  # empty segments stand for the cuts that it has missed
         self._ends = [*before, batches]
 
     def stop_before(self, segment: int) -> None:
         """End the run where a segment would start."""
-        self.has(segment)
+        self._find_ends(through=segment)
         self._ends = self._ends[:segment]
         self._has_stopped = True
 
