@@ -6,7 +6,8 @@ import os
 import secrets
 import shlex
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -36,32 +37,44 @@ def with_standbys(plan: ProcessPlan, *, identity: Path | None) -> Iterator[Proce
         if routes.here:
             local = stack.enter_context(closing(Standby(environment)))
             variables_of = dict.fromkeys(routes.here, local.variables)
+        connections: list[subprocess.Popen[bytes]] = []
+        stack.callback(_stop_remote_standbys, connections)
         for node in plan.nodes:
             if node.host not in routes.here:
                 assert routes.ssh_config is not None
-                variables_of[node.host] = stack.enter_context(_remote_standby(node, routes.ssh_config))
+                directory = str(REMOTE_TMP / f"{PREFIX}{secrets.token_hex(8)}")
+                connections.append(_start_remote_standby(node, routes.ssh_config, directory))
+                variables_of[node.host] = {STANDBY: directory}
         processes = [replace(process, env={**process.env, **variables_of[process.host]}) for process in plan.processes]
         yield replace(plan, processes=tuple(processes))
 
 
-@contextmanager
-def _remote_standby(node: Node, ssh_config: Path) -> Iterator[dict[str, str]]:
-    """Own a standby on another host through ssh, and yield the variables for its workers.
+def _start_remote_standby(node: Node, ssh_config: Path, directory: str) -> subprocess.Popen[bytes]:
+    """Start a standby on another host, and return the ssh process whose standard input keeps it alive.
 
     Nothing waits for it. If it fails or comes late, the agent finds no directory, and starts the workers afresh.
     """
-    directory = str(REMOTE_TMP / f"{PREFIX}{secrets.token_hex(8)}")
     owner = shlex.join(["exec", *isolated_command("pipeline.cluster.standby.owner"), directory])
-    with subprocess.Popen(
+    return subprocess.Popen(
         ssh.command(ssh_config, node, owner),
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,  # so that Ctrl-C reaches the launcher alone
-    ) as connection:
-        try:
-            yield {STANDBY: directory}
-        finally:
-            with suppress(subprocess.TimeoutExpired):  # its host may be down
-                connection.communicate(timeout=2 * EXIT_S)
+    )
+
+
+def _stop_remote_standbys(connections: Sequence[subprocess.Popen[bytes]]) -> None:
+    """End all standbys within one deadline, since several of their hosts may be down."""
+    for connection in connections:
+        assert connection.stdin is not None
+        connection.stdin.close()
+    deadline = time.monotonic() + 2 * EXIT_S
+    try:
+        for connection in connections:
+            with suppress(subprocess.TimeoutExpired):
+                connection.wait(timeout=max(0.0, deadline - time.monotonic()))
+    finally:
+        for connection in connections:
             connection.kill()
+            connection.wait()
