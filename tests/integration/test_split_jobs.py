@@ -22,11 +22,10 @@ PROGRAM = str(ROOT / "tests/helpers/own_loop_program.py")
 MODULE = "tests.helpers.own_loop_program"
 QUICK = [
     *("1", "3", "5"),
-    *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state"),
+    *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state", "recomputes_under_autocast"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
 ]
-RECOMPUTES_UNDER_AUTOCAST = "131"
-LONG = [name for name in (*HABITS, *map(str, range(40)), RECOMPUTES_UNDER_AUTOCAST) if name not in QUICK]
+LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
 if not hasattr(torch.jit, "script"):  # this torch has no TorchScript
     LONG.remove("a_scripted_layer")
     LONG.remove("the_trained_model_is_traced")

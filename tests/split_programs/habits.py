@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from tests.split_programs.loops import CLASSES, WIDTH, Layer, Net
+from tests.split_programs.loops import CLASSES, WIDTH, Layer, Loop, Net
 
 SETTINGS = {"gain": 1.0}
 
@@ -41,7 +41,10 @@ class Habit:
         return self.function(folder)
 
 
-HABITS: dict[str, Habit] = {}
+HABITS: dict[str, Habit | Loop] = {
+    # A serving stage must not keep the recomputation's 16-bit casts of its weights past the update.
+    "recomputes_under_autocast": Loop(partition="3,2", checkpointing="reentrant", autocast=True, accumulate=4),
+}
 
 
 def habit(partition="2,3", *, refusal=None, gpu=False, tolerance=1e-5, alone=False, needs=None):
