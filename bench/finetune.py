@@ -86,7 +86,8 @@ def worker(way: str) -> None:
     stamps = stamps[-STEPS:]
     update_s, cpu_s = (statistics.median(b - a for a, b in pairwise(clock)) for clock in zip(*stamps, strict=True))
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    print("RESULT", json.dumps([update_s, cpu_s, stamps[0][0] - started - update_s, peak_mib]), flush=True)
+    figures = Figures(update_s, cpu_s, start_s=stamps[0][0] - started - update_s, peak_mib=peak_mib)
+    print(f"RESULT {json.dumps(figures)}", flush=True)  # one write, since torchrun's ranks share an unbuffered pipe
 
 
 def command_of(way: str, flags: Sequence[str]) -> list[str]:

@@ -62,7 +62,7 @@ def main(*, lora: bool, rows: int, rows_per_device: int, length: int, updates: i
         "memory_mib": memory_mib("VmHWM") - imports_mib,
         "loss": result.training_loss,
     }
-    print("RESULT", json.dumps(figures), flush=True)
+    print(f"RESULT {json.dumps(figures)}", flush=True)  # one write, since torchrun's ranks share an unbuffered pipe
 
 
 if __name__ == "__main__":
