@@ -143,8 +143,8 @@ def _as_words(name: str, value: Any) -> list[str]:
     if name == "report_to" and value in ([], ()):
         value = None
     takes_no_value = flag.convert is None or flag.const is not None
-    if value is False and flag.const == "on":
-        value = "off"
+    if isinstance(value, bool) and {"on", "off"} <= set(flag.choices or ()):
+        value = "on" if value else "off"
     if value is None or (takes_no_value and value is False):
         return []
     if takes_no_value and value is True:

@@ -76,3 +76,20 @@ def test_cudnns_benchmark_follows_an_unchanged_script(tmp_path, monkeypatch, of_
     monkeypatch.setenv("HETURUN_ARGS", flags)
     args = transformers.TrainingArguments(str(tmp_path), use_cpu=True)
     assert resolve_options(checks.options_of(args), []).settings.cudnn_benchmark == expected
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, "auto"), (True, "on"), (False, "off")])
+def test_tf32_follows_the_training_arguments(tmp_path, given, expected):
+    pytest.importorskip("accelerate")
+    transformers = pytest.importorskip("transformers", minversion="5.15")
+    from pipeline.hf_trainer import checks
+
+    args = transformers.TrainingArguments(str(tmp_path), use_cpu=True)
+    args.tf32 = given  # the constructor refuses True without a GPU
+    assert resolve_options(checks.options_of(args), []).settings.tf32 == expected
+
+
+@pytest.mark.parametrize("name", ["tf32", "cudnn_benchmark", "chunked_loss"])
+def test_a_keyword_takes_true_and_false_for_on_and_off(name):
+    assert getattr(resolve_options({name: True}, []).settings, name) == "on"
+    assert getattr(resolve_options({name: False}, []).settings, name) == "off"
