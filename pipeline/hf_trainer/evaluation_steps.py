@@ -283,7 +283,8 @@ class EvaluationSteps:
         microbatched = self._functions[purpose]
 
         def run(microbatches: Sequence[Mapping[str, Any]], is_test: bool) -> list[Output]:
-            effects = SideEffects(job.model, self._device, code, self._owners(), job.loss.other_models())
+            watched = {**code, **job.loss.added_to_state()}
+            effects = SideEffects(job.model, self._device, watched, self._owners(), job.loss.other_models())
             results = job.passes.run(
                 lambda model, part: as_plain(tuple(function(model, part))),
                 microbatches,
@@ -312,8 +313,8 @@ class EvaluationSteps:
         return output
 
     def _owners(self) -> dict[str, object]:
-        """Return, by name, the trainer and the modules whose attributes the loss was seen to assign."""
-        owners: dict[str, object] = {"self": self._trainer}
+        """Return, by name, the trainer, its state, and the modules whose attributes the loss was seen to assign."""
+        owners: dict[str, object] = {"self": self._trainer, "self.state": self._trainer.state}
         for name in self._job.cut_plan.assigned:
             path = name.rpartition(".")[0]
             owners[f"model.{path}".rstrip(".")] = self._job.model.get_submodule(path)

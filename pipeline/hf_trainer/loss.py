@@ -1,7 +1,8 @@
 """A Trainer's `compute_loss` as the loss of a pipeline, and the values that it records for the log.
 
 Only the last stage runs it to its end, once per micro-batch, and start-up runs it several times. So what it leaves in
-the trainer's attributes is undone, unless it is for the subclass's `log`; see `records.py` and `trl_metrics.py`.
+the trainer's attributes or its `state` is undone, unless it is for the subclass's `log`; see `records.py` and
+`trl_metrics.py`.
 """
 
 from __future__ import annotations
@@ -110,6 +111,12 @@ class TrainerLoss:
         attributes = vars(self._trainer).items()
         return {name: value for name, value in attributes if name not in self._inherited and not _is_model(value)}
 
+    def added_to_state(self) -> dict[str, Any]:
+        """Return, by name, what the program has added to `trainer.state`, such as a count of tokens."""
+        stock_fields = transformers.TrainerState.__dataclass_fields__
+        attributes = vars(self._trainer.state).items()
+        return {f"state.{name}": value for name, value in attributes if name not in stock_fields}
+
     @property
     def stated_mean(self) -> Any:
         """What the user says that the loss is a mean over, if anything."""
@@ -190,15 +197,15 @@ class TrainerLoss:
 
     @contextmanager
     def undoing_records(self, unless: Callable[[], bool] = lambda: False) -> Iterator[None]:
-        """Restore the attributes of the trainer's subclass after the body, and hold back its calls of `log`."""
+        """Restore the subclass's attributes and `trainer.state` after the body, and hold back calls of `log`."""
         with torch._C.DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
-            reached = Reachable(None, self._attributes_of_subclass(), functions=False)
+            reached = Reachable(None, self._attributes_of_subclass() | self.added_to_state(), functions=False)
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
                 for name, tensor in reached.tensors.values()
                 if tensor.numel() == 1
             ]
-        before = PythonState({"": vars(self._trainer), **reached.holders})
+        before = PythonState({"": vars(self._trainer), "state": vars(self._trainer.state), **reached.holders})
         try:
             with patches.TRAINING_LOG.applied(self._trainer, log=self._hold_back):
                 yield

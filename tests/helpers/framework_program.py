@@ -91,7 +91,7 @@ def asks_for_its_world(folder):
 
 
 def records_metrics(folder):
-    """The loss stores values for `log`, which needs them, and logs others itself."""
+    """The loss stores values for `log` in the trainer and in its state, and logs others itself."""
 
     class Recording(transformers.Trainer):
         def __init__(self, *more, **named):
@@ -102,6 +102,9 @@ def records_metrics(folder):
         def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
             self.samples += len(inputs["x"])
             outputs = model(**inputs)
+            if not hasattr(self.state, "counts"):
+                self.state.counts = {"rows": 0}
+            self.state.counts["rows"] += len(inputs["x"])
             self.stored["size"].append(outputs["logits"].abs().mean().item())
             self.log({"inner": outputs["loss"].item()})
             return outputs["loss"]
@@ -111,9 +114,10 @@ def records_metrics(folder):
                 sizes = self.stored.pop("size")
                 logs = logs | {"size": sum(sizes) / len(sizes)}
                 logs["samples"] = self.samples * WORLD_SIZE  # each pipeline counts its own
+                logs["rows"] = self.state.counts["rows"] * WORLD_SIZE
             super().log(logs, start_time)
 
-    return results(build(Recording, folder), "size", "inner", "samples")
+    return results(build(Recording, folder), "size", "inner", "samples", "rows")
 
 
 def averages_weights(folder):

@@ -420,10 +420,26 @@ def test_a_later_evaluation_runs_the_loss_on_whole_batches_if_the_first_has_stor
     assert trainer.records["sizes"].getvalue() == "66"
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_an_evaluations_loss_counts_each_sample_once_in_the_trainers_state(is_nested):
+    class Counting(heturun.Trainer):
+        def compute_loss(self, model, inputs, *more, **named):
+            counts = self.state.counts if is_nested else vars(self.state)
+            counts["samples"] = counts.get("samples", 0) + len(inputs["input_ids"])
+            return super().compute_loss(model, inputs, *more, **named)
+
+    trainer = make(Counting)
+    trainer.state.counts = {}
+    trainer.evaluate(trainer.train_dataset[:6])
+    samples = trainer.state.counts["samples"] if is_nested else trainer.state.samples
+    assert samples == 6
+
+
 def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     def recording(trainer, logits, labels):
         trainer.seen.append(1.0)
         trainer.total += 1
+        trainer.state.calls = getattr(trainer.state, "calls", 0) + 1
         return per_sample(trainer, logits, labels)
 
     trainer = make(with_loss(heturun.Trainer, recording))
@@ -431,8 +447,9 @@ def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     trainer.total = torch.zeros(())
     with logged_lines() as lines:
         trainer.train()
-    assert sum("(self.seen, self.total) is undone" in line for line in lines) == 1
+    assert sum("(self.seen, self.state, self.total) is undone" in line for line in lines) == 1
     assert not trainer.seen and not trainer.total
+    assert not hasattr(trainer.state, "calls")
 
 
 def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
