@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import socket
 import sys
@@ -79,6 +80,8 @@ def job(monkeypatch):
     monkeypatch.setattr(replay, "check_cut", partial(noted, "check", replay.check_cut))
     for module in (findings, program_digest):  # other tests leave modules behind that are newer than this process
         monkeypatch.setattr(module, "users_sources", list)
+    # uv marks torch's files as changed whenever it links them into another environment.
+    monkeypatch.setattr(program_digest, "_process_start", lambda: math.inf)
     return job
 
 
