@@ -143,7 +143,8 @@ def _as_words(name: str, value: Any) -> list[str]:
     if name == "report_to" and value in ([], ()):
         value = None
     takes_no_value = flag.convert is None or flag.const is not None
-    if isinstance(value, bool) and {"on", "off"} <= set(flag.choices or ()):
+    has_on_and_off = isinstance(flag.choices, tuple) and "on" in flag.choices and "off" in flag.choices
+    if has_on_and_off and isinstance(value, bool):
         value = "on" if value else "off"
     if value is None or (takes_no_value and value is False):
         return []
