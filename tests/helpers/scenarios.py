@@ -32,6 +32,7 @@ import pytest
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 
 EXIT_S = 60.0
+POLL_S = 0.02
 
 
 class Call(NamedTuple):
@@ -87,11 +88,11 @@ class SharedJob:
         index = self.tests.index(test)
         while True:
             has_ended = self._process.poll() is not None
-            if len(list(self._directory.glob(f"passed-{index}-*"))) == self._num_ranks:
+            if _count_passed(self._directory, index) == self._num_ranks:
                 break
             if has_ended:
                 self._fail()
-            time.sleep(0.05)
+            time.sleep(POLL_S)
         if test is self.tests[-1] and self._process.wait(EXIT_S) != 0:
             self._fail()
 
@@ -109,6 +110,11 @@ class SharedJob:
 
 
 _jobs: dict[str, SharedJob] = {}  # by layout
+
+
+def _count_passed(directory: Path, index: int) -> int:
+    """Return how many ranks have passed a scenario."""
+    return len(list(directory.glob(f"passed-{index}-*")))
 
 
 def _layout_of(test: pytest.Item) -> str | None:
@@ -144,12 +150,17 @@ def pytest_sessionfinish() -> None:
 
 def run_rank() -> None:
     directory = Path.cwd()
+    rank = os.environ["RANK"]
+    num_ranks = int(os.environ["WORLD_SIZE"])
     sys.path[:], calls = pickle.loads((directory / "calls.pickle").read_bytes())
     for index, call in enumerate(calls):
         print(f"scenario {call.function} {call.parameters}", flush=True)
         os.chdir(directory / str(index))
         getattr(importlib.import_module(call.module), call.function)(**call.parameters)
-        (directory / f"passed-{index}-{os.environ['RANK']}").touch()
+        (directory / f"passed-{index}-{rank}").touch()
+        # A failure in the next scenario would end a slower rank in this one.
+        while _count_passed(directory, index) < num_ranks:
+            time.sleep(POLL_S)
 
 
 if __name__ == "__main__":

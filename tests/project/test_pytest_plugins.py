@@ -196,11 +196,14 @@ def test_without_the_hook(): start(PYTHONPATH='')
 
 def test_scenarios_share_a_launch_and_go_on_after_one_has_failed(tmp_path):
     tests = """
+import time
 from tests.helpers.scenarios import scenario
 @scenario('2x1')
 @pytest.mark.parametrize('case', ['first', 'second', 'fails', 'last'])
 def test_ranks(case):
     assert os.environ['HETURUN_ARGS'] == '--placement 2x1'
+    if (case, os.environ['RANK']) == ('second', '0'):
+        time.sleep(1)  # rank 1 must not fail meanwhile
     assert (case, os.environ['RANK']) != ('fails', '1'), 'only on rank 1'
 """
     done = run_pytest(tmp_path, tests)
