@@ -117,13 +117,15 @@ class Runs(NamedTuple):
     seeds: int = 1
 
 
-def timed_runs(batch_size: int, pipelines: int, seeds: int) -> list[Runs]:
+def timed_runs(batch_size: int, pipelines: int, seeds: int, *, main_only: bool) -> list[Runs]:
     """Return the runs of the study `time`. The planned shares follow the pipelines' speeds at the start."""
     variants = {label: f"{flags} --batch-size {batch_size}" for label, flags in VARIANTS.items()}
     main_variants = {label: variants[label] for label in MAIN_VARIANTS}
+    scenarios = ("0", *STRAGGLERS)
+    if main_only:
+        return [Runs(main_variants, scenarios, seeds)]
     speeds = [1] + [SLOWDOWN] * (pipelines - 1)
     shares = ",".join(map(str, proportional_shares(batch_size * pipelines, speeds)))
-    scenarios = ("0", *STRAGGLERS)
     return [
         Runs(main_variants, scenarios),
         Runs({PLANNED_SHARES: f"--sync allreduce --batch-size {shares}"}, STRAGGLERS),
@@ -178,9 +180,10 @@ def compare_calls(name: str, options: argparse.Namespace, own_recipe: Sequence[s
         batch_parser = argparse.ArgumentParser(allow_abbrev=False)
         batch_parser.add_argument("--batch-size", type=int, default=128)
         batch, recipe = batch_parser.parse_known_args(recipe)  # each variant gives its own
-        all_runs = timed_runs(batch.batch_size, plan.placement.num_pipelines, options.seeds)
+        pipelines = plan.placement.num_pipelines
+        all_runs = timed_runs(batch.batch_size, pipelines, options.seeds, main_only=options.main_only)
     elif name == "accuracy":
-        all_runs = [Runs(VARIANTS)]
+        all_runs = [Runs(MAIN_VARIANTS if options.main_only else VARIANTS)]
     elif name == "advice":
         all_runs = [Runs(ADVICE)]
     else:
@@ -212,6 +215,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("-w", "--workers", type=int, default=6, help="on this machine (default: 6)")
     parser.add_argument("--target", metavar="METRIC=VALUE", help="as for heturun compare; needed with options after --")
     parser.add_argument("--seeds", type=int, default=3, help="of all-reduce and partial reduce, in time (default: 3)")
+    parser.add_argument("--main-only", action="store_true", help="compare only all-reduce and partial reduce")
     parser.add_argument("--out", type=Path, default=Path("out/time-to-accuracy"), help="gets a report for each study")
     parser.add_argument("--dry-run", action="store_true", help="print the training commands instead of running them")
     end = argv.index("--") if "--" in argv else len(argv)

@@ -21,8 +21,10 @@ def runs_of(tmp_path, monkeypatch, capsys):
     """A study's name -> the options of each run that `heturun compare` would start."""
     monkeypatch.chdir(ROOT)
 
-    def runs(name, recipe="", cluster=None, target=None):
-        options = Namespace(cluster=cluster, workers=6, target=target, seeds=3, out=tmp_path, text=None)
+    def runs(name, recipe="", cluster=None, target=None, main_only=False):
+        options = Namespace(
+            cluster=cluster, workers=6, target=target, seeds=3, main_only=main_only, out=tmp_path, text=None
+        )
         calls = time_to_accuracy.compare_calls(name, options, recipe.split())
         capsys.readouterr()
         for arguments in calls:
@@ -53,6 +55,11 @@ def test_the_timed_study_has_three_seeds_of_two_variants_and_shares_that_follow_
     runs = runs_of("time")
     assert Counter(parse_resnet(flags).seed for flags in runs) == {0: 6 * 3 + 2, 1: 2 * 3, 2: 2 * 3}
     assert batch_sizes(runs) == {"128": 30, "35,175,174": 2}
+
+
+def test_the_timed_study_can_be_limited_to_its_two_main_variants(runs_of):
+    runs = runs_of("time", main_only=True)
+    assert Counter(flags[flags.index("--sync") + 1] for flags in runs) == {"allreduce": 3 * 3, "preduce": 3 * 3}
 
 
 def test_the_timed_study_takes_resnet50_imagenet_and_a_cluster(runs_of):
