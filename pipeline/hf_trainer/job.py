@@ -281,7 +281,7 @@ class TrainerJob:
 
     def update(self, step: Step, data: TrainingData) -> float:
         """Make one update, and return the loss of the global batches; the same on all ranks."""
-        undoing_records = nullcontext() if self.loss.keeps_records else self.loss.undoing_records()
+        undoing_records = nullcontext() if self.loss.keeps_records else self.loss.undoing_records(keeps_state=True)
         with undoing_records, self.call():
             update = self._updates.run(step, data, self.gradients)
         self.is_mid_training = True

@@ -1,8 +1,8 @@
 """A Trainer's `compute_loss` as the loss of a pipeline, and the values that it records for the log.
 
 Only the last stage runs it to its end, once per micro-batch, and start-up runs it several times. So what it leaves in
-the trainer's attributes or its `state` is undone, unless it is for the subclass's `log`; see `records.py` and
-`trl_metrics.py`.
+the trainer's attributes is undone, unless it is for the subclass's `log`; see `records.py` and `trl_metrics.py`. What
+an update leaves in `trainer.state` stays, since callbacks read it there.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 import transformers
 from torch import Tensor, nn
@@ -26,8 +27,11 @@ from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
+from pipeline.stepped.peers import Peers
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
+IN_STATE = "state."  # begins the name of a record in `trainer.state`
+_SCALARS = (bool, int, float, str, type(None))
 # Arguments that differ between hosts or attempts, and that no loss depends on.
 _OF_PROCESS = ("output_dir", "logging_dir", "run_name", "local_rank", "resume_from_checkpoint", "distributed_state")
 # What transformers, TRL and heturun add to a trainer after its construction, to keep track of the run.
@@ -53,7 +57,7 @@ class TrainerLoss:
         inherited: the attributes that transformers' own class has.
 
     Attributes:
-        recorded_in: the attributes in which `compute_loss` has stored values.
+        recorded_in: the attributes in which `compute_loss` has stored values, such as "seen" and "state.tokens".
         keeps_records: whether those stay on the last stage in training. The job sets it.
         has_labels: false if the model is cut on a batch for prediction, whose outputs then stand in for a loss.
         trl_metrics: those of one of TRL's trainers.
@@ -115,7 +119,24 @@ class TrainerLoss:
         """Return, by name, what the program has added to `trainer.state`, such as a count of tokens."""
         stock_fields = transformers.TrainerState.__dataclass_fields__
         attributes = vars(self._trainer.state).items()
-        return {f"state.{name}": value for name, value in attributes if name not in stock_fields}
+        return {f"{IN_STATE}{name}": value for name, value in attributes if name not in stock_fields}
+
+    @property
+    def recorded_in_state(self) -> set[str]:
+        return {name for name in self.recorded_in if name.startswith(IN_STATE)}
+
+    @property
+    def log_lacks_records(self) -> bool:
+        """Whether a subclass's `log` would miss values of the loss on some rank."""
+        return bool(self.recorded_in if self.keeps_records else self.recorded_in - self.recorded_in_state)
+
+    def share_state(self, peers: Peers) -> None:
+        """Give all stages the numbers that the loss has stored in the last stage's `trainer.state`."""
+        names = {name.removeprefix(IN_STATE) for name in self.recorded_in_state}
+        if names:
+            state = vars(self._trainer.state)
+            numbers = {name: value for name, value in state.items() if name in names and _is_plain(value)}
+            state.update(peers.tensors_from_last_stage(numbers))
 
     @property
     def stated_mean(self) -> Any:
@@ -196,19 +217,33 @@ class TrainerLoss:
         )
 
     @contextmanager
-    def undoing_records(self, unless: Callable[[], bool] = lambda: False) -> Iterator[None]:
+    def undoing_records(
+        self, unless: Callable[[], bool] = lambda: False, *, keeps_state: bool = False
+    ) -> Iterator[None]:
         """Restore the subclass's attributes and `trainer.state` after the body, and hold back calls of `log`."""
+        trainer = self._trainer
+        with (
+            self._undoing({"": vars(trainer)}, self._attributes_of_subclass(), unless),
+            self._undoing({"state": vars(trainer.state)}, self.added_to_state(), lambda: keeps_state or unless()),
+            patches.TRAINING_LOG.applied(trainer, log=self._hold_back),
+        ):
+            yield
+
+    @contextmanager
+    def _undoing(
+        self, namespace: Mapping[str, Any], attributes: Mapping[str, Any], unless: Callable[[], bool]
+    ) -> Iterator[None]:
+        """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
         with torch._C.DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
-            reached = Reachable(None, self._attributes_of_subclass() | self.added_to_state(), functions=False)
+            reached = Reachable(None, attributes, functions=False)
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
                 for name, tensor in reached.tensors.values()
                 if tensor.numel() == 1
             ]
-        before = PythonState({"": vars(self._trainer), "state": vars(self._trainer.state), **reached.holders})
+        before = PythonState({**namespace, **reached.holders})
         try:
-            with patches.TRAINING_LOG.applied(self._trainer, log=self._hold_back):
-                yield
+            yield
         finally:
             changed = list(before.changes())
             undoes = not unless()
@@ -220,7 +255,7 @@ class TrainerLoss:
                         changed.append(name)
                         if undoes:
                             tensor.detach().copy_(value)
-            self.recorded_in |= {re.split(r"\W", name)[0] for name in changed}
+            self.recorded_in |= {_attribute_in(path) for path in changed}
 
     def _hold_back(self, logs: Mapping[str, Any], *_: Any, **__: Any) -> None:
         self._log_calls.append(dict(logs))
@@ -228,3 +263,16 @@ class TrainerLoss:
 
 def _is_model(value: Any) -> bool:
     return isinstance(value, nn.Module) and next(value.parameters(), None) is not None
+
+
+def _attribute_in(path: str) -> str:
+    """Return the attribute of the trainer or its state with which a path such as "state.tokens['all']" begins."""
+    prefix = IN_STATE if path.startswith(IN_STATE) else ""
+    return prefix + re.split(r"\W", path.removeprefix(prefix))[0]
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether a value is a scalar or a dict of them, which unlike a list of records does not grow with the run."""
+    if type(value) is dict:
+        return all(type(key) in _SCALARS and _is_plain(element) for key, element in value.items())
+    return type(value) in _SCALARS or (isinstance(value, Tensor | np.number) and value.ndim == 0)

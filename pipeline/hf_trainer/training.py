@@ -305,7 +305,7 @@ class Training:
         if self._is_first_loss_due:
             self._is_first_loss_due = False
             self._print_loss(loss)
-        if job.loss.recorded_in:
+        if job.loss.log_lacks_records:
             patches.TRAINING_LOG.set(trainer, log=self._log_with_records)
         for logs in job.log_calls:
             self._log_for_the_loss(logs)

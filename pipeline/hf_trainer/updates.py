@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -202,25 +203,36 @@ class Updates:
                 trl_metrics.record(trl_metrics.of_batch(terms, batch))
         self.log_calls = mean_log_calls(report.log_sums)
         self._loss.recorded_in.update(report.recorded_in)
+        self._loss.share_state(self._peers)
         if report.recorded_in:
-            self._explain_records(", ".join(f"self.{name}" for name in sorted(report.recorded_in)))
+            self._explain_records()
 
-    def _explain_records(self, names: str) -> None:
+    def _explain_records(self) -> None:
+        recorded_in = self._loss.recorded_in
         if self._loss.keeps_records:
             self._peers.inform_once(
-                f"what compute_loss records in training ({names}) is logged from the last stage, where it runs once "
-                "per micro-batch; the loss must not depend on it"
+                f"what compute_loss records in training ({_listed(recorded_in)}) is logged from the last stage, where "
+                "it runs once per micro-batch; the loss must not depend on it"
             )
-        elif self._loss.has_own_log:
+            return
+        in_state = self._loss.recorded_in_state
+        undone = recorded_in - in_state
+        if in_state:
             self._peers.warn_once(
-                f"the loss depends on what compute_loss records in training ({names}), which is undone, and left out "
-                "of the log, since it runs on parts of a batch and ends on the last stage only; use "
+                f"compute_loss stores {_listed(in_state)} once per micro-batch, so the loss must not depend on it; "
+                "numbers and dicts of them reach all stages, and other values are complete on the last stage only"
+            )
+        if undone and self._loss.has_own_log:
+            self._peers.warn_once(
+                f"the loss depends on what compute_loss records in training ({_listed(undone)}), which is undone, and "
+                "left out of the log, since it runs on parts of a batch and ends on the last stage only; use "
                 "self.state.global_step for a schedule"
             )
-        else:
+        elif undone:
             self._peers.warn_once(
-                f"what compute_loss records in training ({names}) is undone, since it runs on parts of a batch and "
-                "ends on the last stage only; to log it, pass it to self.log, or add it in an override of log()"
+                f"what compute_loss records in training ({_listed(undone)}) is undone, since it runs on parts of a "
+                "batch and ends on the last stage only; to log it, pass it to self.log, or add it in an override of "
+                "log()"
             )
 
     # --- data that differ between the ranks
@@ -262,3 +274,7 @@ def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
         clauses.append("as under DDP, it differs from the loss of the global batch")
     clauses.append("trainer.loss_is_mean_over states what it is a mean of")
     return "; ".join(clauses)
+
+
+def _listed(attributes: Iterable[str]) -> str:
+    return ", ".join(f"self.{name}" for name in sorted(attributes))

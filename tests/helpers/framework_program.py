@@ -120,6 +120,26 @@ def records_metrics(folder):
     return results(build(Recording, folder), "size", "inner", "samples", "rows")
 
 
+def counts_in_its_state(folder):
+    """The loss counts in the trainer's state, before and after it calls the model, and a callback reads the counts."""
+    seen = []
+
+    class Counting(transformers.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            self.state.rows = getattr(self.state, "rows", 0) + len(inputs["x"])
+            outputs = model(**inputs)
+            if not hasattr(self.state, "sums"):
+                self.state.sums = {"logits": torch.zeros(())}
+            self.state.sums["logits"] += outputs["logits"].detach().sum()
+            return outputs["loss"]
+
+    class Reading(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            seen.append((state.rows, state.sums["logits"].item()))
+
+    return results(build(Counting, folder, callbacks=[Reading()])) | {"seen": seen}
+
+
 def averages_weights(folder):
     """Callbacks read the weights on all ranks and on one, change them as they read, and swap them to evaluate."""
     seen = defaultdict(list)

@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("
 from tests.helpers import framework_program  # noqa: E402
 
 LAUNCH = ("-w", "2", "--trainer", sys.executable)
-HABITS = ("asks_for_its_world", "records_metrics", "averages_weights", "has_own_plumbing", "calls_the_model_twice")
+HABITS_WITH_WARNINGS = ("calls_the_model_twice", "counts_in_its_state")
+HABITS = ("asks_for_its_world", "records_metrics", "averages_weights", "has_own_plumbing", *HABITS_WITH_WARNINGS)
 JOBS = {  # name -> its flags and scenarios
     "stages": ("--placement auto", HABITS),
     "pipelines": ("--placement 1x2", ("asks_for_its_world", "averages_weights")),
@@ -67,13 +68,14 @@ def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_
         assert_close(torch.load(folder / f"{scenario}-{rank}.pt"), expected, atol=1e-5, rtol=1e-5)
 
 
-def test_only_a_loss_that_calls_the_model_twice_gets_a_warning(finished):
+def test_only_a_loss_that_calls_the_model_twice_or_counts_in_the_state_gets_a_warning(finished):
     _, done = finished("stages")
     assert done.returncode == 0, done.stderr[-3000:]
     before, _, after = done.stderr.partition("scenario calls_the_model_twice")
     assert "warning:" not in before
     assert after.count("warning: the last stage holds the whole model") == 1
     assert "heturun --split in place of --trainer" in after
+    assert after.count("warning: compute_loss stores self.state.rows, self.state.sums once per micro-batch") == 1
 
 
 SIGNALLED = """

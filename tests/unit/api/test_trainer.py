@@ -439,7 +439,6 @@ def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     def recording(trainer, logits, labels):
         trainer.seen.append(1.0)
         trainer.total += 1
-        trainer.state.calls = getattr(trainer.state, "calls", 0) + 1
         return per_sample(trainer, logits, labels)
 
     trainer = make(with_loss(heturun.Trainer, recording))
@@ -447,9 +446,8 @@ def test_what_compute_loss_stores_for_no_log_is_undone_with_one_warning():
     trainer.total = torch.zeros(())
     with logged_lines() as lines:
         trainer.train()
-    assert sum("(self.seen, self.state, self.total) is undone" in line for line in lines) == 1
+    assert sum("(self.seen, self.total) is undone" in line for line in lines) == 1
     assert not trainer.seen and not trainer.total
-    assert not hasattr(trainer.state, "calls")
 
 
 def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
@@ -467,6 +465,22 @@ def test_records_that_the_loss_depends_on_are_undone_and_left_out_of_the_log():
         trainer.train()
     assert sum("warning: the loss depends on what compute_loss records" in line for line in lines) == 1
     assert not trainer.seen and not any("mean" in entry for entry in trainer.state.log_history)
+
+
+def test_a_count_in_the_state_stays_and_is_logged_even_if_the_loss_depends_on_it():
+    def growing(trainer, logits, labels):
+        trainer.state.rows = getattr(trainer.state, "rows", 0) + len(labels)
+        return trainer.state.rows * per_sample(trainer, logits, labels)
+
+    class Logging(with_loss(heturun.Trainer, growing)):
+        def log(self, logs, start_time=None):
+            super().log({**logs, "rows": self.state.rows}, start_time)
+
+    trainer = make(Logging, arguments={"max_steps": -1, "num_train_epochs": 1})
+    with logged_lines() as lines:
+        trainer.train()
+    assert sum("self.state.rows once per micro-batch, so the loss must not depend" in line for line in lines) == 1
+    assert trainer.state.log_history[-1]["rows"] == len(trainer.train_dataset)
 
 
 def test_a_metric_that_a_subclass_adds_to_those_of_trl_is_logged(monkeypatch):
