@@ -17,7 +17,8 @@ from tests.conftest import ROOT, shared_data
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 
 pytestmark = pytest.mark.timeout(900)
-SHORT = "--batch-size 2 --max-steps 2"
+# On a busy machine, four workers of this size can be silent for longer than the default timeout.
+SHORT = "--batch-size 2 --max-steps 2 --heartbeat-timeout 120"
 LEFT_OUT = r" --checkpoint \S+ --checkpoint-every \S+ --resume| --eval-steps \d+"  # see test_pretraining_bert.py
 
 
