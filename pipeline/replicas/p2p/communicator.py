@@ -357,7 +357,7 @@ class Communicator(ABC):
         """
         with self._rpc_at(pipeline, address) as connection:
             connection.ask(Header(FrameKind.STATE, self.pipeline, self._mailbox.generation), [[]], in_background=False)
-            kind, data = connection.answer(bytearray)
+            kind, data = connection.answer(frames.untouched_memory)
         if kind == FrameKind.REFUSED:
             _raise_if_refused(pipeline, bytes(data) or b"it has nothing to give yet")
         return frames.unpack_state(data)

@@ -18,6 +18,7 @@ from math import inf, prod
 from typing import Any, NamedTuple
 from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -257,7 +258,15 @@ def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list
     return [_LENGTH.pack(len(head)), head, *body]
 
 
-def unpack_state(data: bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def untouched_memory(nbytes: int) -> View:
+    """Return memory to receive a state into.
+
+    A `bytearray` would fill it while holding the GIL. That takes seconds per GB, in which no heartbeat leaves.
+    """
+    return np.empty(nbytes, dtype=np.uint8).data
+
+
+def unpack_state(data: View | bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Invert `pack_state`; the tensors are views of `data`.
 
     Raises:
@@ -266,7 +275,7 @@ def unpack_state(data: bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
     try:
         (length,) = _LENGTH.unpack_from(data)
         begin = _LENGTH.size + length
-        head = parse_json(data[_LENGTH.size : begin])
+        head = parse_json(bytes(data[_LENGTH.size : begin]))
         places = head["tensors"].items()
         tensors = {name: _tensor_in(data, dtype, shape, begin + at) for name, (dtype, shape, at) in places}
         values: dict[str, Any] = head["values"]
@@ -275,7 +284,7 @@ def unpack_state(data: bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
     return tensors, values
 
 
-def _tensor_in(data: bytearray, dtype: str, shape: list[int], at: int) -> Tensor:
+def _tensor_in(data: View | bytearray, dtype: str, shape: list[int], at: int) -> Tensor:
     count = prod(shape)
     if not count:
         return torch.empty(shape, dtype=DTYPES_BY_NAME[dtype])

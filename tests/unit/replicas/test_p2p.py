@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -31,7 +32,7 @@ from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.packing import pack
 from pipeline.replicas.p2p.rpc_connection import Credit
 from pipeline.replicas.p2p.tcp import TcpCommunicator
-from pipeline.replicas.p2p.wire import Hello, server_wire
+from pipeline.replicas.p2p.wire import Hello, Wire, server_wire
 from pipeline.sync.comm_ops import SWAP, Payload
 from tests.conftest import thorough
 
@@ -634,6 +635,29 @@ def test_state_is_packed_and_unpacked_without_copies() -> None:
     assert values == {"k": 1} and torch.equal(tensors["weights"], weights)
     data[-weights.nbytes - (-weights.nbytes % frames.ALIGNED) :] = bytes(len(data))[: weights.nbytes + 32]
     assert not tensors["weights"].any(), "what was received is the tensor itself"
+
+
+def test_a_joiner_leaves_the_filling_of_its_memory_to_the_socket_which_releases_the_gil(monkeypatch) -> None:
+    weights = torch.ones(16 << 20)
+    receive_into = Wire.receive_into
+    faults_at_receiving = []
+
+    def page_faults():
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+
+    def receiving(wire, view):
+        if len(view) >= weights.nbytes:
+            faults_at_receiving.append(page_faults())
+        receive_into(wire, view)
+
+    monkeypatch.setattr(Wire, "receive_into", receiving)
+    with communicators(2) as made:
+        made[0].serve_state(lambda: ({"weights": weights}, {}))
+        faults_before = page_faults()
+        tensors, _ = made[1].pull_state(0, made[0].address)
+    pages = weights.nbytes // resource.getpagesize()
+    assert faults_at_receiving[0] - faults_before < pages / 4
+    assert torch.equal(tensors["weights"], weights)
 
 
 def test_state_can_be_pulled_before_a_membership_update() -> None:
