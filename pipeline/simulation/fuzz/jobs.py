@@ -389,12 +389,16 @@ def _checkpoint_violations(run: JobRun) -> Iterator[str]:
 
 
 def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
-    """Report healthy teams that timed out, or that were lost although the only faults were hangs and divergence."""
+    """Report healthy teams that timed out, or that were lost although the only faults were hangs and divergence.
+
+    Hangs in different stages can close a cycle of waits in which the coordinator cannot tell who hangs.
+    """
     at_fault = {fault.pipeline // job.team for fault in job.faults if fault.kind in ("stuck", "diverged")}
     for worker, live in run.timeouts:
         if worker.place.pipeline in live and worker.place.pipeline // job.team not in at_fault:
             yield f"{worker.machine.name} timed out, although it was healthy"
-    if all(fault.kind in ("stuck", "diverged") for fault in _harmful_faults(job)):
+    hung_stages = {fault.stage for fault in job.faults if fault.kind == "stuck"}
+    if len(hung_stages) < 2 and all(fault.kind in ("stuck", "diverged") for fault in _harmful_faults(job)):
         for worker in run.workers.values():
             if worker.place.pipeline // job.team not in at_fault and worker.client.generation:
                 yield f"{worker.machine.name} was declared lost, although it was healthy"

@@ -380,3 +380,13 @@ def test_only_the_pipeline_that_hangs_or_diverges_is_lost(sync: str, kind: Any) 
     finished = [worker for worker in run.workers.values() if worker.ended == "finished"]
     assert {worker.place.pipeline for worker in finished} == ({0, 2} if kind == "stuck" else {0, 1, 2})
     assert run.workers[0, 0].elastic_group.lost == [1] and all(each.numbers.x.isfinite().all() for each in finished)
+
+
+def test_a_healthy_pipeline_that_is_dropped_among_hangs_in_two_stages_rejoins_and_finishes() -> None:
+    faults = (Fault(0.018, "stuck", 2, 1, float("inf")), Fault(0.0085, "stuck", 1, 0, float("inf")))
+    layout = {"stages": 2, "pipelines": 4, "microbatches": 4, "accumulate": 2}
+    case = Case.of(seed=1589, sync="sgp", samples=45, timeout_s=6.0, faults=faults, **layout)
+    run = JobRun(case.job).run()
+    assert run.workers[0, 0].client.generation == 1
+    assert {worker.place.pipeline for worker in run.workers.values() if worker.ended == "finished"} == {0, 3}
+    assert not first_violation(case)
