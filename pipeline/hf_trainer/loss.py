@@ -27,7 +27,6 @@ from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
-from pipeline.stepped.peers import Peers
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
 IN_STATE = "state."  # begins the name of a record in `trainer.state`
@@ -130,13 +129,11 @@ class TrainerLoss:
         """Whether a subclass's `log` would miss values of the loss on some rank."""
         return bool(self.recorded_in if self.keeps_records else self.recorded_in - self.recorded_in_state)
 
-    def share_state(self, peers: Peers) -> None:
-        """Give all stages the numbers that the loss has stored in the last stage's `trainer.state`."""
-        names = {name.removeprefix(IN_STATE) for name in self.recorded_in_state}
-        if names:
-            state = vars(self._trainer.state)
-            numbers = {name: value for name, value in state.items() if name in names and _is_plain(value)}
-            state.update(peers.tensors_from_last_stage(numbers))
+    def share_state(self, names: Collection[str], exchange: Callable[[Any], Any]) -> None:
+        """Replace the numbers among these of `recorded_in_state` by another stage's, which `exchange` returns."""
+        state = vars(self._trainer.state)
+        numbers = {name: value for name, value in state.items() if IN_STATE + name in names and _is_plain(value)}
+        state.update(exchange(numbers))
 
     @property
     def stated_mean(self) -> Any:

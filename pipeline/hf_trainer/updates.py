@@ -77,6 +77,7 @@ class Updates:
         self._accumulate = accumulate
         self._must_split = must_split
         self._microbatch_numbers = itertools.count()
+        self._recorded_in_state: set[str] = set()  # on any rank, up to the last update
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
         loop.allow_accumulation(accumulate)
@@ -100,6 +101,7 @@ class Updates:
         parts = self._own_parts(step)
         if self._loss.reference is not None:
             self._loss.reference.complete(self._passes, [part.microbatch for part in parts])
+        self._share_state(0)  # a callback may have reset a count on the first rank alone
         gradients.keep_next()
         skipped_before = loop.skipped_steps
         with self._loss.collecting() as collected:
@@ -203,9 +205,15 @@ class Updates:
                 trl_metrics.record(trl_metrics.of_batch(terms, batch))
         self.log_calls = mean_log_calls(report.log_sums)
         self._loss.recorded_in.update(report.recorded_in)
-        self._loss.share_state(self._peers)
+        self._recorded_in_state = self._loss.recorded_in_state
+        self._share_state(self._world.last_worker)
         if report.recorded_in:
             self._explain_records()
+
+    def _share_state(self, stage: int) -> None:
+        """Give all stages this one's version of the numbers that the loss stores in `trainer.state`."""
+        if self._recorded_in_state:
+            self._loss.share_state(self._recorded_in_state, partial(self._peers.from_stage, stage))
 
     def _explain_records(self) -> None:
         recorded_in = self._loss.recorded_in
@@ -215,7 +223,7 @@ class Updates:
                 "it runs once per micro-batch; the loss must not depend on it"
             )
             return
-        in_state = self._loss.recorded_in_state
+        in_state = self._recorded_in_state
         undone = recorded_in - in_state
         if in_state:
             self._peers.warn_once(

@@ -106,11 +106,11 @@ class Peers:
         """Return the JSON value of this pipeline's last stage."""
         return self._collectives.from_last_stage(value)
 
-    def tensors_from_last_stage(self, value: Any) -> Any:
-        """Likewise for a value that may hold tensors. Those on the last stage's device come to this rank's."""
+    def from_stage(self, stage: int, value: Any) -> Any:
+        """Return the value of one of this pipeline's workers. Tensors on its device come to this rank's."""
         world = self._world
         ranks = tuple(world.placement.ranks_of(world.pipeline))
-        stages = BatchGroup(world, world.pipeline_group(), ranks, source=world.last_rank_of(world.pipeline))
+        stages = BatchGroup(world, world.pipeline_group(), ranks, source=ranks[stage])
         return stages.share(value)
 
     def decide_on_lowest(self, value: Any, decide: Callable[[list[Any]], Any]) -> Any:

@@ -121,7 +121,7 @@ def records_metrics(folder):
 
 
 def counts_in_its_state(folder):
-    """The loss counts in the trainer's state, before and after it calls the model, and a callback reads the counts."""
+    """The loss counts in the trainer's state, before and after the model's call. A callback reads and resets counts."""
     seen = []
 
     class Counting(transformers.Trainer):
@@ -136,6 +136,8 @@ def counts_in_its_state(folder):
     class Reading(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             seen.append((state.rows, state.sums["logits"].item()))
+            if state.is_world_process_zero:
+                state.rows = 0
 
     return results(build(Counting, folder, callbacks=[Reading()])) | {"seen": seen}
 
