@@ -62,7 +62,7 @@ FLOOR_JOBS := $(addprefix tests/integration/, \
     test_fit_jobs.py::test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment \
     test_pods.py)
 # Trainer needs a later transformers than the rest, and gets a pass of its own.
-FLOOR_TRAINER_TESTS := tests/unit/api/test_trainer.py tests/unit/api/test_trainer_resume.py \
+FLOOR_TRAINER_TESTS := tests/unit/hf_trainer/test_trainer.py tests/unit/hf_trainer/test_trainer_resume.py \
     tests/integration/test_unchanged_programs.py
 
 STAMP := $(VENV)/.installed

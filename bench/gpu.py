@@ -34,7 +34,7 @@ from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from pipeline.cluster.devices import configure_cuda
+from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.core.trace import Recorder
 from pipeline.loading.loader import InputSupply, TargetSupply
 from pipeline.models import build_blocks, build_whole, tie

@@ -282,7 +282,7 @@ def training(variant: Variant, x: Any, p2p: Any, stage_number: int) -> Callable[
 
 def socket_transfer(x: Any, address: str) -> Callable[[], object]:
     """Return a function that exchanges x's size in bytes with a `plain_peer`, in both directions at once."""
-    from pipeline.cluster.channel import split_address
+    from pipeline.cluster.secure.channel import split_address
 
     sock = socket.create_connection(split_address(address))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

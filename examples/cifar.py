@@ -23,7 +23,7 @@ from torchvision import transforms
 from torchvision.datasets import CIFAR10, ImageFolder, VisionDataset
 
 from pipeline import get_distributed_optimizer
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 
 Batch = tuple[Tensor, Tensor]  # images, labels
 NORMALISE = transforms.Normalize((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))

@@ -18,12 +18,12 @@ from pipeline.core.python_command import SPLIT_ENTRY
 from pipeline.core.version import VERSION as __version__
 
 if TYPE_CHECKING:
-    from pipeline.api.cut import cut
     from pipeline.api.fit import fit
     from pipeline.api.loop import Pipeline
     from pipeline.api.quantize import quantize
     from pipeline.api.recipe import recipe_task, run_recipe
-    from pipeline.api.result import Result
+    from pipeline.frontend.cut import cut
+    from pipeline.frontend.result import Result
     from pipeline.hf_trainer.trainer import Seq2SeqTrainer as Seq2SeqTrainer
     from pipeline.hf_trainer.trainer import Trainer as Trainer
     from pipeline.hf_trainer.trainer import adapt_trainer as adapt_trainer
@@ -48,11 +48,11 @@ __getattr__ = exports(
         "EvalPrediction": "pipeline.train.evaluation.evaluator",
         "Pipeline": "pipeline.api.loop",
         "PredictionOutput": "pipeline.train.evaluation.evaluator",
-        "Result": "pipeline.api.result",
+        "Result": "pipeline.frontend.result",
         "Seq2SeqTrainer": "pipeline.hf_trainer.trainer",
         "Trainer": "pipeline.hf_trainer.trainer",
         "adapt_trainer": "pipeline.hf_trainer.trainer",
-        "cut": "pipeline.api.cut",
+        "cut": "pipeline.frontend.cut",
         "fit": "pipeline.api.fit",
         "quantize": "pipeline.api.quantize",
         "recipe_task": "pipeline.api.recipe",
@@ -69,6 +69,6 @@ if _is_worker and not _is_split:
     select_gpu_early()  # a worker of any launcher, whose script may load its model next
 
 if STARTED_FOR in os.environ and "RANK" in os.environ and not _is_split:  # its script may build TrainingArguments next
-    from pipeline.cluster.accelerate_state import prepare_worker
+    from pipeline.unchanged.accelerate_state import prepare_worker
 
     prepare_worker()

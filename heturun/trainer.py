@@ -18,7 +18,7 @@ from pipeline.core.extra_arguments import STARTED_FOR, USER_ARGS, arguments_in
 from pipeline.core.python_command import TRAINER_ENTRY
 from pipeline.core.registry import RegistryEntry, load
 
-FOLLOWER = RegistryEntry(entry_point="pipeline.api.following:Follower", help="part of the Python API")
+FOLLOWER = RegistryEntry(entry_point="pipeline.unchanged.following:Follower", help="part of the Python API")
 ADAPTING = RegistryEntry(entry_point="pipeline.api.unchanged:adapting_trainers", help="part of the Python API")
 
 

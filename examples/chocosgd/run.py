@@ -22,7 +22,7 @@ from typing import IO, TYPE_CHECKING, Any
 from heturun.launch.hosts import LOCAL, is_here, num_gpus
 from pipeline.checkpointing.dcp import read_values
 from pipeline.checkpointing.directory import checkpoints
-from pipeline.cluster.cpu_limits import available_cores
+from pipeline.cluster.hardware.cpu_limits import available_cores
 from pipeline.compat.chocosgd import hostfile, log_format
 from pipeline.compat.chocosgd.architectures import dataset_name, is_text
 from pipeline.compat.chocosgd.flags import parse

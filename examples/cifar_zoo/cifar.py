@@ -19,7 +19,7 @@ from time import perf_counter
 
 import torch
 
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.cifar_zoo import log_format

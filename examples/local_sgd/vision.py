@@ -18,7 +18,7 @@ import torch
 from torch.multiprocessing.spawn import ProcessExitedException, spawn
 
 from pipeline import datasets
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, report_failures
 from pipeline.compat.cifar_zoo.checkpoint_dir import ZooCheckpointDir, archive_previous_run

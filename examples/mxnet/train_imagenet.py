@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from pipeline import datasets
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas

@@ -33,11 +33,11 @@ from typing import IO, NamedTuple
 from heturun.agent import mpi_cleanup
 from heturun.agent.send_queue import SendQueue
 from heturun.launch.event_queue import EventQueue
-from pipeline.cluster import channel as wire
-from pipeline.cluster import cpu_limits
 from pipeline.cluster.addresses import resolve
+from pipeline.cluster.hardware import cpu_limits
 from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
 from pipeline.cluster.relay.client import connect_channel, local_gateway
+from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
 from pipeline.cluster.standby.client import ForkedProcess, fork_worker, with_recorder
 from pipeline.cluster.standby.protocol import Declined

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.secure.channel import ControlMessage
 
 IN_FLIGHT_BYTES = 32 << 10  # unacknowledged output; fits into any socket buffer
 MAX_QUEUED_BYTES = 4 << 20  # queued output

@@ -23,7 +23,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--init", metavar="WEIGHTS", help="the frozen weights that it leaves out, if they have moved")
     parser.add_argument("--merge", action="store_true", help="write the whole model, with its adapter merged into it")
     options = parser.parse_args(argv)
-    exporter = import_module("pipeline.api.export_checkpoint")  # by name, since it needs torch
+    exporter = import_module("pipeline.export.from_checkpoint")  # by name, since it needs torch
     export = exporter.merge_stored if options.merge else exporter.export_checkpoint
     print(export(options.checkpoint, options.target, options.init))
     return 0

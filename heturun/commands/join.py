@@ -28,7 +28,7 @@ from heturun.replan.host.exports import check_target
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
 from heturun.replan.invitation import read_address
-from pipeline.cluster.channel import split_address
+from pipeline.cluster.secure.channel import split_address
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.extra_arguments import NO_STANDBY, USER_ARGS, arguments_in
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit

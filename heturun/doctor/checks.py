@@ -14,7 +14,7 @@ from typing_extensions import override
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
-from pipeline.cluster import nvidia
+from pipeline.cluster.hardware import nvidia
 
 SKEW_S = 0.1  # traces of different hosts are aligned by their clocks
 PORTS_PER_WORKER = 64  # connections to the launcher, the coordinator, its neighbours and replicas, and MPI's own

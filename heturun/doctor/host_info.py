@@ -13,8 +13,8 @@ from pathlib import Path
 
 from heturun.agent.main import advertised_address
 from heturun.launch.backends.mpi import find_mpirun
-from pipeline.cluster import nvidia
-from pipeline.cluster.gpus import count_rocm_gpus, installed_torch
+from pipeline.cluster.hardware import nvidia
+from pipeline.cluster.hardware.gpus import count_rocm_gpus, installed_torch
 from pipeline.cluster.version_check import version_string
 
 SHARED_MEMORY = "/dev/shm"

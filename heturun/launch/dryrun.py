@@ -16,8 +16,8 @@ from dataclasses import replace
 from heturun.agent.main import explain_spawn_error
 from heturun.launch.hosts import is_local_without_dns
 from heturun.launch.process_plan import Process, ProcessPlan, shown
-from pipeline.cluster import nvidia
-from pipeline.cluster.gpus import count_gpus, count_rocm_gpus, installed_torch
+from pipeline.cluster.hardware import nvidia
+from pipeline.cluster.hardware.gpus import count_gpus, count_rocm_gpus, installed_torch
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
 from pipeline.core.io.formatting import align_columns
@@ -69,7 +69,7 @@ def memory(plan: ProcessPlan) -> int:
 
 # Predict the devices that `--device` gives the workers, for `--dry-run` and for Kubernetes' GPU requests.
 #
-# The workers make the actual choice (pipeline/cluster/devices.py); the launcher does not import torch.
+# The workers make the actual choice (pipeline/cluster/hardware/devices.py); the launcher does not import torch.
 
 
 def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -> ProcessPlan:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from pipeline.cluster.addresses import Address, resolve
-from pipeline.cluster.gpus import count_gpus
+from pipeline.cluster.hardware.gpus import count_gpus
 from pipeline.errors import UserError
 
 LOCAL = "localhost"

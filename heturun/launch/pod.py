@@ -31,8 +31,8 @@ from queue import Empty
 from typing import NamedTuple
 
 from heturun.launch.event_queue import EventQueue
-from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.deadlines import DEADLINES
 

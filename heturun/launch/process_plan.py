@@ -23,7 +23,7 @@ from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, w
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
 from heturun.launch.script_options import ScriptOptions
-from pipeline.cluster.channel import LOST_S, OUTAGE_S
+from pipeline.cluster.secure.channel import LOST_S, OUTAGE_S
 from pipeline.cluster.tunnel import tunnel_variables
 from pipeline.core import attempt
 from pipeline.core.config.base import FIT

@@ -13,7 +13,7 @@ from heturun.launch.hosts import LOCAL
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import ip_address, name, number
 from heturun.replan.host.stored_job import StoredJob, job_name
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST
 
 

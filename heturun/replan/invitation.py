@@ -19,7 +19,7 @@ from typing import NamedTuple
 import psutil
 
 from heturun.replan.host.keys import INVITATION, read_secret, squeezed, write_secret
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 from pipeline.errors import UserError
 
 DEFAULT_PORT = 7000

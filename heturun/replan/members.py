@@ -44,9 +44,9 @@ from heturun.replan.invitation import Endpoint, is_private, write_invitation
 from heturun.replan.key_record import KeyRecord
 from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
 from heturun.replan.services import HostedAgent, ServiceStarter, host_config
-from pipeline.cluster import channel as wire
 from pipeline.cluster.launcher_client import IDENTITY
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.deadlines import DEADLINES
 from pipeline.errors import UserError

@@ -17,8 +17,8 @@ from heturun.replan.host import requests
 from heturun.replan.host.assignment import number
 from heturun.replan.host.network import machine_id
 from heturun.replan.relay import hub
-from pipeline.cluster import channel as wire
 from pipeline.cluster.relay.protocol import HOST_SERVICE, ServiceName
+from pipeline.cluster.secure import channel as wire
 
 REACH_S = 3 * requests.CONNECT_S
 UNREACHABLE_REMEDY = (

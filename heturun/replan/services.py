@@ -24,7 +24,7 @@ from heturun.launch.process_plan import ProcessPlan, is_outer_job_variable
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import Assignment, HostConfig
 from heturun.replan.host.service import WAIT_S, ServiceOptions
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 from pipeline.errors import UserError
 
 LOST_STATUS = 255  # as of ssh

@@ -14,7 +14,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Protocol, TypeVar
 
-from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.snapshots import plan
 from pipeline.cluster.snapshots.frozen import total_bytes
 from pipeline.cluster.snapshots.handlers import BEGIN, DELETE, FETCH, FROZEN_INVENTORY, INVENTORY, VERIFY

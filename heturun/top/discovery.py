@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from heturun.launch.supervisor.job_view import JobView
 from heturun.launch.supervisor.status_server import FILE
-from pipeline.cluster import channel
+from pipeline.cluster.secure import channel
 from pipeline.errors import UserError
 
 CONNECT_S = 5.0

@@ -16,7 +16,7 @@ from typing_extensions import override
 from heturun.launch.supervisor.job_view import JobView
 from heturun.top.discovery import StatusClient
 from heturun.top.html_view import page, render_body
-from pipeline.cluster.channel import join_address, split_address
+from pipeline.cluster.secure.channel import join_address, split_address
 from pipeline.errors import UserError
 
 LOOPBACK = "127.0.0.1"

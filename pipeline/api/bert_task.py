@@ -144,7 +144,7 @@ def _of_checkpoints(directory: str | None) -> Vocabulary | None:
     newest = None if directory is None else find_latest(directory)
     if directory is None or newest is None:
         return None
-    from pipeline.api.export_checkpoint import stored_files  # slow to import
+    from pipeline.export.from_checkpoint import stored_files  # slow to import
 
     for checkpoint in (newest, *reversed(checkpoints(Path(directory)))):
         with suppress(UserError), tempfile.TemporaryDirectory(prefix="heturun-files-") as files:

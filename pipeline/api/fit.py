@@ -14,22 +14,23 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import override
 
-from pipeline.api.cut import is_on_meta
-from pipeline.api.earlier_jobs import end_earlier_jobs
 from pipeline.api.evaluation import make_evaluation
-from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
-from pipeline.api.generation import Generation
-from pipeline.api.initial_weights import share_initial_weights
-from pipeline.api.job import join_job, report_uncaught_errors
-from pipeline.api.model_files import ModelFiles
-from pipeline.api.options import Options, resolve_options
-from pipeline.api.own_module import set_up_module
-from pipeline.api.result import Result
-from pipeline.api.sampling import share_run, with_sampler
 from pipeline.api.task import make_task
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
+from pipeline.export.final_weights import Weights, collect_weights, put_weights, stage_weights
+from pipeline.export.model_files import ModelFiles
+from pipeline.frontend.cut import is_on_meta
+from pipeline.frontend.earlier_jobs import end_earlier_jobs
+from pipeline.frontend.generation import Generation
+from pipeline.frontend.initial_weights import share_initial_weights
+from pipeline.frontend.job import join_job, report_uncaught_errors
+from pipeline.frontend.options import Options, resolve_options
+from pipeline.frontend.own_module import set_up_module
+from pipeline.frontend.result import Result
+from pipeline.frontend.sampling import share_run, with_sampler
+from pipeline.frontend.start import check_start, describe_batch, module_of
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
 from pipeline.loading.user_data import Loaded, unwrap_loader
@@ -38,18 +39,14 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
-from pipeline.models.replay.released import Released
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
 from pipeline.replicas.collectives import Collectives
-from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
 from pipeline.train.attempts.attempt_settings import attempt_decisions
-from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.decisions import Decisions
 from pipeline.train.loop.fit_loop import FitLoop
-from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
@@ -138,7 +135,7 @@ def _join_and_fit(
     resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
     data = loaded.data
     collate = loaded.collate or collate
-    files = ModelFiles(_module_of(model), processing_class)
+    files = ModelFiles(module_of(model), processing_class)
     files.note_collator(collate)
     optimizer_object = None if isinstance(optimizer, str) else optimizer
     user_optimizer = _user_optimizer(model, optimizer_object, scheduler, resolved)
@@ -179,7 +176,7 @@ def _fit(
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
     end_earlier_jobs(world)
     set_up_device(decisions.settings, world)
-    module = _module_of(model)
+    module = module_of(model)
     if module is not None:
         stop_offloading(module)  # as a Trainer may have left it
     on_meta = is_on_meta(model)
@@ -193,30 +190,6 @@ def _fit(
         return _run(model, task, decisions, world, reads_init=on_meta, processing_class=processing_class)
 
 
-def _module_of(model: nn.Module | LayeredModel) -> nn.Module | None:
-    """Return the module that is to hold the trained weights; hand-written blocks have none."""
-    module = model.recipe.template if isinstance(model, CutModel) else model
-    return module if isinstance(module, nn.Module) else None
-
-
-def describe_batch(
-    model: nn.Module | LayeredModel, settings: Settings, world: World, *, accumulate: int | None = None
-) -> str:
-    """Return the first line of a run, which states the global batch; a Trainer has its own `accumulate`."""
-    accumulate = accumulate or batches_per_update(settings, pipelines=world.num_pipelines)
-    name = model.name if isinstance(model, LayeredModel) else type(model).__name__
-    total = settings.global_batch_size(world.num_pipelines) * accumulate
-    counted = settings.counted_pipelines(world.num_pipelines)
-    if settings.unequal_batches:
-        parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
-    elif counted != world.num_pipelines:
-        parts = f"{settings.batch_size} per pipeline x {counted} pipeline(s) at first"
-    else:
-        parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
-    accumulated = f" x {accumulate} accumulated" if accumulate > 1 else ""
-    return f"{name}: global batch {total} ({parts}{accumulated})"
-
-
 def _user_optimizer(
     model: nn.Module | LayeredModel, optimizer: Optimizer | None, scheduler: LRScheduler | None, options: Options
 ) -> UserOptimizer | None:
@@ -226,19 +199,6 @@ def _user_optimizer(
         raise UserError("an optimiser object needs the nn.Module that it was built on; give that, not its blocks")
     check_no_optimizer_options(options.given)
     return UserOptimizer(model, optimizer, scheduler)
-
-
-def check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
-    """Raise `UserError` if the model lacks weights that the options do not provide, or --export cannot be written."""
-    module = _module_of(model)
-    is_partial = module is not None and any(isinstance(parameter, Released) for parameter in module.parameters())
-    if is_partial and (settings.init is None or module is not model):
-        raise UserError(
-            "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
-            "model again from that, or give it as init="
-        )
-    if settings.export is not None and world.rank == 0 and not settings.dry_run:
-        check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])
 
 
 def _run(
@@ -301,7 +261,7 @@ class _FitHooks(RunHooks):
     def __init__(self, model: nn.Module | LayeredModel, task: Task, world: World) -> None:
         self._blocks = task.model
         self._one_process = world.size == 1 or world.identity.threads
-        self.module = _module_of(model)
+        self.module = module_of(model)
         self._on_meta = is_on_meta(self.module)
         self._copies: list[Stage] = []  # the first pipeline's stages, if they train copies of the module
         self.generation = Generation(model if self.module is None else self.module)

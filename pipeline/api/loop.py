@@ -13,25 +13,24 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from pipeline.api.cut import is_on_meta
 from pipeline.api.evaluation import (
     as_batch,
     for_outputs,
     make_evaluation,
     named_sets,
 )
-from pipeline.api.fit import describe_batch
-from pipeline.api.generation import Generation
-from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.loop_data import split_batch
 from pipeline.api.loop_inputs import LoopInputs
-from pipeline.api.loop_options import check_loop_options
 from pipeline.api.loop_passes import Batches, Passes
-from pipeline.api.model_files import ModelFiles
-from pipeline.api.options import resolve_options
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
+from pipeline.export.model_files import ModelFiles
+from pipeline.frontend.cut import is_on_meta
+from pipeline.frontend.generation import Generation
+from pipeline.frontend.job import join_job, report_uncaught_errors
+from pipeline.frontend.options import resolve_options
+from pipeline.frontend.start import describe_batch
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
 from pipeline.loading.user_data import Loaded, unwrap_loader
@@ -40,6 +39,7 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.job import SteppedJob
+from pipeline.stepped.options import check_loop_options
 from pipeline.train.decisions import Decisions
 from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, prefixed
 from pipeline.train.plan import check_stream

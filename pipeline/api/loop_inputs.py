@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from pipeline.api.cut import trial_conditions
 from pipeline.api.evaluation import (
     as_batch,
     first_batch,
@@ -14,11 +13,12 @@ from pipeline.api.evaluation import (
     output_split,
     validation_split,
 )
-from pipeline.api.generation import labelled_prompt
 from pipeline.api.loop_data import LoopData, split_batch
 from pipeline.api.loop_passes import Passes
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.frontend.cut import trial_conditions
+from pipeline.frontend.generation import labelled_prompt
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.counting import Count

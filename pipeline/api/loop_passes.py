@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipeline.api.loop_data import Collated, LoopData, collated
-from pipeline.api.sampling import stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
+from pipeline.frontend.sampling import stored_order, with_sampler
 from pipeline.loading.user_data import Loaded
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.calls import JobCall

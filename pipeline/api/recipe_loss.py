@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from pipeline.api.cut import cut
 from pipeline.core.plugins import load_object
 from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
+from pipeline.frontend.cut import cut
 from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.models.boundary import caller, from_inputs

@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import nn
 
-from pipeline.api.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
+from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
 from pipeline.loading.pairs import open_pairs

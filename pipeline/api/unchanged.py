@@ -14,17 +14,17 @@ from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
-from pipeline.api.following import Follower
-from pipeline.api.mapped_loading import install_hooks
-from pipeline.cluster.accelerate_state import prepare_trainer_program
-from pipeline.cluster.script_barriers import name_barriers
 from pipeline.core import patches
 from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.python_command import own_launcher
 from pipeline.core.startup import pause_gc, resume_gc
-from pipeline.core.trainer_program import divided_by_rank, mark_trainer_program
 from pipeline.errors import UserError
+from pipeline.unchanged.accelerate_state import prepare_trainer_program
+from pipeline.unchanged.following import Follower
+from pipeline.unchanged.mapped_loading import install_hooks
+from pipeline.unchanged.script_barriers import name_barriers
+from pipeline.unchanged.trainer_program import divided_by_rank, mark_trainer_program
 
 _REMEDY = "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline"
 _DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipelines

@@ -32,7 +32,7 @@ from torch import Tensor
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import Writer, unfinished_replica_checkpoints
 from pipeline.checkpointing.disk import Disk, DiskTask
-from pipeline.cluster.cpu_limits import host_memory
+from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.core.cgroups import available_memory
 from pipeline.core.io.atomic_write import describe_write_error, first_line
 from pipeline.errors import UserError

@@ -7,7 +7,8 @@ them into today's fields:
   which need not be today's default;
 - a field whose stored value has changed its meaning is rewritten by a function in `MIGRATIONS`.
 
-Every new field of `Settings` needs a line in `ADDED_SETTINGS`; tests/unit/train/test_migrations.py fails without it.
+Every new field of `Settings` needs a line in `ADDED_SETTINGS`; tests/unit/checkpointing/test_migrations.py fails
+without it.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@
     control.publish("store", "10.0.0.1:4711")          # on one rank
     control.lookup("store", timeout_s=60.0)            # on another: blocks until it is published
 
-It uses `pipeline.cluster.channel`; `heturun.launch.supervisor.control_server` is the other end. Does not import torch.
+It uses `pipeline.cluster.secure.channel`; `heturun.launch.supervisor.control_server` is the other end. Does not import
+torch.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from contextlib import suppress
 from queue import Empty, Queue
 from typing import Any
 
-from pipeline.cluster import channel
 from pipeline.cluster.relay.client import connect_channel, local_gateway
+from pipeline.cluster.secure import channel
 from pipeline.cluster.version_check import version_info
 from pipeline.core.clock_offset import HostClock, estimate_offset
 

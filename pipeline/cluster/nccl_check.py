@@ -9,7 +9,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from pipeline.cluster.devices import cuda_device_count, cuda_problem
+from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem
 from pipeline.errors import UserError
 
 ELEMENTS = 1 << 22  # 16 MB, more than NCCL buffers

@@ -4,8 +4,8 @@
     other ranks                                    ◄── connect to it
 
 Under torchrun and srun the address is fixed in advance. Store values are signed
-(`pipeline.cluster.authenticated_store`) with HETURUN_KEY, which heturun sets; under plain mpirun, rank 0 generates a
-key and distributes it through MPI.
+(`pipeline.cluster.secure.authenticated_store`) with HETURUN_KEY, which heturun sets; under plain mpirun, rank 0
+generates a key and distributes it through MPI.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.authenticated_store import authenticated, job_key
-from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.cluster.relay import client as relay
+from pipeline.cluster.secure.authenticated_store import authenticated, job_key
+from pipeline.cluster.secure.channel import join_address, split_address
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import listen_to_progress

@@ -22,8 +22,8 @@ from time import monotonic
 from types import FrameType
 from typing import Any
 
-from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import ACK_S, LauncherClient
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.errors import Preempted
 
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)

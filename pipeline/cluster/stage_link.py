@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import AllgatherOptions
 
-from pipeline.cluster.authenticated_store import AuthenticatedStore
+from pipeline.cluster.secure.authenticated_store import AuthenticatedStore
 from pipeline.cluster.world import World
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import PeerLost

@@ -10,7 +10,7 @@ import hashlib
 import socket
 from pathlib import Path
 
-from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.core.project_files import TEMPLATES
 from pipeline.core.version import VERSION
 

@@ -29,10 +29,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
-from pipeline.cluster.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.early_device import end_early_selection
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
+from pipeline.cluster.hardware.cpu_limits import available_cores, cgroup_cpu_quota
+from pipeline.cluster.hardware.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi

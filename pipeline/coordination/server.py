@@ -33,7 +33,6 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
 
-from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.launcher_client import (
     COORDINATOR,
     COORDINATOR_ALIVE,
@@ -44,8 +43,9 @@ from pipeline.cluster.launcher_client import (
     STOPPED,
     LauncherClient,
 )
-from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.cluster.relay import client as relay
+from pipeline.cluster.secure.channel import join_address, split_address
+from pipeline.cluster.secure.pending_connections import raise_file_limit
 from pipeline.cluster.signals import HelperSignals
 from pipeline.cluster.spawn import spawn
 from pipeline.coordination.journal_file import JournalFile

@@ -101,7 +101,7 @@ UNCAUGHT_ERRORS = Patch(
     "sys",
     "sys.excepthook",
     "After an error in a script, the launcher must be told, MPI's ranks ended, and trained weights saved.",
-    assigned_in="api/job.py hf_trainer/whole/rescue.py",
+    assigned_in="frontend/job.py hf_trainer/whole/rescue.py",
 )
 
 # --- splitting a model
@@ -160,7 +160,7 @@ DISPATCH_HOOKS = Patch(
     "accelerate",
     "AlignDevicesHook.execution_device",
     "The hooks of a device map would send inputs away from the stage's device.",
-    assigned_in="api/own_module.py",
+    assigned_in="frontend/own_module.py",
 )
 
 # --- running a stage
@@ -211,7 +211,7 @@ INVALID_CONFIGS = Patch(
     "transformers",
     "Config.save_pretrained",
     "A config that transformers finds invalid must not lose the trained weights.",
-    assigned_in="api/export.py",
+    assigned_in="export/formats.py",
 )
 
 # --- a program under --trainer
@@ -414,7 +414,7 @@ GUARDED_TENSORS = Patch(
     "torch",
     "Tensor.__class__",
     "Optimisers and closures keep the model's tensors, so those are made remote, watched, absent or promised in place.",
-    assigned_in="split/remote.py split/deferral.py split/refusal.py api/mapped_loading/promised.py",
+    assigned_in="split/remote.py split/deferral.py split/refusal.py unchanged/mapped_loading/promised.py",
 )
 ONE_DEVICE = Patch(
     "torch",

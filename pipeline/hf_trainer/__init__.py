@@ -2,8 +2,8 @@
 
 from importlib.util import find_spec
 
-from pipeline.api.job import report_uncaught_errors
 from pipeline.errors import UserError
+from pipeline.frontend.job import report_uncaught_errors
 
 if find_spec("accelerate") is None:
     report_uncaught_errors()

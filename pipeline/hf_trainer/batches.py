@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 import torch
 from typing_extensions import override
 
-from pipeline.core.trainer_program import SPLIT_REMEDY
 from pipeline.errors import UserError
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
+from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
 SAMPLES = "heturun_samples"  # the key of `_Samples` in a batch
 

@@ -16,12 +16,12 @@ from torch.utils.serialization import config as serialization_config
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 from transformers.utils import SAFE_WEIGHTS_NAME
 
-from pipeline.api.model_files import learns_prompts, load_exported
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.export.model_files import learns_prompts, load_exported
 from pipeline.hf_trainer import checks, resuming
 from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.snapshots import TrainerSnapshots

@@ -11,18 +11,18 @@ from typing import Any, TypeVar
 import torch
 import transformers
 
-from pipeline.api.options import Options
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.core.shares import proportional_shares
 from pipeline.core.tested_versions import tested_range
-from pipeline.core.trainer_program import SPLIT_REMEDY, is_trainer_program
 from pipeline.errors import UserError
+from pipeline.frontend.options import Options
 from pipeline.models.python_state import is_ours, names_in
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import FOR_TRAINER
+from pipeline.unchanged.trainer_program import SPLIT_REMEDY, is_trainer_program
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -27,9 +27,9 @@ from torch.utils.data import DistributedSampler, IterableDataset, Subset
 from transformers.trainer_utils import has_length
 
 from pipeline.core.log import get_logger
-from pipeline.core.trainer_program import divided_by_rank
 from pipeline.hf_trainer.exchange import digest
 from pipeline.models.global_rng import seeded
+from pipeline.unchanged.trainer_program import divided_by_rank
 
 logger = get_logger(__name__)
 

@@ -14,8 +14,8 @@ from accelerate.utils import send_to_device
 from torch import nn
 from transformers.trainer_utils import has_length
 
-from pipeline.api.own_module import replaced
 from pipeline.core import patches
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo_precompute import Precomputing
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.evaluation_steps import EvaluationSteps

@@ -5,7 +5,7 @@
                      and `preprocess_logits_for_metrics`                     metrics or predictions need them
     2. the forward   each call of the model; every rank runs the code        the model's outputs
                      around it on the whole batch
-    3. lockstep      nothing; see `api/lockstep.py`                          each layer's results
+    3. lockstep      nothing; see `frontend/lockstep.py`                          each layer's results
 
 TRL's own losses take the second way, since their head returns only a few numbers per token. So does a script's own
 `prediction_step`, and code with side effects (`side_effects.py`).
@@ -24,9 +24,9 @@ import transformers
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import NOT_FOR_THE_MODEL
 from pipeline.hf_trainer.forward_passes import NotInStages, StoresObjects
 from pipeline.hf_trainer.job import TrainerJob

@@ -6,10 +6,10 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from pipeline.api.generation import Call
-from pipeline.api.own_module import replaced
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import UserError
+from pipeline.frontend.generation import Call
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.side_effects import SideEffects
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.function_recorder import FunctionRecorder

@@ -16,11 +16,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from pipeline.api.own_module import replaced
 from pipeline.core import patches
-from pipeline.core.trainer_program import SPLIT_REMEDY
 from pipeline.errors import UserError
+from pipeline.frontend.own_module import replaced
 from pipeline.stepped.job import SteppedJob
+from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
 Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
 

@@ -13,14 +13,12 @@ from weakref import WeakSet
 from torch import nn
 from torch.optim import Optimizer
 
-from pipeline.api.fit import describe_batch
-from pipeline.api.loop_options import check_loop_options
-from pipeline.api.model_files import ModelFiles
-from pipeline.api.options import resolve_options
-from pipeline.cluster.script_barriers import ending_with_the_group
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost, UserError
+from pipeline.export.model_files import ModelFiles
+from pipeline.frontend.options import resolve_options
+from pipeline.frontend.start import describe_batch
 from pipeline.hf_trainer.batches import GlobalBatch, Step, microbatch
 from pipeline.hf_trainer.checks import options_of
 from pipeline.hf_trainer.differing_data import SEED_REMEDY, TrainingData
@@ -43,10 +41,12 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.job import SteppedJob, Vote
+from pipeline.stepped.options import check_loop_options
 from pipeline.stepped.peers import Peers
 from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.plan import BatchPlan, Evaluation
 from pipeline.train.startup import set_up_device
+from pipeline.unchanged.script_barriers import ending_with_the_group
 
 logger = get_logger(__name__, rank_zero_only=True)
 

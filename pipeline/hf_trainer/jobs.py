@@ -10,13 +10,12 @@ from typing import Any
 import transformers
 from accelerate.optimizer import AcceleratedOptimizer
 
-from pipeline.api.job import join_job
-from pipeline.api.mapped_loading.moves import settle_models, take_model
-from pipeline.api.options import resolve_options
 from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
+from pipeline.frontend.job import join_job
+from pipeline.frontend.options import resolve_options
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.batches import GlobalBatch, KeepingCollator
 from pipeline.hf_trainer.identity import describe_trainer
@@ -28,6 +27,7 @@ from pipeline.models.mapped.store import host_store
 from pipeline.train.attempts.attempt_settings import for_this_attempt
 from pipeline.train.attempts.job_identity import identify_trainer
 from pipeline.train.startup import set_up_device
+from pipeline.unchanged.mapped_loading.moves import settle_models, take_model
 
 
 class Jobs:

@@ -20,8 +20,8 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from pipeline.api.own_module import replaced
 from pipeline.core import patches
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import Reference, reference_of
 from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class

@@ -20,12 +20,10 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
-from pipeline.api.generation import CalledAlone, fingerprint
-from pipeline.cluster.script_barriers import before_each_barrier, before_each_group_barrier
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
+from pipeline.frontend.generation import CalledAlone, fingerprint
 from pipeline.hf_trainer.whole.saving import Saving, named_arguments
 from pipeline.hf_trainer.whole.state import ModelState
 from pipeline.models.modes import saved_modes
@@ -33,6 +31,8 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
 from pipeline.train.plan import AMP
+from pipeline.unchanged.script_barriers import before_each_barrier, before_each_group_barrier
+from pipeline.unchanged.trainer_program import is_trainer_program
 
 logger = get_logger(__name__)
 

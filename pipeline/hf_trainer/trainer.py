@@ -24,12 +24,11 @@ import transformers
 from torch import Tensor, nn
 from typing_extensions import override
 
-from pipeline.api.job import report_uncaught_errors
-from pipeline.cluster.hidden_group import group_hidden
 from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
+from pipeline.frontend.job import report_uncaught_errors
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.dpo_precompute import Precomputing
@@ -38,6 +37,7 @@ from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.training import Training
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
+from pipeline.unchanged.hidden_group import group_hidden
 
 T = TypeVar("T", bound=type)
 

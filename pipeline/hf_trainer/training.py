@@ -19,14 +19,12 @@ from tqdm import tqdm
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
-from pipeline.api.options import resolve_options
-from pipeline.api.own_module import replaced
-from pipeline.cluster.hidden_group import group_hidden
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.core.trainer_program import SPLIT_REMEDY, divided_by_rank
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks, gradients, records
 from pipeline.hf_trainer.batches import GlobalBatch, Step
 from pipeline.hf_trainer.checkpoints import Checkpoints
@@ -39,6 +37,8 @@ from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.report.log_format import metrics_line
 from pipeline.stepped.job import Vote
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
+from pipeline.unchanged.hidden_group import group_hidden
+from pipeline.unchanged.trainer_program import SPLIT_REMEDY, divided_by_rank
 
 logger = get_logger(__name__)
 

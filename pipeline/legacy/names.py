@@ -7,7 +7,7 @@ _PROTOCOLS = (
 
 # Module -> old name -> its current name there, or "module:name".
 OLD_NAMES: dict[str, dict[str, str]] = {
-    "pipeline.cluster.cpu_limits": {"own_cores": "available_cores", "own_share": "threads_per_worker"},
+    "pipeline.cluster.hardware.cpu_limits": {"own_cores": "available_cores", "own_share": "threads_per_worker"},
     "pipeline.cluster.rank_info": {"Identity": "RankInfo"},
     "pipeline.compat.chocosgd.architectures": {"dataset_of": "dataset_name"},
     "pipeline.compat.chocosgd.log_format": {"rate_line": "lr_scaling_line"},

@@ -22,12 +22,12 @@ from functools import partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
-from pipeline.cluster.channel import OUTAGE_S
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
 from pipeline.cluster.launcher_client import COORDINATOR_SILENT, successor_key
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import read_value
+from pipeline.cluster.secure.channel import OUTAGE_S
 from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.errors import Welcome
@@ -301,7 +301,7 @@ class ElasticCollectives:
     def _find_coordinator(self) -> tuple[str, bytes]:
         """Return the coordinator's address and the job's key. The launcher starts the coordinator, or else rank 0 does.
 
-        The key goes through the store only if none was given (`pipeline.cluster.authenticated_store.job_key`).
+        The key goes through the store only if none was given (`pipeline.cluster.secure.authenticated_store.job_key`).
         """
         world = self.world
         if world.control is not None:

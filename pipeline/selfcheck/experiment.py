@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.api.fit import fit
-from pipeline.api.result import Result
+from pipeline.frontend.result import Result
 from pipeline.selfcheck.scenarios import MICROBATCHES
 
 BATCH_SIZE = 4  # of a pipeline

@@ -11,8 +11,8 @@ from importlib import metadata
 import torch
 import torch.distributed as dist
 
-from pipeline.cluster import amd
-from pipeline.cluster.devices import cuda_device_count, cuda_problem, gpu_vendor
+from pipeline.cluster.hardware import amd
+from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem, gpu_vendor
 from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, RESULT_MARK
 
 

@@ -9,13 +9,13 @@ import torch
 from tokenizers import Tokenizer, models
 from typing_extensions import override
 
-from pipeline.api.following import Follower
 from pipeline.api.unchanged import adapting_trainers
-from pipeline.cluster.script_barriers import restart_numbering
 from pipeline.core.python_command import TRAINER_ENTRY
 from pipeline.hf_trainer.trainer import Trainer
 from pipeline.selfcheck.experiment import BATCH_SIZE, STEPS, Experiment, Outcome, trained_weights, updates_between
 from pipeline.selfcheck.tiny_model import VOCABULARY_SIZE, four_bits, hf, language_model, token_rows, with_lora
+from pipeline.unchanged.following import Follower
+from pipeline.unchanged.script_barriers import restart_numbering
 
 
 class Float32(Experiment):

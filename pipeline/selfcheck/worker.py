@@ -19,8 +19,8 @@ from typing import Any
 
 import torch
 
-from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.exit_handler import control_channel, report_failures
+from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.cluster.rendezvous import LauncherConnection, choose_address, networks
 from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS
 from pipeline.core.registry import load

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from pipeline.cluster.cpu_limits import host_memory
+from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import device_name
 from pipeline.placement import LOCAL, rcpu

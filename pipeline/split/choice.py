@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from pipeline.api.mapped_loading import moves
-from pipeline.api.mapped_loading.promised import Promised
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.program_code import is_users_file
 from pipeline.models.python_state import is_ours
 from pipeline.split.division import Division, live_objects
 from pipeline.split.remote import Remote
+from pipeline.unchanged.mapped_loading import moves
+from pipeline.unchanged.mapped_loading.promised import Promised
 
 LEAST_SHARE = 1 / 3  # of the trained weights, in a module that may be the model
 

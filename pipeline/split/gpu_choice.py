@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from pipeline.cluster.gpus import count_gpus
-from pipeline.cluster.nvidia import visible_devices
+from pipeline.cluster.hardware.gpus import count_gpus
+from pipeline.cluster.hardware.nvidia import visible_devices
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.core import patches
 from pipeline.core.log import get_logger

@@ -13,8 +13,8 @@ from contextlib import closing
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from pipeline.cluster import channel
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.errors import PeerLost
 
 CHUNK_BYTES = 4 << 20

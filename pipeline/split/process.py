@@ -22,11 +22,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from pipeline.api.mapped_loading import install_hooks
-from pipeline.cluster import channel
 from pipeline.cluster.exit_handler import ERROR_STATUS, control_channel
 from pipeline.cluster.launcher_client import SPLIT_PROGRAM
 from pipeline.cluster.rank_info import MPI_VARIABLES, identify
+from pipeline.cluster.secure import channel
 from pipeline.core import patches
 from pipeline.core.extra_arguments import SPLIT_SEED, USER_ARGS, arguments_in
 from pipeline.core.import_hooks import when_imported
@@ -39,11 +38,12 @@ from pipeline.split.interrupts import PROGRAMS_SIGNALS
 from pipeline.split.lines import Line, accept_stages, dial_program
 from pipeline.split.private_files import forbid_other_writes, writing_privately
 from pipeline.split.serving_process import TO_REPEAT, Repeat
+from pipeline.unchanged.mapped_loading import install_hooks
 
 if TYPE_CHECKING:
-    from pipeline.api.following import Follower
     from pipeline.split.link import Link
     from pipeline.split.program import Program
+    from pipeline.unchanged.following import Follower
 
 logger = get_logger(__name__)
 
@@ -208,8 +208,8 @@ class _Worker:
             raise
 
     def _patch_torch(self, torch: Any) -> None:
-        from pipeline.api.mapped_loading.moves import defer_moves_for_split
         from pipeline.split.program import Program
+        from pipeline.unchanged.mapped_loading.moves import defer_moves_for_split
 
         program = self._program = Program(self, _leave, self._partition)
         defer_moves_for_split()

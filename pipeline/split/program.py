@@ -16,7 +16,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import CheckpointFunction, checkpoint, set_checkpoint_early_stop
 
-from pipeline.api.mapped_loading import moves
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -48,6 +47,7 @@ from pipeline.split.refusal import as_refusal, raise_failure, reason_of, refusal
 from pipeline.split.remote import Remote, remote_class
 from pipeline.split.server import Server
 from pipeline.split.startup import Peers, Startup, StaysWhole
+from pipeline.unchanged.mapped_loading import moves
 
 logger = get_logger(__name__)
 

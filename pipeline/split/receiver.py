@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from pipeline.api.mapped_loading import promised
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.program_code import add_to_program
 from pipeline.errors import PeerLost, UserError
@@ -35,6 +34,7 @@ from pipeline.split.private_files import writing_privately
 from pipeline.split.refusal import reason_of, tentatively
 from pipeline.split.stage_trial import arithmetic_of, run_stage_trial
 from pipeline.train.profiling.benchmark import benchmark
+from pipeline.unchanged.mapped_loading import promised
 
 LARGE_BYTES = 4 << 20  # a smaller tensor outside all modules may be a table that a library keeps for the model
 

@@ -18,12 +18,12 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from pipeline.api.mapped_loading.promised import MEMORY, WRITERS_OF_FILES, calling_module
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.split.link import CPU, Node
 from pipeline.split.refusal import refusal
 from pipeline.split.servers import Handle, Servers
+from pipeline.unchanged.mapped_loading.promised import MEMORY, WRITERS_OF_FILES, calling_module
 
 _QUERIES = (METADATA | {"stride", "storage_offset", "is_contiguous", "is_leaf", "grad_fn"}) - {"__repr__"}
 _BY_VALUE = frozenset({"tolist", "numpy", "__array__", "__repr__", "__format__"})

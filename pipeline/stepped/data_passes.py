@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pipeline.api.generation import Call
-from pipeline.api.sampling import share_pass
+from pipeline.frontend.generation import Call
+from pipeline.frontend.sampling import share_pass
 from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.user_sampler import SamplerOrder

@@ -20,21 +20,20 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from pipeline.api.cut import prepare_for_trials, stored_weights
-from pipeline.api.earlier_jobs import abandon, end_earlier_jobs, forget_open, keep_open
-from pipeline.api.final_weights import Weights, copy_weights, stage_weights
-from pipeline.api.fit import check_start
-from pipeline.api.generation import MIN_PATIENCE_S, Generation, main_stage, patience_s
-from pipeline.api.job import check_may_run_again, chief_host
-from pipeline.api.loop_options import check_loop_launcher
-from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
-from pipeline.api.own_module import replaced
-from pipeline.api.result import Result
 from pipeline.checkpointing.pretrained import fill_module
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.log import logging_rank
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.export.final_weights import Weights, copy_weights, stage_weights
+from pipeline.export.model_files import ModelFiles, checked_processing_class, load_exported
+from pipeline.frontend.cut import prepare_for_trials, stored_weights
+from pipeline.frontend.earlier_jobs import abandon, end_earlier_jobs, forget_open, keep_open
+from pipeline.frontend.generation import MIN_PATIENCE_S, Generation, main_stage, patience_s
+from pipeline.frontend.job import check_may_run_again, chief_host
+from pipeline.frontend.own_module import replaced
+from pipeline.frontend.result import Result
+from pipeline.frontend.start import check_start
 from pipeline.loading.user_batches import UserData
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
@@ -50,6 +49,7 @@ from pipeline.stepped.calls import JobCall, Wording
 from pipeline.stepped.checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.stepped.data_passes import DataPasses
 from pipeline.stepped.optional_calls import Board, CallVote
+from pipeline.stepped.options import check_loop_launcher
 from pipeline.stepped.peers import Peers
 from pipeline.stepped.rank import SteppedRank
 from pipeline.train.choices.microbatches import kept_microbatches

@@ -14,16 +14,15 @@ from pathlib import Path
 from torch import nn
 from typing_extensions import override
 
-from pipeline.api.cut import cut_for_run
-from pipeline.api.final_weights import Weights, collect_weights, stage_weights
-from pipeline.api.generation import Call, Generation
-from pipeline.api.initial_weights import share_initial_weights
-from pipeline.api.model_files import ModelFiles, without_base_matrices
-from pipeline.api.own_module import redirect_dispatch_hooks
-from pipeline.api.result import Result
 from pipeline.cluster.world import World
-from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import PeerLost, UserError, attempt
+from pipeline.export.final_weights import Weights, collect_weights, stage_weights
+from pipeline.export.model_files import ModelFiles, without_base_matrices
+from pipeline.frontend.cut import cut_for_run
+from pipeline.frontend.generation import Call, Generation
+from pipeline.frontend.initial_weights import share_initial_weights
+from pipeline.frontend.own_module import redirect_dispatch_hooks
+from pipeline.frontend.result import Result
 from pipeline.loading.user_batches import UserData
 from pipeline.models.modes import all_modules, training_mode
 from pipeline.models.replay.batch import Loss
@@ -41,6 +40,7 @@ from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import join_replicas, open_worker, prepare_run
+from pipeline.unchanged.trainer_program import is_trainer_program
 
 NO_DETAILS = Vote()
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.launcher_client import FINISHED
 from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.world import World

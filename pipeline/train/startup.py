@@ -14,7 +14,7 @@ import torch
 
 from pipeline.checkpointing.googlenet_pooling import needs_ceil_pooling
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
-from pipeline.cluster.devices import configure_cuda
+from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt

@@ -26,8 +26,8 @@ from pipeline.zoo import make_model
 from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
 from tests.conftest import thorough
 from tests.helpers.tiny_task import ROOT, Column, Points, tiny_settings
-from tests.unit.train.test_pretrained import logits, start
-from tests.unit.train.test_weight_sources import one_pass, validations  # noqa: F401
+from tests.unit.checkpointing.test_pretrained import logits, start
+from tests.unit.checkpointing.test_weight_sources import one_pass, validations  # noqa: F401
 
 GRAPH = json.dumps({"nodes": [{"op": "null", "name": "data", "inputs": []}], "arg_nodes": [0], "heads": [[0, 0, 0]]})
 STATE = {"model.fc.weight": torch.ones(2, 2)}

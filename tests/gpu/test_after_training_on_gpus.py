@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from pipeline.core.trainer_program import mark_trainer_program
+from pipeline.unchanged.trainer_program import mark_trainer_program
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.integration.test_after_training import after_training, assert_as_stock, read_ranks, stock_results

@@ -8,10 +8,10 @@ import pytest
 import torch
 import transformers
 
-from pipeline.api.following import Follower
-from pipeline.api.mapped_loading import install_hooks
 from pipeline.api.unchanged import adapting_trainers
 from pipeline.core.python_command import TRAINER_ENTRY
+from pipeline.unchanged.following import Follower
+from pipeline.unchanged.mapped_loading import install_hooks
 from tests import simulated_gpu
 from tests.conftest import thorough
 

@@ -23,11 +23,11 @@ import torch.distributed as dist
 import transformers
 from transformers import AutoModelForCausalLM
 
-from pipeline.api.lockstep import Lockstep
-from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
+from pipeline.frontend.lockstep import Lockstep
 from pipeline.hf_trainer.whole import foreign_weights
 from pipeline.stepped.optional_calls import CallVote
+from pipeline.unchanged.trainer_program import is_trainer_program
 from tests.helpers import qlora_script, trainer_scripts
 
 PROMPT = torch.tensor([[5, 6, 7]])

@@ -18,8 +18,8 @@ from torch.utils.data import SubsetRandomSampler
 
 import heturun
 from heturun.commands.export import main as export
-from pipeline.api import generation
 from pipeline.errors import PeerLost, UserError
+from pipeline.frontend import generation
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
 

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import heturun
-from pipeline.cluster.devices import layout_device
+from pipeline.cluster.hardware.devices import layout_device
 from pipeline.placement import load_placement
 
 SAMPLES = 64

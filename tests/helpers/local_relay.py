@@ -11,9 +11,9 @@ from typing import Any
 
 from heturun.replan.relay.gateway import Gateway
 from heturun.replan.relay.hub import Hub
-from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.relay.client import GatewayClient, Lease
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import PendingConnections
 
 KEY = bytes(range(32))
 WAIT_S = 30.0

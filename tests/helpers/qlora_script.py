@@ -73,7 +73,7 @@ def plain_training(model, steps):
 
 def main() -> None:
     import heturun
-    from pipeline.api import final_weights
+    from pipeline.export import final_weights
     from pipeline.train.saving.stateful import StageReplicaState
 
     sent = set()

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from heturun.replan.snapshot_keeper import SnapshotKeeper
-from pipeline.cluster import channel
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.handlers import snapshot_handlers
 from pipeline.cluster.snapshots.store import FOLDER, Peers, SnapshotStore
 

@@ -7,7 +7,7 @@ from unittest import mock
 import torch
 import transformers
 
-from pipeline.api.options import resolve_options
+from pipeline.frontend.options import resolve_options
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
 VOCABULARY = 67

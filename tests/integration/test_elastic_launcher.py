@@ -35,9 +35,9 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
-from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
-from pipeline.cluster.cipher import Cipher
 from pipeline.cluster.launcher_client import COORDINATOR_SERVING, FINISHED, STOPPED
+from pipeline.cluster.secure.channel import LOST_S, OUTAGE_S, Channel, listen
+from pipeline.cluster.secure.cipher import Cipher
 from pipeline.placement import Placement, cpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator

@@ -29,7 +29,7 @@ from heturun.replan.host.state import StateDirectory
 from heturun.replan.host.stored_job import key_digest, read_record, record_beside
 from heturun.replan.members import Members
 from heturun.replan.relay.hub import OPEN
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.snapshots.handlers import FETCH
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError

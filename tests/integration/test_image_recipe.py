@@ -15,12 +15,12 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torchvision.transforms import v2
 
 from pipeline import datasets
-from pipeline.api.export_checkpoint import export_checkpoint
 from pipeline.checkpointing import dcp
 from pipeline.core.config.images import ImageConfig
 from pipeline.core.stateless_rng import draw
 from pipeline.datasets.batch_augmentation import ERASING, MIXING
 from pipeline.datasets.image_options import with_image_options
+from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.loading.sampler import epoch_order
 from tests.conftest import thorough
 from tests.helpers import image_recipe_script as script

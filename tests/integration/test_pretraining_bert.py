@@ -12,10 +12,10 @@ import torch
 import transformers as hf
 from safetensors.torch import load_file
 
-from pipeline.api.export_checkpoint import export_checkpoint
 from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.sentence_splitter import articles
+from pipeline.export.from_checkpoint import export_checkpoint
 from tests.conftest import ROOT, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.project.test_docs import code_lines

@@ -65,7 +65,7 @@ def test_rounds_that_change_no_weights_fail_partial_reduce(tmp_path):
 
 @thorough
 def test_gpus_that_torch_cannot_use_are_a_failure(tmp_path):
-    done = run_check(tmp_path, prepare="from pipeline.cluster import nvidia; nvidia.count_gpus = lambda *_: 2")
+    done = run_check(tmp_path, prepare="from pipeline.cluster.hardware import nvidia; nvidia.count_gpus = lambda *_: 2")
     assert done.returncode == 1
     assert re.search(r"FAILED +the devices of localhost .*pip install", done.stdout), done.stdout
     assert set(verdicts(done.stdout).values()) == {"not tried"}

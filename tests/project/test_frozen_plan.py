@@ -10,7 +10,20 @@ from pathlib import Path
 import pytest
 
 LIBRARY = Path(__file__).resolve().parents[2] / "pipeline"
-RUN = ("api", "checkpointing", "hf_trainer", "replan", "replicas", "report", "stage", "stepped", "train")
+RUN = (
+    "api",
+    "checkpointing",
+    "export",
+    "frontend",
+    "unchanged",
+    "hf_trainer",
+    "replan",
+    "replicas",
+    "report",
+    "stage",
+    "stepped",
+    "train",
+)
 AFTER_STARTUP = ("train/loop", "train/saving", "train/evaluation", "hf_trainer/updates.py")
 DERIVES_SETTINGS = {
     "train/decisions.py:_in_effect": "the one place that combines what was asked with what was decided",

@@ -22,6 +22,10 @@ def names(text: str) -> list[str]:
     return text.split()
 
 
+TRAIN_MAY = (
+    "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
+    "checkpointing replicas datasets planning zoo replan"
+)
 # Package of `pipeline` -> the other packages that it may import. All may import `errors`.
 LAYERS: dict[str, str] = {
     "errors": "",
@@ -45,16 +49,16 @@ LAYERS: dict[str, str] = {
     "legacy": "*",
     "analysis": "*",
     "api": "*",
-    "stepped": "*",
-    "hf_trainer": "*",
+    "unchanged": "core cluster models",
+    "export": "core models stage checkpointing train unchanged",
+    "frontend": f"{TRAIN_MAY} train unchanged export cli",
+    "stepped": f"{TRAIN_MAY} train unchanged export frontend",
+    "hf_trainer": f"{TRAIN_MAY} train unchanged export frontend stepped",
     "selfcheck": "*",
-    "split": "core placement cluster models transport planning train api",
+    "split": "core placement cluster models transport planning train unchanged",
     "replicas": "core models placement sync coordination cluster stage transport loading report",
-    "train": (
-        "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
-        "checkpointing replicas datasets planning zoo replan"
-    ),
-    "cli": "*",
+    "train": TRAIN_MAY,
+    "cli": "core placement cluster settings sync preset_defaults",
     "preset_defaults": "core settings sync",
     "compat": "*",
     "zoo": "core models",
@@ -89,8 +93,8 @@ PURE = names(
 )
 WITHOUT_TORCH = names(
     """
-    cli cluster.channel cluster.cipher cluster.cpu_limits cluster.launcher_client cluster.pending_connections
-    cluster.snapshots
+    cli cluster.secure.channel cluster.secure.cipher cluster.hardware.cpu_limits cluster.launcher_client
+    cluster.secure.pending_connections cluster.snapshots
     cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
     hetero.parse hetero.slowdowns legacy.members legacy.renamed
     models.profile_file zoo.registry placement planning report.divergence report.live_stats schedules.orders settings
@@ -106,6 +110,7 @@ FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_tex
 HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
 ALSO_MAY = (
     "pipeline.sync.registry",
+    "pipeline.unchanged.accelerate_state",
     "pipeline.selfcheck.scenarios",
     "pipeline.replan.planner",
     "pipeline.replan.state_transfer",

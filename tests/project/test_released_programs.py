@@ -123,7 +123,7 @@ def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_lear
 def run_example(programs, tmp_path, monkeypatch, capsys):
     """Return a function that runs an example of release 7a7ab9a0 in this process, and returns its output."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.api.options.default_argv", lambda: sys.argv[1:])
+    monkeypatch.setattr("pipeline.frontend.options.default_argv", lambda: sys.argv[1:])
     (tmp_path / "text.txt").write_text("The cat saw a small bird today .\n" * 50)
 
     def run(name, flags):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from pipeline.api.export_checkpoint import export_checkpoint
+from pipeline.export.from_checkpoint import export_checkpoint
 from tests.random_jobs import fit_script, models, trainer_script
 from tests.random_jobs.comparing import differences
 from tests.random_jobs.layouts import num_ranks, phases_of

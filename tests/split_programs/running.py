@@ -27,8 +27,7 @@ import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 from transformers import GenerationMixin
 
-from pipeline.api.mapped_loading import moves
-from pipeline.cluster import channel
+from pipeline.cluster.secure import channel
 from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
 from pipeline.split import choice, refusal
@@ -38,6 +37,7 @@ from pipeline.split.link import Link
 from pipeline.split.program import Program, receive_and_serve
 from pipeline.transport.protocol import WorkerId
 from pipeline.transport.torch_dist import TorchTransport
+from pipeline.unchanged.mapped_loading import moves
 from tests.simulated_gpu import Machine, counters
 
 TIMEOUT_S = int(os.environ.get("SPLIT_TIMEOUT", "300"))

@@ -7,7 +7,7 @@ from itertools import chain, zip_longest
 
 from heturun.doctor.host_info import Inventory
 from heturun.launch.cluster_config import Cluster
-from pipeline.cluster.nvidia import parse_version
+from pipeline.cluster.hardware.nvidia import parse_version
 from pipeline.placement import Device, rcpu, rgpu
 from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, Scenario
 

@@ -30,7 +30,7 @@ from heturun.launch.backends import key_delivery, mpi, slurm, ssh
 from heturun.launch.cluster_config import Node
 from heturun.launch.process_plan import Process, ProcessPlan, is_outer_job_variable
 from heturun.launch.roles import Helper
-from pipeline.cluster import channel
+from pipeline.cluster.secure import channel
 from pipeline.errors import UserError
 
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from heturun.launch.process_plan import Process
-from pipeline.cluster.channel import LOST_S, PROBE_AFTER_S
+from pipeline.cluster.secure.channel import LOST_S, PROBE_AFTER_S
 from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 

@@ -32,8 +32,8 @@ from heturun.launch.events import (
 from heturun.launch.supervisor.hang_report import HangReporter
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS
 from heturun.launch.supervisor.status_poll import StatusPoller
-from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import PendingConnections, raise_file_limit
 from pipeline.cluster.signals import END, HOLD, SIGNALLED
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.deadlines import DEADLINES

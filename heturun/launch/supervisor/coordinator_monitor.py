@@ -15,8 +15,8 @@ from math import inf
 from heturun.launch.events import Failed, JobEvent, Published
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.elastic_policy import HelperState
-from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import COORDINATOR, COORDINATOR_ALIVE, COORDINATOR_SILENT, successor_key
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.core.deadlines import DEADLINES
 
 PROBE_S = DEADLINES.coordinator_probe_s

@@ -78,9 +78,9 @@ from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.split_program import ProgramGracePeriod, forward_input
 from heturun.launch.supervisor.straggler_watch import StragglerWatch
 from heturun.replan.members import Members
-from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import COORDINATOR, JOURNAL_VARIABLE
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
 

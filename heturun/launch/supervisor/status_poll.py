@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 
 REPLY_S = 0.5  # wait for replies; a worker that misses it is shown with its previous reply
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from heturun.launch.supervisor.job_view import JobView
-from pipeline.cluster import channel as wire
-from pipeline.cluster.noise import PROTOCOL_NAME
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.noise import PROTOCOL_NAME
+from pipeline.cluster.secure.pending_connections import PendingConnections
 
 FILE = "window.json"
 

@@ -19,8 +19,8 @@ from heturun.agent.main import GRACE_S, LOOPBACK
 from heturun.launch.backends.launchers import TAIL_LINES, agent_command, environment
 from heturun.replan.host.assignment import Assignment, HostConfig
 from heturun.replan.host.network import HostNetwork
-from pipeline.cluster import channel as wire
 from pipeline.cluster.relay.protocol import CONTROL_SERVER
+from pipeline.cluster.secure import channel as wire
 from pipeline.core.extra_arguments import ATTEMPT, RELAY_GATEWAY
 
 EXIT_S = 2 * GRACE_S  # for an agent to end its processes by itself, once the launcher has gone

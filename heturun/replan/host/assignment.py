@@ -18,8 +18,8 @@ from typing import Any
 from heturun.launch.backends.launchers import Routes, start_message
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.process_plan import ProcessPlan, plan_job
-from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import JOURNAL_VARIABLE
+from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.attempt import VARIABLE as LAYOUT_VARIABLE
 from pipeline.core.attempt import Attempt

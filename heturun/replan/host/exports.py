@@ -18,8 +18,8 @@ from pathlib import Path
 
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import number
-from pipeline.cluster import channel as wire
 from pipeline.cluster.launcher_client import export_folder
+from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.io.safe_parse import parse_json

@@ -9,7 +9,7 @@ from time import perf_counter
 
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import number
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 
 FILLER = "filler"  # the request for meaningless bytes
 FRAME_BYTES = 64 << 10

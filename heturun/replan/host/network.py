@@ -19,8 +19,8 @@ from heturun.agent.main import LOOPBACK
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import ip_address, number
 from heturun.replan.relay.gateway import Gateway
-from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.store import Peers
 
 NETWORK_MESSAGES = ("listen", "roster", "token")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
-from pipeline.cluster import channel as wire
+from pipeline.cluster.secure import channel as wire
 from pipeline.core.deadlines import DEADLINES
 from pipeline.errors import UserError
 

@@ -47,9 +47,9 @@ from heturun.replan.host.probe import probe
 from heturun.replan.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
 from heturun.replan.host.status import JobStatus
 from heturun.replan.host.stored_job import StoredJob, job_to_continue
-from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.relay.protocol import is_service_name
+from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.snapshots.handlers import snapshot_handlers
 from pipeline.cluster.standby.owner import Standby
 from pipeline.cluster.version_check import version_info

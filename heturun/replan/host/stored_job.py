@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from pipeline.cluster.channel import split_address
 from pipeline.cluster.relay.protocol import is_service_name
+from pipeline.cluster.secure.channel import split_address
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.io.safe_parse import parse_json
 

@@ -22,8 +22,6 @@ from itertools import count
 from heturun.replan.host.assignment import number
 from heturun.replan.relay.streams import start_thread
 from heturun.replan.relay.uplink import Uplink
-from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import RETRY_S, hang_up, raise_file_limit
 from pipeline.cluster.relay.protocol import (
     CONTROL_SERVER,
     HOST_SERVICE,
@@ -34,6 +32,8 @@ from pipeline.cluster.relay.protocol import (
     failure_reply,
     gateway_path,
 )
+from pipeline.cluster.secure import channel as wire
+from pipeline.cluster.secure.pending_connections import RETRY_S, hang_up, raise_file_limit
 
 BACKLOG = 1024
 

@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from heturun.replan.host.assignment import number
 from heturun.replan.host.requests import SILENT_S
 from heturun.replan.relay.streams import FRAME_BYTES, OpenStreams, last_attempt_of, splice
-from pipeline.cluster.channel import Channel, ControlMessage
 from pipeline.cluster.relay.protocol import (
     CONTROL_SERVER,
     HOST_SERVICE,
@@ -33,6 +32,7 @@ from pipeline.cluster.relay.protocol import (
     checked_reply,
     failure_reply,
 )
+from pipeline.cluster.secure.channel import Channel, ControlMessage
 
 ATTACH = "relay attach"
 OPEN = "relay open"

@@ -9,8 +9,8 @@ from contextlib import suppress
 from math import inf
 from typing import Protocol
 
-from pipeline.cluster.pending_connections import hang_up
 from pipeline.cluster.relay.protocol import HOST_SERVICE
+from pipeline.cluster.secure.pending_connections import hang_up
 
 FRAME_BYTES = 64 << 10  # all that a process holds of one direction of a stream
 MAX_STREAMS = 2048  # of one member; Gloo needs one for each pair of ranks in each group

@@ -10,8 +10,8 @@ from contextlib import closing, suppress
 from heturun.replan.host.assignment import number
 from heturun.replan.relay.hub import ANSWER, ATTACH, MAX_PENDING_CALLS, OPEN
 from heturun.replan.relay.streams import MAX_STREAMS, LocalEnd, OpenStreams, last_attempt_of, splice, start_thread
-from pipeline.cluster import channel as wire
 from pipeline.cluster.relay.protocol import OPEN_S, ServiceName, checked_reply, failure_reply
+from pipeline.cluster.secure import channel as wire
 
 HEARTBEAT_S = 1.0
 

@@ -15,7 +15,6 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from pipeline.cluster import channel as wire
 from pipeline.cluster.relay.protocol import (
     MAX_LOCAL_MESSAGE_BYTES,
     OPEN_S,
@@ -23,6 +22,7 @@ from pipeline.cluster.relay.protocol import (
     checked_reply,
     gateway_path,
 )
+from pipeline.cluster.secure import channel as wire
 from pipeline.core.extra_arguments import ATTEMPT, RELAY_GATEWAY
 
 REPLY_S = 4 * OPEN_S  # the gateway's own deadlines come first, and say more

@@ -24,9 +24,9 @@ import torch
 import torch.distributed as dist
 from typing_extensions import override
 
-from pipeline.cluster.authenticated_store import AuthenticatedStore, job_key
-from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.relay.client import GatewayClient, local_gateway
+from pipeline.cluster.secure.authenticated_store import AuthenticatedStore, job_key
+from pipeline.cluster.secure.channel import join_address, split_address
 from pipeline.core import patches
 from pipeline.core.tested_versions import tested_range
 from pipeline.errors import PeerLost, UserError

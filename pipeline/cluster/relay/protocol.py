@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.secure.channel import ControlMessage
 
 HOST_SERVICE = 0  # the number of a member's resident service; all others belong to one attempt
 OPEN_S = 30.0  # for each step of opening a stream; longer than it takes to notice a lost host

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
 
-from pipeline.cluster.channel import Channel, ControlMessage
+from pipeline.cluster.secure.channel import Channel, ControlMessage
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Peers, SnapshotOrders, SnapshotStore
 

@@ -20,8 +20,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pipeline.cluster import channel
 from pipeline.cluster.relay.client import GatewayClient, connect_channel
+from pipeline.cluster.secure import channel
 from pipeline.cluster.snapshots import frozen
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.records import (

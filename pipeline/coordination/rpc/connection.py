@@ -13,8 +13,8 @@ from typing import Any
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from pipeline.cluster.channel import split_address
 from pipeline.cluster.relay import client as relay
+from pipeline.cluster.secure.channel import split_address
 
 PROBE_S = 0.5
 MAX_FAILED_HANDSHAKES = 20  # connections closed before their handshake; about 2 s

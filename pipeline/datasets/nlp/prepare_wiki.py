@@ -33,7 +33,7 @@ import h5py
 from rich.console import Console
 from rich.progress import Progress
 
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.core.io.formatting import human_bytes
 from pipeline.datasets.inventory import Inventory
 from pipeline.datasets.nlp.article_store import ArticleStore

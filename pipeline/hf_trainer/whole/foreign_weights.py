@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.api.final_weights import Weights, put_weights
 from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import barrier
@@ -24,6 +23,7 @@ from pipeline.core.cgroups import available_memory
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.io.formatting import human_bytes
 from pipeline.errors import UserError
+from pipeline.export.final_weights import Weights, put_weights
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.models.mapped.store import DIRECTORY_VARIABLE, SMALLEST_BYTES, host_store, store_directory
 from pipeline.models.mapped.weights import map_in_place

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from pipeline.api.adapter_files import is_peft_model
-from pipeline.api.own_module import replaced
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.export.adapter_files import is_peft_model
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.whole.rescue import Rescue
 

@@ -28,12 +28,11 @@ from torch import nn
 from torch.utils.dlpack import from_dlpack
 from transformers.utils.hub import PushToHubMixin
 
-from pipeline.api.export import export_model, saving_on_this_rank
-from pipeline.api.own_module import replaced
 from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import get_logger
-from pipeline.core.trainer_program import is_trainer_program
+from pipeline.export.formats import export_model, saving_on_this_rank
+from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.whole.save_directory import (
     SaveMark,
     has_weights_since,
@@ -44,6 +43,7 @@ from pipeline.hf_trainer.whole.save_directory import (
 )
 from pipeline.settings import Settings
 from pipeline.stepped.optional_calls import Board, MainRankCalls, NumberedCall
+from pipeline.unchanged.trainer_program import is_trainer_program
 
 logger = get_logger(__name__)
 

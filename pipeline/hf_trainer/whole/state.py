@@ -14,13 +14,12 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from torch import nn
 
-from pipeline.api.generation import adapter_switches
 from pipeline.cluster.exit_handler import is_secondary
-from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.frontend.generation import adapter_switches
 from pipeline.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.hf_trainer.whole.foreign_weights import ForeignWeights
@@ -31,6 +30,7 @@ from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.stepped.job import SteppedJob
 from pipeline.stepped.optional_calls import CallVote
+from pipeline.unchanged.script_barriers import meet_at
 
 logger = get_logger(__name__)
 

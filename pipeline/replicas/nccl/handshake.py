@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from pipeline.cluster.devices import gpu_vendor
+from pipeline.cluster.hardware.devices import gpu_vendor
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of

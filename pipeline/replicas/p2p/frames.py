@@ -22,8 +22,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from pipeline.cluster.channel import client_handshake, split_address
 from pipeline.cluster.relay.client import local_gateway
+from pipeline.cluster.secure.channel import client_handshake, split_address
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.replicas.p2p.wire import Hello, Wire, client_wire
 from pipeline.transport.protocol import DTYPES

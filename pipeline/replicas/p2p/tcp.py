@@ -16,9 +16,9 @@ from functools import partial
 
 from typing_extensions import override
 
-from pipeline.cluster.channel import join_address
-from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.relay import client as relay
+from pipeline.cluster.secure.channel import join_address
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost

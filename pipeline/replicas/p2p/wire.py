@@ -1,6 +1,6 @@
 """The bytes of a p2p connection: as they are inside a host, and encrypted between hosts.
 
-    handshake of `pipeline.cluster.channel` ──► `Hello` and its acknowledgement, both encrypted ──► messages
+    handshake of `pipeline.cluster.secure.channel` ──► `Hello` and its acknowledgement, both encrypted ──► messages
 
 A message is a frame's header or its payload. The receiver always knows its length, so lengths are not sent, and a
 changed byte cannot make it wait for more. An encrypted message is a sequence of AES-GCM records. They are decrypted
@@ -19,9 +19,9 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from typing_extensions import override
 
-from pipeline.cluster.channel import plain_address
-from pipeline.cluster.cipher import TAG_BYTES, Cipher
-from pipeline.cluster.noise import SessionKeys
+from pipeline.cluster.secure.channel import plain_address
+from pipeline.cluster.secure.cipher import TAG_BYTES, Cipher
+from pipeline.cluster.secure.noise import SessionKeys
 from pipeline.core.log import get_logger
 
 MAX_PIECES = 512  # per sendmsg call; Linux allows 1024

@@ -19,7 +19,7 @@ import torch._dynamo  # the first optimiser would import it, and keep a request 
 
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.malloc_tuning import keep_freed_memory
-from pipeline.cluster.pending_connections import raise_file_limit
+from pipeline.cluster.secure.pending_connections import raise_file_limit
 from pipeline.cluster.signals import HelperSignals
 from pipeline.core.peers import server
 from pipeline.replicas.p2p.tcp import TcpCommunicator

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from pipeline.cluster.authenticated_store import job_key
 from pipeline.cluster.relay.client import is_relayed
+from pipeline.cluster.secure.authenticated_store import job_key
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, check_tunnels
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from pipeline.checkpointing.divergence import DivergenceCheck
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.core.actions import Handlers
 from pipeline.core.attempt import current_attempt

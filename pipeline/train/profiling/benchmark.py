@@ -10,8 +10,8 @@ import psutil
 import torch
 from torch import nn
 
-from pipeline.cluster.cpu_limits import host_memory
-from pipeline.cluster.devices import CPU, configure_cuda
+from pipeline.cluster.hardware.cpu_limits import host_memory
+from pipeline.cluster.hardware.devices import CPU, configure_cuda
 from pipeline.core.cgroups import available_memory
 from pipeline.settings import Settings
 from pipeline.train.checks.precision import compute_dtype

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import torch
 
-from pipeline.cluster.devices import choose_device, cuda_device_count
+from pipeline.cluster.hardware.devices import choose_device, cuda_device_count
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError

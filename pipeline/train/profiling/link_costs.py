@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.cluster.devices import CPU
+from pipeline.cluster.hardware.devices import CPU
 from pipeline.cluster.world import World
 from pipeline.models.profile_file import LinkCost
 from pipeline.train.profiling.device_survey import RankDevice

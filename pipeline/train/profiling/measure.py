@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch
 
-from pipeline.cluster.cpu_limits import host_memory
+from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.malloc_tuning import FRAGMENTATION_HEADROOM, give_back_freed_memory
 from pipeline.cluster.world import World
 from pipeline.core.io.formatting import human_bytes, numeric_table

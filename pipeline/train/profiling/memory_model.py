@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.cluster.cpu_limits import host_memory
+from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.world import World
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.core.plugins import is_plugin

@@ -12,12 +12,12 @@ from safetensors.torch import load_file
 
 import train_bert
 from pipeline import datasets
-from pipeline.api.export_checkpoint import export_checkpoint
 from pipeline.datasets.nlp.bert_masks import with_dynamic_masks, with_marked_positions
 from pipeline.datasets.nlp.bert_samples import SampleConfig, special_tokens
 from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.loading.loader import read_batch
 from pipeline.models.criterion import INPUT_TOKENS, BertPretraining
 from pipeline.models.layered import build_whole, full_state, named_parameters

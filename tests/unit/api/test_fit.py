@@ -16,10 +16,10 @@ from torch import nn
 import heturun
 from heturun.commands.run import planned
 from heturun.launch.script_options import script_flags
-from pipeline.api.job import join_job
-from pipeline.api.options import resolve_options
 from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError
+from pipeline.frontend.job import join_job
+from pipeline.frontend.options import resolve_options
 from pipeline.zoo import make_model
 from tests.helpers.fit_script import Tied, plain_training, rows
 

@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 from heturun.doctor.training.report import Report
-from pipeline.api.generation import Generation
-from pipeline.api.options import resolve_options
 from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.errors import UserError
+from pipeline.frontend.generation import Generation
+from pipeline.frontend.options import resolve_options
 from pipeline.models.replay.trial import explained
 from pipeline.placement import cpu
 from pipeline.selfcheck.scenarios import RESULT_MARK

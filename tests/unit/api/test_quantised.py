@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 from torch import nn
 
 import heturun
-from pipeline.api.export_checkpoint import export_checkpoint
 from pipeline.checkpointing import dcp
 from pipeline.errors import UserError
+from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.models import stand_ins
 from pipeline.models.layered import build_blocks
 from pipeline.models.quantised import scale_bytes, warn_if_mostly_unquantised

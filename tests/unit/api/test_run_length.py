@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import default_collate
 
 import heturun
-from pipeline.api.options import resolve_options
+from pipeline.frontend.options import resolve_options
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from tests.conftest import ROOT

@@ -17,8 +17,8 @@ import torch.nn.functional as F
 from torch import nn
 
 import heturun
-from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.models.boundary import to_host_data
 from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import SizeProbe, profile_blocks

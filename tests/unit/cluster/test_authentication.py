@@ -25,10 +25,10 @@ from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import Node
 from heturun.launch.events import Failed, JobEvent, Lost, RankOutput
 from heturun.launch.supervisor.control_server import ControlServer
-from pipeline.cluster import channel, pending_connections
-from pipeline.cluster.cipher import TAG_BYTES, Cipher
 from pipeline.cluster.launcher_client import LauncherClient
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.secure import channel, pending_connections
+from pipeline.cluster.secure.cipher import TAG_BYTES, Cipher
+from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.cluster.version_check import VersionChecker, version_string
 from tests.helpers.heturun_jobs import clean_environment, heturun, program
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from heturun.commands.run import planned
-from pipeline.cluster import nvidia
-from pipeline.cluster.devices import choose_device, configure_cuda
-from pipeline.cluster.gpus import TorchBuild
+from pipeline.cluster.hardware import nvidia
+from pipeline.cluster.hardware.devices import choose_device, configure_cuda
+from pipeline.cluster.hardware.gpus import TorchBuild
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.errors import UserError

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from heturun.launch.hosts import num_gpus
-from pipeline.cluster import amd, gpus, nvidia
+from pipeline.cluster.hardware import amd, gpus, nvidia
 
 
 def test_the_build_is_read_as_torch_reports_it():

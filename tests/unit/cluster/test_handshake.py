@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from noise.connection import NoiseConnection
 
-from pipeline.cluster import channel
-from pipeline.cluster.cipher import Cipher
-from pipeline.cluster.noise import PROTOCOL_NAME, Handshake
+from pipeline.cluster.secure import channel
+from pipeline.cluster.secure.cipher import Cipher
+from pipeline.cluster.secure.noise import PROTOCOL_NAME, Handshake
 
 KEY = b"k" * 32
 # From vectors/cacophony.txt of https://github.com/haskell-cryptography/cacophony, which is in the public domain.

@@ -11,8 +11,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from pipeline.cluster.authenticated_store import sign
 from pipeline.cluster.relay import gloo
+from pipeline.cluster.secure.authenticated_store import sign
 from pipeline.errors import UntrustedMessage, UserError
 from tests.helpers.local_relay import KEY, WAIT_S, local_relay
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from pipeline.cluster import cpu_limits, devices
+from pipeline.cluster.hardware import cpu_limits, devices
 from pipeline.cluster.rank_info import identify
 from pipeline.placement import gpu, grid
 

@@ -19,7 +19,7 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import BertPretraining
 from pipeline.zoo import make_model
 from tests.conftest import shared_data, thorough
-from tests.unit.train.test_pretrained import logits, start
+from tests.unit.checkpointing.test_pretrained import logits, start
 
 RESNET = "timm/resnet18.a1_in1k"
 BERT = "google-bert/bert-base-uncased"

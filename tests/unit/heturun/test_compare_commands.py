@@ -10,9 +10,9 @@ from heturun.compare.results import Comparison, resume_comparison
 from heturun.compare.storage import load_standalone_runs
 from heturun.compare.table import aggregate_results, caveats
 from heturun.compare.target import Target
-from pipeline.api.options import resolve_options
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import tiny_settings, tiny_task

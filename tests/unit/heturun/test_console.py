@@ -16,7 +16,7 @@ from heturun.agent.send_queue import IN_FLIGHT_BYTES, MAX_QUEUED_BYTES, SendQueu
 from heturun.launch.console import PLAIN_EVERY_S, PlainLines
 from heturun.launch.events import ProgressUpdate
 from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
-from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.secure.channel import ControlMessage
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
 

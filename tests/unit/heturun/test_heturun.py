@@ -25,7 +25,7 @@ from heturun.launch.process_plan import (
 )
 from heturun.launch.script_options import ScriptOptions
 from heturun.launch.supervisor.root_cause import EXIT_S, SETTLE_S, RankStates, RootCause
-from pipeline.cluster.cpu_limits import cgroup_cpu_quota, share, threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import cgroup_cpu_quota, share, threads_per_worker
 from pipeline.errors import UserError
 from pipeline.placement import Placement, load_placement, rcpu, rgpu
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun

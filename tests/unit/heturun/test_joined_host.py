@@ -16,9 +16,9 @@ from heturun.replan.host.status import JobStatus
 from heturun.replan.host_views import describe_share
 from heturun.replan.replanner import Launch
 from heturun.top.table import render_lines
-from pipeline.cluster.channel import Channel
-from pipeline.cluster.cipher import Cipher
 from pipeline.cluster.launcher_client import EXPORTED
+from pipeline.cluster.secure.channel import Channel
+from pipeline.cluster.secure.cipher import Cipher
 from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu

@@ -13,9 +13,9 @@ import pytest
 
 from heturun.replan.relay import hub, streams
 from heturun.replan.relay.hub import ANSWER, ATTACH, OPEN
-from pipeline.cluster import channel as wire
 from pipeline.cluster.relay import client
 from pipeline.cluster.relay.protocol import CONTROL_SERVER, HOST_SERVICE, ServiceName, gateway_path
+from pipeline.cluster.secure import channel as wire
 from tests.helpers.local_hosts import wait_until
 from tests.helpers.local_relay import KEY, WAIT_S, address_of, local_relay
 

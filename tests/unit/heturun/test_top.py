@@ -33,8 +33,8 @@ from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
 from heturun.top.table import render_lines, select_rows
 from heturun.top.terminal import COLOURS, coloured
-from pipeline.cluster import channel
-from pipeline.cluster.channel import OtherProtocol
+from pipeline.cluster.secure import channel
+from pipeline.cluster.secure.channel import OtherProtocol
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.live_stats import LiveStats
@@ -284,7 +284,7 @@ def test_discovery_finds_the_users_live_jobs_and_skips_dead_ones(tmp_path: Path)
         with pytest.raises(PermissionError):
             StatusClient(job._replace(key=bytes(32)))
         with (
-            mock.patch("pipeline.cluster.channel.connect", side_effect=OtherProtocol),
+            mock.patch("pipeline.cluster.secure.channel.connect", side_effect=OtherProtocol),
             pytest.raises(UserError, match="another version"),
         ):
             attach(None, [job])

@@ -18,7 +18,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.cluster.cpu_limits import host_memory, threads_per_worker
+from pipeline.cluster.hardware.cpu_limits import host_memory, threads_per_worker
 from pipeline.cluster.world import join_world
 from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.errors import UserError

@@ -11,9 +11,9 @@ import pytest
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from pipeline.cluster import cipher
-from pipeline.cluster.channel import split_address
-from pipeline.cluster.noise import SessionKeys
+from pipeline.cluster.secure import cipher
+from pipeline.cluster.secure.channel import split_address
+from pipeline.cluster.secure.noise import SessionKeys
 from pipeline.errors import GroupBroken
 from pipeline.replicas.p2p import frames, wire
 from pipeline.replicas.p2p.wire import RECORD_BYTES, EncryptedWire

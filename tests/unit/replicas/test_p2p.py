@@ -22,7 +22,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.cluster.channel import admit, split_address
+from pipeline.cluster.secure.channel import admit, split_address
 from pipeline.core.stateless_rng import shuffled
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pipeline.cluster import channel
+from pipeline.cluster.secure import channel
 from pipeline.errors import PeerLost
 from pipeline.split.lines import accept_stages, dial_program
 from pipeline.split.pickling import receive_pickle

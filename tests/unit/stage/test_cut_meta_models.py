@@ -10,8 +10,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 import heturun
-from pipeline.api import cut as api_cut
 from pipeline.errors import UserError
+from pipeline.frontend import cut as api_cut
 from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import SizeProbe, profile_blocks
 from tests.conftest import thorough

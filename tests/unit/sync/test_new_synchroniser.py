@@ -11,14 +11,14 @@ from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import plan_job
 from pipeline.analysis.plan import build_problem, propose
 from pipeline.analysis.simulate import settings_of
-from pipeline.api.loop_options import check_loop_options
-from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.models.profile_file import BlockCost, Conditions, Profile
 from pipeline.placement import AvailableDevice, grid, of_depths, rcpu
 from pipeline.planning.search import search
 from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
+from pipeline.stepped.options import check_loop_options
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import average, unless_broken
 from pipeline.sync.config import selecting_option

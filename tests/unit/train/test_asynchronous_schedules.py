@@ -26,7 +26,7 @@ from tests.helpers.stale_loop import StaleLoop
 from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.helpers.tiny_task import tiny_settings, tiny_task
 from tests.integration.test_jobs import assert_close, final
-from tests.unit.train.test_migrations import FIRST_RELEASE
+from tests.unit.checkpointing.test_migrations import FIRST_RELEASE
 
 
 def plain_weights(x, labels, schedule, max_norm):

@@ -17,7 +17,16 @@ from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.zoo import make_model
 from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
-from tests.unit.train.test_pretrained import IMAGES, bert, logits, ours, stages_of, start, tokens, transformers_model
+from tests.unit.checkpointing.test_pretrained import (
+    IMAGES,
+    bert,
+    logits,
+    ours,
+    stages_of,
+    start,
+    tokens,
+    transformers_model,
+)
 
 POINTS = torch.randn(5, 6, generator=torch.Generator().manual_seed(1))
 

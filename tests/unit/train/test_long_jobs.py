@@ -17,9 +17,9 @@ from torch import nn, optim
 from torch.optim import lr_scheduler as schedulers
 
 import heturun
-from pipeline.api.options import resolve_options
 from pipeline.checkpointing import dcp, manifest, selection
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.loading import streams
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checks import data as data_check

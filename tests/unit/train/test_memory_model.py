@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline.api.options import resolve_options
 from pipeline.core.memory_footprint import Footprint
+from pipeline.frontend.options import resolve_options
 from pipeline.models.memory_tracker import peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile
 from pipeline.placement import Place, grid

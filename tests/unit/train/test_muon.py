@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from torch import nn
 
 import heturun
-from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.models.hidden_matrices import hidden_matrices
 from pipeline.replicas.flat_params import StageVector
 from pipeline.settings import Settings

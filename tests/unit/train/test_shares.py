@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from pipeline.api.options import resolve_options
 from pipeline.checkpointing.migrations import restore_settings
 from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.train.lr.schedules import with_scaled_lr

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import heturun
-from pipeline.api.options import resolve_options
+from pipeline.frontend.options import resolve_options
 from pipeline.train.start_report import describe_layers
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads

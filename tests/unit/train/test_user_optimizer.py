@@ -13,8 +13,8 @@ from torch import nn, optim
 from torch.optim import lr_scheduler as schedulers
 
 import heturun
-from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
+from pipeline.frontend.options import resolve_options
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.loop.fit_loop import FitLoop
 from tests.conftest import thorough

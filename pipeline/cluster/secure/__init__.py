@@ -1,0 +1,1 @@
+"""Connections that are authenticated with the job's key and encrypted, and the authenticated store."""

@@ -1,0 +1,133 @@
+"""Replace an earlier export in a directory, whose leftovers a loader might prefer, and keep all other files."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+
+from pipeline.core.log import get_logger
+from pipeline.export.adapter_files import ADAPTER_CONFIG, DIFFUSERS_LORA_FILE
+
+logger = get_logger(__name__)
+
+_SHARDED = r"(-\d{5}-of-\d{5})?\.(safetensors|bin)(\.index\.json)?"
+_MODEL_WEIGHTS = re.compile(rf"(?!model\.bin)(model|pytorch_model|diffusion_pytorch_model){_SHARDED}")
+_ADAPTER_FILES = re.compile(rf"adapter_config\.json|adapter_model{_SHARDED}")
+_TOKENIZER_FILES = re.compile(
+    r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json|(vocab|merges)\.txt|(tokenizer|spiece)\.model"
+    r"|chat_template\.jinja"
+)
+_PROCESSING_FILES = re.compile(
+    rf"{_TOKENIZER_FILES.pattern}|(\w*processor_config|chat_template|normalizer|tekken|\w+_vocab)\.json"
+    r"|.*\.(model|spm|codes|tiktoken)"
+)
+_CONFIG = "config.json"
+_CARD = "README.md"
+
+
+def is_exported_file(path: Path) -> bool:
+    """Return whether a path is a safetensors file."""
+    try:
+        with safe_open(path, "pt"):
+            return True
+    except (OSError, SafetensorError):
+        return False
+
+
+def replace_export(source: Path, target: Path, *, init: str | None = None) -> None:
+    """Move each file of `source` into `target` atomically, and then remove what is left of an earlier export.
+
+    A model stays if it is the base of the new adapter: named in its config, or by `init`.
+    """
+    adapter_config = source / ADAPTER_CONFIG
+    named_base = _read_json(adapter_config).get("base_model_name_or_path")
+    is_base = adapter_config.exists() and (is_same_path(named_base, target) or is_same_path(init, target))
+    if any(source.rglob(DIFFUSERS_LORA_FILE)):  # it names no base, and no loader takes a model for it
+        is_base = True
+    old_files = _adapter_files(target)
+    if not is_base:
+        old_files |= _model_files(target)
+    both_have_tokenizer = (source / "tokenizer_config.json").exists() and (target / "tokenizer_config.json").exists()
+    if both_have_tokenizer and not is_base:
+        old_files |= _matching(target, _TOKENIZER_FILES)
+    new_files = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
+    if (target / _CARD).exists() and Path(_CARD) not in old_files:
+        new_files.discard(Path(_CARD))  # the user's own model card stays
+    if Path(_CONFIG) in new_files and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
+        _set_aside(target / _CONFIG)
+    for name in sorted(new_files):
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).replace(target / name)
+    for name in old_files - new_files:
+        (target / name).unlink(missing_ok=True)  # another host may be writing the same export
+
+
+def processing_files(directory: Path) -> set[Path]:
+    """Return the names of the files of a tokenizer or processor in a directory."""
+    in_folders = [*directory.glob("additional_chat_templates/*"), *directory.glob("*_tokenizer/*")]
+    names = {path.relative_to(directory) for path in in_folders if path.is_file()}
+    return names | _matching(directory, _PROCESSING_FILES)
+
+
+def _model_files(directory: Path) -> set[Path]:
+    """Return the names of a model's weights and of the configs that were saved with them."""
+    names = _matching(directory, _MODEL_WEIGHTS)
+    if names and _is_model_config(directory / _CONFIG):
+        names |= _matching(directory, re.compile(r"(generation_)?config\.json"))
+    return names
+
+
+def _adapter_files(directory: Path) -> set[Path]:
+    names = _matching(directory, _ADAPTER_FILES)
+    if names and _is_blank_card(directory / _CARD):
+        names.add(Path(_CARD))
+    return names
+
+
+def _matching(directory: Path, pattern: re.Pattern[str]) -> set[Path]:
+    return {Path(file.name) for file in directory.iterdir() if pattern.fullmatch(file.name) and file.is_file()}
+
+
+def _is_model_config(path: Path) -> bool:
+    return bool(_read_json(path).keys() & {"model_type", "architectures", "_class_name"})
+
+
+def _is_blank_card(path: Path) -> bool:
+    """Return whether a file is the model card that peft writes, with no text of the user's."""
+    with suppress(OSError, ValueError, ImportError):
+        from huggingface_hub import ModelCard, ModelCardData
+
+        body = path.read_text(encoding="utf-8").split("---\n", 2)[-1]  # after the YAML header
+        text, _, versions = body.partition("### Framework versions")
+        template = ModelCard.from_template(ModelCardData()).text
+        is_blank = text.split() == template.split()
+        return is_blank and re.fullmatch(r"(\s*- PEFT \S+)+\s*", versions) is not None
+    return False
+
+
+def is_same_path(given: object, path: Path) -> bool:
+    """Return whether `given`, such as the value of `init`, is a string that names `path`."""
+    if not isinstance(given, str) or given == "":
+        return False
+    return Path(given).expanduser().resolve() == path.resolve()
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError):
+        values = json.loads(path.read_bytes())
+        if isinstance(values, dict):
+            return values
+    return {}
+
+
+def _set_aside(path: Path) -> None:
+    names = (path.with_name(f"{path.name}.{number}") for number in count(1))
+    free_name = next(name for name in names if not name.exists())
+    moved = path.rename(free_name)
+    logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {moved}")

@@ -1,0 +1,168 @@
+"""Join the job from a user's script, and check its options against what the launcher has started."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from contextlib import redirect_stderr
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from pipeline.cluster.exit_handler import report_failures
+from pipeline.cluster.rank_info import RankInfo, identify
+from pipeline.cluster.world import World, join_world
+from pipeline.core.attempt import current_attempt
+from pipeline.core.extra_arguments import USER_ARGS, started_for
+from pipeline.core.options.flags import option
+from pipeline.errors import UserError
+from pipeline.frontend.options import Options
+from pipeline.placement import DEFAULT_FILE, load_placement
+from pipeline.settings import Settings
+from pipeline.sync.registry import ALLREDUCE, SYNC_FIELDS, chosen
+from pipeline.train.run import deadline, use_threads
+from pipeline.unchanged.accelerate_state import has_own_group, take_over
+
+_WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
+_worlds: list[World] = []  # of the runs of this process, under a launcher
+
+
+def report_uncaught_errors() -> None:
+    """Under a launcher, make an exception that the script does not catch end the job as `report_failures` does."""
+    if _identity().launcher != "nobody" and sys.excepthook is sys.__excepthook__:
+        sys.excepthook = _report
+
+
+def _report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    if not isinstance(error, Exception):
+        sys.__excepthook__(kind, error, trace)
+        return
+    # torch.distributed wraps this hook, and drops what it has printed when the SystemExit with the status passes.
+    with redirect_stderr(sys.__stderr__), report_failures():
+        raise error
+
+
+def join_job(options: Options, *, amp_source: str = "keyword") -> World:
+    """Return this process's `World`, which has not selected its device yet. Only under mpirun are peers contacted.
+
+    Without a layout, every process is a pipeline of one stage.
+
+    Args:
+        amp_source: as `World.amp_source`, unless --amp overrides the script.
+
+    Raises:
+        UserError: the options disagree with the processes that were started.
+    """
+    report_uncaught_errors()
+    identity = _identity()
+    settings = options.settings
+    directory = _script_directory()
+    attempt = current_attempt(os.environ)
+    if attempt is None or not attempt.is_relaunch:  # else the launcher's layout replaces the script's
+        _check_placement(options, identity, directory)
+    if identity.launcher == "heturun":
+        _check_started_for(options, started_for(os.environ))
+    has_default_file = identity.size > 1 and (directory / DEFAULT_FILE).is_file()
+    if settings.placement:
+        spec = settings.placement
+    elif has_default_file:
+        spec = None  # `join_world` reads the file
+    else:
+        spec = f"1x{identity.size}"
+    world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    world.amp_source = "flag" if "amp" in options.flags else amp_source
+    world.counts_runs = identity.launcher != "nobody"
+    if world.counts_runs:
+        world.earlier_runs = len(_worlds)
+        _worlds.append(world)
+    check_may_run_again(settings, world)
+    if identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
+        take_over()
+    if world.size > 1:
+        use_threads(world)
+        if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress
+            world.open_store(None)
+    return world
+
+
+def check_may_run_again(settings: Settings, world: World) -> None:
+    """Refuse a second run that needs heturun's coordinator, which has ended with the first.
+
+    A run that was refused before it connected has not used the coordinator.
+    """
+    is_second = any(other.has_connected or other.identity.threads for other in _worlds if other is not world)
+    is_elastic = settings.is_elastic_on(world.num_pipelines)
+    if is_second and world.launcher == "heturun" and (is_elastic or world.identity.threads):
+        cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
+        raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")
+
+
+def chief_host(world: World) -> str:
+    """Return the host that is to hold the results: the cluster's chief, else that of rank 0."""
+    return str(started_for(os.environ).get("chief") or world.places[0].host)
+
+
+def _identity() -> RankInfo:
+    return identify(os.environ, hostname=socket.gethostname())
+
+
+def _script_directory() -> Path:
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    return Path(script or "notebook").parent
+
+
+def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
+    """Raise `UserError` if the script asks for another layout than the one that was started."""
+    if me.launcher == "heturun":  # it has read the flags, so only a keyword argument can disagree
+        wanted = options.keywords.get("placement")
+    else:
+        wanted = options.settings.placement
+    if wanted is None or wanted == started_for(os.environ).get("placement"):
+        return
+    if wanted == "auto":
+        raise UserError(f"placement auto is chosen by the launcher; give --placement auto {_WHERE}")
+    layout = load_placement(wanted, directory=directory)
+    if me.launcher == "nobody" and layout.size > 1:
+        raise UserError(
+            f"--placement {wanted} needs {layout.size} processes, and this is the only one; start the script with "
+            f"heturun -w {layout.size} python3 SCRIPT --placement {wanted}"
+        )
+    started = f"1x{me.size}" if me.placement is None else me.placement.name
+    if me.launcher == "heturun" and layout.name != started:
+        raise UserError(
+            f"placement={wanted!r}, but heturun, which cannot see keyword arguments, has started layout {started}; "
+            f"give --placement {wanted} {_WHERE}, or leave the keyword out"
+        )
+
+
+def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
+    """Raise `UserError` if the synchroniser or its servers are not those that the launcher has read from the flags."""
+    if not started:
+        return
+    settings = options.settings
+    keywords = options.keywords
+    keyword_sync = chosen(keywords.get)
+    has_sync_keyword = keyword_sync != ALLREDUCE or bool(SYNC_FIELDS & keywords.keys())
+    wanted = {
+        "sync": keyword_sync if has_sync_keyword else None,
+        "server_replicas": keywords.get("server_replicas"),
+        "min_replicas": keywords.get("min_replicas"),
+    }
+    for name, value in wanted.items():
+        actual = settings.synchroniser if name == "sync" else getattr(settings, name)
+        if value is not None and value != started[name]:
+            switch = ""
+            if name == "sync" and keywords.get(value) is True:  # as in preduce=True
+                switch = f"{option(value)}, or "
+            raise UserError(
+                f"a keyword argument asks for {option(name)} {value}, but heturun, which cannot see keyword arguments, "
+                f"has started the job for {option(name)} {started[name]}; give {switch}{option(name)} {value} "
+                f"{_WHERE}, or leave the keyword out"
+            )
+        if actual != started[name]:
+            raise UserError(
+                f"heturun has started the job for {option(name)} {started[name]}, but argv= results in "
+                f"{option(name)} {actual}; pass the script's arguments on as argv=, or give the flag in {USER_ARGS}"
+            )

@@ -1,0 +1,177 @@
+"""`heturun.Result`: what `fit` returns."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+from pipeline.export.adapter_files import adapter_configs, exports_adapters_alone
+from pipeline.export.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_wrappers
+from pipeline.export.formats import export_model, export_path, one_line, whole_model
+from pipeline.export.model_files import checked_processing_class
+from pipeline.frontend.generation import Generation
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
+from pipeline.settings import Settings
+from pipeline.stage.state_dict import unpacked
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Result:
+    """The outcome of `fit` on one rank.
+
+    Attributes:
+        steps: the number of optimiser steps of the run, including those before a resume.
+        val_losses: the loss of every validation.
+        metrics: those of the last validation, or of the best one if its weights were loaded, under their `eval_` names;
+            and those of `test`, if it has labels, under their `test_` names.
+        predictions: the model's outputs for `test`, as in `EvalPrediction`.
+        best_metric: the value of `metric_for_best_model` in the best validation.
+        best_global_step: the step of that validation.
+        best_model_checkpoint: its checkpoint, if that was kept.
+        settings: all options of the run.
+    """
+
+    steps: int = 0
+    val_losses: tuple[float, ...] = ()
+    metrics: dict[str, Any] = field(default_factory=dict)
+    predictions: Any = field(default=None, repr=False)
+    best_metric: float | None = None
+    best_global_step: int | None = None
+    best_model_checkpoint: str | None = None
+    settings: Settings = field(repr=False)
+    _weights: Mapping[str, Any] | None = field(default=None, repr=False)
+    _model: nn.Module | LayeredModel = field(repr=False)
+    _generation: Generation | None = field(default=None, repr=False)
+    _processing_class: Any = field(default=None, repr=False)
+    _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
+    _left_out: LeftOutWeights = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_left_out", LeftOutWeights(self._weights or {}, self.settings.init))
+        if self._weights is not None:
+            state = {}
+            for name, value in self._weights.items():
+                if name.endswith(IS_NONE):
+                    self._unset[name] = value
+                elif not name.endswith(ORIGIN):
+                    state[name] = unpacked(value)
+            object.__setattr__(self, "_weights", with_wrappers(self._model, state))
+
+    @cached_property
+    def weights(self) -> Mapping[str, Any] | None:
+        """On the main rank, the final state dict; a tied weight has one of its names.
+
+        Raises:
+            UserError: the frozen weights of a peft model are read from `init` now, and have changed there.
+        """
+        if self._weights is None:
+            return None
+        frozen_weights = self._left_out.read(self._left_out.origins)
+        return frozen_weights | dict(self._weights)
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one process that has all weights, the lowest live rank on the chief's host."""
+        return self._weights is not None
+
+    @property
+    def val_loss(self) -> float | None:
+        """The loss of the last validation, if there was one."""
+        return self.val_losses[-1] if self.val_losses else None
+
+    @cached_property
+    def model(self) -> nn.Module | None:
+        """On the main rank, the whole trained model in host memory and evaluation mode; None on the others.
+
+        It is built at the first use, without the other ranks.
+        """
+        if self.weights is None:
+            return None
+        return whole_model(self._model, {**self.weights, **self._unset})
+
+    def generate(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
+
+        They all call it with the same arguments, and each computes its own stage. Other pipelines need not call it.
+
+        Raises:
+            UserError: another rank of the pipeline does not, or the model has no `generate`.
+        """
+        generation = self._generation or Generation(self._model)
+        return generation(args, kwargs)
+
+    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None, merge: bool = False) -> Path | None:
+        """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
+
+        A model of transformers or diffusers becomes a `save_pretrained` directory, or its adapter if it has one, and
+        any other model a safetensors file. The files of an earlier export at that path are replaced, and no others.
+
+        Args:
+            processing_class: the tokenizer or processor of a directory, in place of that of `fit`.
+            merge: write the whole model, with its active adapters merged into its weights.
+
+        Raises:
+            UserError: the path cannot be written, the weights are NaN, or an adapter cannot be merged. That adapter is
+                then exported beside the path.
+        """
+        processor = checked_processing_class(processing_class)
+        if processor is None:
+            processor = self._processing_class
+        if self._weights is None:
+            return None
+        write = self._write_merged if merge else self._write
+        written = write(export_path(path), processor)
+        logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
+        return written
+
+    @property
+    def _module(self) -> nn.Module | LayeredModel:
+        return self._model.recipe.template if isinstance(self._model, CutModel) else self._model
+
+    def _write(self, target: Path, processor: Any) -> Path:
+        if self._left_out.origins and target.suffix != ".safetensors" and exports_adapters_alone(self._module):
+            # Of the frozen weights, only those that are saved with an adapter need to be read.
+            frozen_weights = self._left_out.read(self._left_out.part_of_adapters(self._module))
+            weights = {**frozen_weights, **(self._weights or {}), **self._unset}
+        else:
+            weights = {**(self.weights or {}), **self._unset}
+        return export_model(self._model, weights, target, init=self.settings.init, processing_class=processor)
+
+    def _write_merged(self, target: Path, processor: Any) -> Path:
+        module = self._module
+        if not isinstance(module, nn.Module) or not any(map(adapter_configs, module.modules())):
+            logger.info("the model has no adapter of peft to merge, and is exported as it is")
+            return self._write(target, processor)
+        from pipeline.export.merge.trained import merge_trained  # imports peft
+
+        weights = self._weights or {}
+        init = self.settings.init
+        try:
+            return merge_trained(module, weights, self._left_out, target, init=init, processing_class=processor)
+        except Exception as error:  # it ends the script, which may hold the only copy of what was trained
+            reason = str(error) if isinstance(error, UserError) else f"merging failed ({one_line(error)})"
+            unmerged = self._write(_unmerged_path(target), processor)
+            raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
+
+
+def _unmerged_path(target: Path) -> Path:
+    """Return a path beside `target` at which there is nothing yet."""
+    stem = f"{os.path.abspath(target).removesuffix('.safetensors')}-unmerged"
+    path = Path(stem)
+    numbers = count(2)
+    while path.exists():
+        path = Path(f"{stem}-{next(numbers)}")
+    return path

@@ -1,0 +1,53 @@
+"""The options that `heturun.Pipeline` refuses, since the loop is the user's."""
+
+from __future__ import annotations
+
+from pipeline.cluster.world import World
+from pipeline.core.options.flags import option
+from pipeline.errors import UserError
+from pipeline.frontend.options import Options
+from pipeline.schedules.orders import schedule_of
+from pipeline.sync.registry import STEPPED
+
+_LOGS = "log what pipe.step returns"
+_COMPARES = "compare pipe.metrics after pipe.evaluate"
+REMEDIES = {  # field of Settings -> what to do in its place
+    **dict.fromkeys(("checkpoint", "checkpoint_every", "checkpoint_errors", "grace"), "call pipe.save(directory)"),
+    **dict.fromkeys(("evaluate", "validate_every", "eval_steps"), "call pipe.evaluate(data)"),
+    **dict.fromkeys(("metric_for_best_model", "greater_is_better", "load_best_model_at_end"), _COMPARES),
+    **dict.fromkeys(("early_stopping_patience", "early_stopping_threshold"), _COMPARES),
+    **dict.fromkeys(("metrics", "report_to", "runs", "name", "out", "disp_batches", "nan", "consensus_every"), _LOGS),
+    **dict.fromkeys(("partition_data", "team"), "leave it out"),
+    "resume": "call pipe.load(directory)",
+    "export": "call pipe.export(path)",
+    "global_batch": "give each pipeline its share as --batch-size",
+    "accumulate": "multiply --batch-size and --microbatches by it",
+}
+
+
+def check_loop_options(options: Options) -> None:
+    """Raise `UserError` if an option needs the loop of `fit`."""
+    settings = options.settings
+    for name, remedy in REMEDIES.items():
+        if name == "accumulate" and settings.accumulate <= 1:
+            continue
+        if name in options.given:
+            raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
+    if not schedule_of(settings.pipeline).flushes:
+        raise UserError(
+            f"--pipeline {settings.pipeline} does not flush after a batch, so pipe.step could not return its loss; "
+            "choose 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
+        )
+    if settings.synchroniser not in STEPPED:
+        raise UserError(
+            f"--sync {settings.synchroniser} does not work in a loop of your own; choose from "
+            f"{', '.join(STEPPED)}, or use heturun.fit"
+        )
+
+
+def check_loop_launcher(world: World) -> None:
+    """Raise `UserError` if the workers are threads, of which only one would run the user's loop."""
+    if world.identity.threads:
+        raise UserError(
+            "--launcher threads runs the script once, but every worker needs its loop; give --launcher local"
+        )

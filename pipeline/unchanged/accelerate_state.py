@@ -1,0 +1,113 @@
+"""Keep Accelerate from starting a process group of its own in a worker. Does not import torch.
+
+`TrainingArguments` builds an `accelerate.PartialState`, which takes RANK and LOCAL_RANK for a request to start data
+parallelism over all workers. A script builds its arguments before it calls heturun, and may read those variables
+itself. So in a worker, and nowhere else, the state is made that of a single process which knows its rank.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import AbstractContextManager
+from functools import cache, wraps
+from types import ModuleType
+from typing import Any
+
+from pipeline.cluster.rank_info import identify_quietly
+from pipeline.core import patches
+from pipeline.core.import_hooks import when_imported
+from pipeline.unchanged.hidden_group import adapt_queries
+from pipeline.unchanged.script_barriers import adapt_torch_distributed, connect_to_store, main_first, wait_for_everyone
+from pipeline.unchanged.trainer_program import is_trainer_program
+
+STATE_MODULE = "accelerate.state"
+_RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
+
+
+def prepare_worker() -> None:
+    """Adapt Accelerate as soon as the script imports it, unless the user has given it a port for its own group."""
+    if "MASTER_PORT" not in os.environ:
+        when_imported(STATE_MODULE, _adapt)
+
+
+def prepare_trainer_program() -> None:
+    """Adapt Accelerate under --trainer, whatever the launcher: pods and torchrun always set a port."""
+    when_imported(STATE_MODULE, _adapt)
+    when_imported(STATE_MODULE, _adapt_barrier)
+    when_imported("torch.distributed", adapt_torch_distributed)
+    when_imported("torch.distributed", adapt_queries)
+
+
+def has_own_group() -> bool:
+    """Return whether Accelerate has started data parallelism, which `take_over` has not yet ended."""
+    module = sys.modules.get(STATE_MODULE)
+    return module is not None and module.PartialState._shared_state.get("num_processes", 1) > 1
+
+
+def take_over() -> None:
+    """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own."""
+    module = sys.modules.get(STATE_MODULE)
+    if module is None or not module.PartialState._shared_state:
+        return
+    import torch.distributed as dist
+
+    from pipeline.cluster.rendezvous import adopt_store
+
+    _adapt(module)
+    if dist.is_initialized():
+        me = identify_quietly(os.environ)
+        adopt_store(me, dist.distributed_c10d._get_default_store())
+        dist.destroy_process_group()
+    _make_single(module.PartialState())
+
+
+@cache
+def _adapt(module: ModuleType) -> None:
+    kind = module.PartialState
+    build = kind.__init__
+
+    @wraps(build)
+    def build_single(state: Any, cpu: bool = False, **options: Any) -> None:
+        if kind._shared_state:
+            return build(state, cpu, **options)  # type: ignore[no-any-return]
+        hidden = {name: os.environ.pop(name) for name in _RANK_VARIABLES if name in os.environ}
+        try:
+            build(state, cpu, **{**options, "backend": None})
+        finally:
+            os.environ.update(hidden)
+        _make_single(state)
+        if is_trainer_program():
+            connect_to_store(identify_quietly(os.environ))
+
+    patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_single)
+    patches.SCRIPT_BARRIERS.set(
+        kind,
+        main_process_first=lambda state: main_first(state, local=False),
+        local_main_process_first=lambda state: main_first(state, local=True),
+    )
+
+
+def _adapt_barrier(module: ModuleType) -> None:
+    patches.SCRIPT_BARRIERS.set(module.PartialState, wait_for_everyone=lambda state: wait_for_everyone())
+
+
+def _make_single(state: Any) -> None:
+    me = identify_quietly(os.environ)
+    patches.SINGLE_PROCESS_STATE.set(
+        state,
+        distributed_type=type(state.distributed_type).NO,
+        backend=None,
+        num_processes=1,
+        process_index=me.rank,
+        local_process_index=me.local_rank,
+    )
+    when_imported("transformers.training_args", _adapt_arguments)
+
+
+def _adapt_arguments(module: ModuleType) -> None:
+    patches.SCRIPT_BARRIERS.set(module.TrainingArguments, main_process_first=_main_first_of_arguments)
+
+
+def _main_first_of_arguments(args: Any, local: bool = True, desc: str = "work") -> AbstractContextManager[None]:
+    return main_first(args.distributed_state, local=local)

@@ -1,0 +1,142 @@
+"""What an export replaces, and that no config keeps it from writing the weights."""
+
+from __future__ import annotations
+
+import json
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers as hf
+from safetensors.torch import load_file
+from torch import nn
+
+from pipeline.errors import UserError
+from pipeline.export.formats import export_model
+
+OWN = {"tokenizer.json": "{}", "notes/model.safetensors": "mine", "training_args.bin": "mine", "model.bin": "mine"}
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def gpt2():
+    return hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=2))
+
+
+def adapter(base=None):
+    peft = pytest.importorskip("peft")
+    return peft.get_peft_model(base or gpt2(), peft.LoraConfig(r=2, fan_in_fan_out=True))
+
+
+def plain():
+    return nn.Linear(2, 2)
+
+
+def export(model, path, **options):
+    """Export other weights than the model's own, as after training on several stages; return them."""
+    weights = {name: each.detach() + 1 for name, each in model.named_parameters()}
+    export_model(model, weights, path, **options)
+    return weights
+
+
+def files(directory):
+    return {str(file.relative_to(directory)) for file in Path(directory).rglob("*") if file.is_file()}
+
+
+def write(directory, texts):
+    for name, text in texts.items():
+        Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(directory, name).write_text(text)
+
+
+def pickled_shards(path):
+    gpt2().config.save_pretrained(path)
+    write(path, dict.fromkeys(["pytorch_model.bin.index.json", "pytorch_model-00001-of-00002.bin"], "{}"))
+
+
+EARLIER = {
+    "adapter": lambda path: export(adapter(), path),
+    "model": lambda path: export(gpt2(), path),
+    "shards": lambda path: gpt2().save_pretrained(path, max_shard_size=1000),
+    "pickled shards": pickled_shards,
+    "pickled adapter": lambda path: adapter().save_pretrained(path, safe_serialization=False),
+}
+
+
+@pytest.mark.parametrize("earlier", EARLIER)
+@pytest.mark.parametrize("make", [gpt2, adapter, plain])
+def test_an_export_replaces_an_earlier_one_of_any_kind_and_no_other_file(make, earlier):
+    write("tuned", OWN)
+    EARLIER[earlier]("tuned")
+    Path("fresh").mkdir()
+    model = make()
+    export(model, "fresh")
+    export(model, "tuned")
+    assert files("tuned") == files("fresh") | OWN.keys()
+    assert all(Path("tuned", name).read_bytes() == Path("fresh", name).read_bytes() for name in files("fresh"))
+    assert all(Path("tuned", name).read_text() == text for name, text in OWN.items())
+
+
+def test_an_edited_model_card_and_a_foreign_config_are_kept():
+    export(adapter(), "tuned")
+    texts = {"README.md": Path("tuned/README.md").read_text() + "\nMy notes.\n", "config.json": '{"lr": 1}'}
+    write("tuned", texts)
+    export(adapter(), "tuned")
+    assert all(Path("tuned", name).read_text() == text for name, text in texts.items())
+    export(gpt2(), "tuned")
+    assert [Path("tuned", name).read_text() for name in ("README.md", "config.json.1")] == list(texts.values())
+
+
+@pytest.mark.parametrize("by_init", [False, True])
+def test_an_adapter_leaves_its_own_base_model_in_place(by_init):
+    export(gpt2(), "tuned")
+    before = files("tuned")
+    base = None if by_init else hf.AutoModelForCausalLM.from_pretrained("tuned")
+    export(adapter(base), Path("tuned").absolute(), init="tuned" if by_init else None)
+    assert files("tuned") > before
+
+
+def test_a_directory_replaces_an_exported_file_but_no_other():
+    export(plain(), "tuned")
+    export(gpt2(), "tuned")
+    assert "config.json" in files("tuned")
+    Path("notes").write_text("mine")
+    with pytest.raises(UserError, match="that is a file"):
+        export(gpt2(), "notes")
+
+
+@pytest.mark.parametrize(
+    ("config", "name", "value", "stored"),
+    [
+        ("generation_config", "temperature", 0.5, 0.5),
+        ("generation_config", "max_new_tokens", -1, None),
+        ("generation_config", "guard", threading.Lock(), "<unlocked"),
+        ("config", "max_length", 7, 7),
+        ("config", "class_weights", torch.ones(2), [1.0, 1.0]),
+        ("config", "sizes", {"labels": np.int64(3)}, {"labels": 3}),
+        ("config", "guard", threading.Lock(), "<unlocked"),
+    ],
+)
+def test_a_model_with_an_invalid_config_is_exported_and_loads(config, name, value, stored, capfd):
+    model = gpt2()
+    setattr(getattr(model, config), name, value)
+    weights = export(model, "tuned")
+    assert f"the model's {config} is invalid" in "".join(capfd.readouterr())
+    torch.testing.assert_close(dict(hf.AutoModelForCausalLM.from_pretrained("tuned").named_parameters()), weights)
+    path = Path("tuned", f"{config}.json")
+    assert str(json.loads(path.read_text())[name] if path.exists() else None).startswith(str(stored))
+    assert getattr(getattr(model, config), name) is value and "save_pretrained" not in vars(getattr(model, config))
+
+
+def test_the_weights_are_written_even_if_save_pretrained_fails(capfd):
+    model = adapter()
+    model.peft_config["default"].revision = object()
+    weights = export(model, "tuned")
+    assert "has the weights alone" in "".join(capfd.readouterr())
+    stored = load_file("tuned/model.safetensors")
+    torch.testing.assert_close({name: stored[name] for name in weights}, weights)
