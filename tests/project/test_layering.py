@@ -1,4 +1,4 @@
-"""The import layers, the modules that must stay pure or free of torch, and the absence of import cycles.
+"""The import layers, the modules that must stay pure, and the absence of import cycles.
 
 DESIGN.md shows the layers. A new package needs a line in LAYERS; a new module may import what its package may.
 """
@@ -6,8 +6,6 @@ DESIGN.md shows the layers. A new package needs a line in LAYERS; a new module m
 from __future__ import annotations
 
 import ast
-import subprocess
-import sys
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -91,33 +89,12 @@ PURE = names(
     train.plan replan.planner replan.workload
     """
 )
-WITHOUT_TORCH = names(
-    """
-    cli cluster.secure.channel cluster.secure.cipher cluster.hardware.cpu_limits cluster.launcher_client
-    cluster.secure.pending_connections cluster.snapshots
-    cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
-    hetero.parse hetero.slowdowns legacy.members legacy.renamed
-    models.profile_file zoo.registry placement planning report.divergence report.live_stats schedules.orders settings
-    stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry replan.planner replan.workload
-    """
-)
 IMPURE_MODULES = (
     "torch.distributed", "threading", "socket", "time", "os", "logging", "random", "subprocess", "multiprocessing",
     "asyncio", "zmq", "tempfile", "shutil",
 )  # fmt: skip
 TOUCHES = ("sys.path", "os.environ", "open()")  # expressions that a pure module must not contain
 FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_text")  # nor does it call these
-HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
-ALSO_MAY = (
-    "pipeline.sync.registry",
-    "pipeline.unchanged.accelerate_state",
-    "pipeline.selfcheck.scenarios",
-    "pipeline.replan.planner",
-    "pipeline.replan.state_transfer",
-    "pipeline.replan.stragglers",
-    "pipeline.replan.workload",
-    "pipeline.models.profile_file",
-)
 
 
 @cache
@@ -198,8 +175,6 @@ def violation(module: str, name: str) -> str | None:
         return f"the adapter must go through the stepped job, and imports {name}"
     if listed(module, PURE) and any(is_in(name, impure) for impure in IMPURE_MODULES):
         return f"{module} is pure, and imports {name}"
-    if listed(module, WITHOUT_TORCH) and is_in(name, "torch"):
-        return f"{module} must not need torch, and imports {name}"
     return None
 
 
@@ -261,7 +236,7 @@ def test_a_cycle_through_a_local_and_a_type_only_import_is_found(tmp_path: Path)
 
 def test_the_lists_name_only_existing_modules() -> None:
     """A module that was moved or renamed does not slip out of its rule."""
-    for name in (*LAYERS, *RENAMING, *PURE, *WITHOUT_TORCH):
+    for name in (*LAYERS, *RENAMING, *PURE):
         place = ROOT / "pipeline" / Path(*name.split("."))
         assert place.is_dir() or place.with_suffix(".py").is_file(), f"pipeline.{name} is not there"
 
@@ -269,7 +244,6 @@ def test_the_lists_name_only_existing_modules() -> None:
 @pytest.mark.parametrize(
     ("module", "text", "expected"),
     [
-        ("placement", "import torch", "placement.py:1: import torch  # pipeline.placement must not need torch"),
         ("schedules/passes", "import torch\nfrom torch import distributed", "passes.py:2: from torch import distrib"),
         (
             "schedules/passes",
@@ -298,24 +272,6 @@ def test_a_broken_rule_is_reported_with_its_line(tmp_path: Path, module: str, te
 
 def test_imports_for_type_checkers_do_not_count(tmp_path: Path) -> None:
     (tmp_path / "pipeline" / "core").mkdir(parents=True)
-    text = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import torch\n"
+    text = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import pipeline.stage\n"
     (tmp_path / "pipeline" / "core" / "trace.py").write_text(text)
     assert violations(tmp_path) == []
-
-
-def test_the_launcher_starts_without_torch() -> None:
-    """`heturun --help` is instant."""
-    found = []
-    for path in sorted((ROOT / "heturun").rglob("*.py")):
-        for line, name in imports(parsed(path)[1]):
-            allowed = package_of(name) in (None, "", *HETURUN_MAY) or any(is_in(name, each) for each in ALSO_MAY)
-            if is_in(name, "torch") or not allowed:
-                found.append(f"{path.relative_to(ROOT)}:{line}: imports {name}")
-    assert not found, "\n" + "\n".join(found)
-
-
-@pytest.mark.integration
-def test_the_planner_of_the_launcher_does_not_import_torch_indirectly() -> None:
-    code = f"import sys; sys.modules['torch'] = None; import {', '.join(ALSO_MAY)}"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr

@@ -46,7 +46,7 @@ from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
 WARN_ABOVE = 0.01  # fraction of all tokens
-MAX_NOT_NEXT = 0.75  # half by chance, and every pair that has only one sentence to draw on
+MAX_NOT_NEXT = 0.75  # half of the pairs are drawn as random, and a lone sentence always gives a random pair
 FEWEST_JUDGED_PAIRS = 30
 MAX_PADDING = 0.5
 JUDGED_POSITIONS = 256  # many of Wikipedia's articles rightly leave the rest of a longer sequence empty
