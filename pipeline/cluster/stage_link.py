@@ -11,12 +11,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import AllgatherOptions
 
 from pipeline.cluster.secure.authenticated_store import AuthenticatedStore
 from pipeline.cluster.world import World
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import PeerLost
+from pipeline.torch_internals import allgather_options
 
 CONNECTING = "connecting the stages"  # a barrier of all ranks
 
@@ -40,7 +40,7 @@ class StageLink:
 
     def gather(self, numbers: Sequence[int], *, timeout_s: float | None = None) -> list[list[int]]:
         """Return every worker's integers, of which all give equally many; `timeout_s` replaces the job's timeout."""
-        options = AllgatherOptions()
+        options = allgather_options()
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
         rows = torch.empty(self.size, len(numbers), dtype=torch.int64, device="cpu")

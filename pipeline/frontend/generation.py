@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
 from pipeline.cluster.stage_link import CONNECTING, StageLink
 from pipeline.cluster.world import World
@@ -25,6 +24,7 @@ from pipeline.models.quantised import move_attached
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
 from pipeline.report.trackers import CLOSE_S
+from pipeline.torch_internals import tree_map_only
 from pipeline.train.loop.worker import Worker
 
 MIN_PATIENCE_S = 30.0

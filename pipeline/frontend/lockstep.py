@@ -16,13 +16,13 @@ import math
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
@@ -44,6 +44,7 @@ from pipeline.models.tensor_access import (
     leaves,
     tensors_in,
 )
+from pipeline.torch_internals import without_mode
 
 _CACHE_UPDATES = ("update", "update_conv_state", "update_recurrent_state")  # methods of transformers' caches
 _CHECKED_ELEMENTS = 1 << 16  # of the largest integer tensor whose values the stages compare at every call
@@ -173,9 +174,7 @@ class Lockstep(TorchFunctionMode):
                 give_value(tensor, value)
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        on_top = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
-        without_this_mode = _pop_mode_temporarily() if on_top else nullcontext()
-        with without_this_mode:
+        with without_mode(self):
             self._inside = True
             try:
                 return self._unit_result(unit, partial(function, *args, **kwargs), [*args, *kwargs.values()])

@@ -22,13 +22,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_map
 from torch.utils.data import DistributedSampler, IterableDataset, Subset
 from transformers.trainer_utils import has_length
 
 from pipeline.core.log import get_logger
 from pipeline.hf_trainer.exchange import digest
 from pipeline.models.global_rng import seeded
+from pipeline.torch_internals import tree_map
 from pipeline.unchanged.trainer_program import divided_by_rank
 
 logger = get_logger(__name__)

@@ -22,7 +22,6 @@ from typing import Any, NoReturn, TypeVar
 import torch
 import transformers
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
 from pipeline.core import patches
 from pipeline.errors import UserError
@@ -40,6 +39,7 @@ from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.modes import all_modules
 from pipeline.models.tensor_access import tensors_in
+from pipeline.torch_internals import tree_map_only
 from pipeline.train.plan import AMP
 
 T = TypeVar("T")

@@ -16,7 +16,6 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
-import torch
 import transformers
 from torch import Tensor, nn
 
@@ -27,6 +26,7 @@ from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
+from pipeline.torch_internals import DisableTorchFunction
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
 IN_STATE = "state."  # begins the name of a record in `trainer.state`
@@ -231,7 +231,7 @@ class TrainerLoss:
         self, namespace: Mapping[str, Any], attributes: Mapping[str, Any], unless: Callable[[], bool]
     ) -> Iterator[None]:
         """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
-        with torch._C.DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
+        with DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
             reached = Reachable(None, attributes, functions=False)
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
@@ -246,7 +246,7 @@ class TrainerLoss:
             undoes = not unless()
             if undoes:
                 before.restore()
-            with torch._C.DisableTorchFunction():
+            with DisableTorchFunction():
                 for name, tensor, version, value in scalars:
                     if tensor._version != version:
                         changed.append(name)

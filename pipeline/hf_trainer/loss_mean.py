@@ -23,7 +23,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
@@ -39,6 +38,7 @@ from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, Trial
 from pipeline.models.tensor_access import function_name, tensors_in
 from pipeline.replan.findings import reuse
+from pipeline.torch_internals import tree_map_only
 
 logger = get_logger(__name__)
 

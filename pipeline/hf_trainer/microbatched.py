@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from pipeline.hf_trainer.batches import Division, microbatch, shares
 from pipeline.hf_trainer.forward_passes import HasSideEffects, NotInStages
 from pipeline.loading.counting import Count
 from pipeline.models.replay.rows import Rows
+from pipeline.torch_internals import tree_flatten, tree_unflatten
 
 
 class Output(NamedTuple):

@@ -17,7 +17,6 @@ from typing import Any
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core import patches
@@ -30,6 +29,7 @@ from pipeline.models.modes import saved_modes
 from pipeline.models.tensor_access import tensors_in
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
+from pipeline.torch_internals import tree_map_only
 from pipeline.train.plan import AMP
 from pipeline.unchanged.script_barriers import before_each_barrier, before_each_group_barrier
 from pipeline.unchanged.trainer_program import is_trainer_program

@@ -12,6 +12,7 @@ from torch import nn
 from pipeline.core.stateless_rng import draw
 from pipeline.stage.batchnorm import DeferredBatchNorm
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.torch_internals import DropoutBase
 
 mix = draw
 DeferredBatchNorm2d = DeferredBatchNorm
@@ -31,7 +32,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
 def draws_random_numbers(module: nn.Module) -> bool:
     """Whether `module` contains an RReLU, or a dropout or attention layer whose dropout probability is above 0."""
     return any(
-        (isinstance(part, nn.modules.dropout._DropoutNd) and part.p > 0)
+        (isinstance(part, DropoutBase) and part.p > 0)
         or (isinstance(part, nn.MultiheadAttention) and part.dropout > 0)
         or isinstance(part, nn.RReLU)
         for part in module.modules()

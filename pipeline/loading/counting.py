@@ -19,7 +19,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
@@ -32,6 +31,7 @@ from pipeline.models.replay.chunked_head import find_head
 from pipeline.models.replay.deferred_logits import deferring_logits
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
+from pipeline.torch_internals import tree_map_only
 
 logger = get_logger(__name__, rank_zero_only=True)
 

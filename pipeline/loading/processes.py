@@ -26,13 +26,12 @@ from typing import Any, Protocol
 
 import numpy as np
 import torch
-from torch._utils import ExceptionWrapper
-from torch.utils.data._utils import worker as torch_worker
 
 from pipeline.core import patches
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import get_logger
 from pipeline.errors import SampleReadError
+from pipeline.torch_internals import ExceptionWrapper, loader_worker
 
 logger = get_logger(__name__)
 
@@ -249,8 +248,8 @@ def _become_loader(reader: Any, number: int, count: int) -> None:
     random.seed(seed)
     torch.default_generator.manual_seed(seed)
     np.random.seed(np.random.SeedSequence(seed).generate_state(4))
-    info = torch_worker.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=reader)
-    patches.WORKER_INFO.set(torch_worker, _worker_info=info)
+    info = loader_worker.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=reader)
+    patches.WORKER_INFO.set(loader_worker, _worker_info=info)
 
 
 def _answer_requests(reader: Reader, pipe: Connection, parent: int) -> None:

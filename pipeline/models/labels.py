@@ -7,9 +7,9 @@ scores (n, classes, ...)    labels (n, ...) or (n, 1, ...), whole numbers of any
 from __future__ import annotations
 
 from torch import Tensor
-from torch._subclasses.fake_tensor import is_fake
 
 from pipeline.errors import UserError
+from pipeline.torch_internals import is_fake
 
 IGNORE_INDEX = -100  # the default of F.cross_entropy
 PREDICTED = 2  # a bit of BERT's input mask, beside 1 for attention: the position has a label

@@ -21,11 +21,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from pipeline.models.tensor_subclasses import flattened
+from pipeline.torch_internals import TorchDispatchMode, tree_leaves
 
 STORED_BYTES = "_stored_bytes"  # an attribute of a meta tensor: the `stored_bytes` of the one that it stands for
 

@@ -6,18 +6,18 @@
 from __future__ import annotations
 
 import torch
-from torch import nn
 
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.layered import LayeredModel
 from pipeline.models.module_copies import private_copy
 from pipeline.models.replay.cut import CutModel
+from pipeline.torch_internals import BatchNormBase
 
 
 def has_batch_norm(model: LayeredModel, *, without_statistics: bool = False) -> bool:
     """Whether the model has a BatchNorm; one `without_statistics` normalises by the batch in evaluation too."""
     parts = (part for module in model.skeletons for part in module.modules())
-    norms = (part for part in parts if isinstance(part, nn.modules.batchnorm._BatchNorm))
+    norms = (part for part in parts if isinstance(part, BatchNormBase))
     return any(not (without_statistics and norm.track_running_stats) for norm in norms)
 
 

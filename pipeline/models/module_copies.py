@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensor, unset_fake_temporarily
 
 from pipeline.models.memory_tracker import STORED_BYTES, stored_bytes
+from pipeline.torch_internals import FakeTensor, unset_fake_temporarily
 
 _CONTAINERS = (OrderedDict, dict, list, set)
 

@@ -9,7 +9,6 @@ On the CPU, a weight in a mapped file needs no copy: the trial borrows its memor
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -19,7 +18,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from typing_extensions import override
@@ -41,6 +39,7 @@ from pipeline.models.tensor_access import (
     tensors_in,
 )
 from pipeline.models.tensor_subclasses import is_wrapper, map_inner
+from pipeline.torch_internals import DisableTorchFunction, forcing_eager, unset_fake_temporarily
 
 LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
 COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
@@ -114,8 +113,7 @@ class Probe(TorchFunctionMode):
                 self.python_state = PythonState(self.reachable.holders)
                 self._originals = self._take_stock()
                 stack.callback(self._close)
-            if "torch._dynamo" in sys.modules:  # else nothing is compiled; a trial would use up the recompilations
-                stack.enter_context(torch.compiler.set_stance("force_eager"))
+            stack.enter_context(forcing_eager())  # a trial would use up the recompilations
             self.reset()
             yield self
             self._check_uncopied()
@@ -315,7 +313,7 @@ class Probe(TorchFunctionMode):
 @contextmanager
 def _plainly() -> Iterator[None]:
     """Run the probe's own tensor operations unseen by any mode."""
-    with torch._C.DisableTorchFunction(), unset_fake_temporarily():
+    with DisableTorchFunction(), unset_fake_temporarily():
         yield
 
 

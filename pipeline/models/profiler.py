@@ -20,7 +20,6 @@ from statistics import fmean, median, variance
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
 from typing_extensions import override
 
@@ -35,6 +34,7 @@ from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSiz
 from pipeline.models.quantised import scale_bytes
 from pipeline.models.replay.batch import count_elements
 from pipeline.models.shared import shared_parameters
+from pipeline.torch_internals import FakeTensorMode
 
 # Upper estimates of activation bytes per unit of a block and element of the input, with observed values.
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
+from pipeline.torch_internals import NormBase
 
 
 class Use(NamedTuple):
@@ -103,7 +103,7 @@ def check_shared_norms(model: LayeredModel, workers: Sequence[int]) -> None:
     first: dict[int, int] = {}
     for index, module in enumerate(model.skeletons):
         for part in module.modules():
-            if isinstance(part, _NormBase) and part.running_mean is not None:
+            if isinstance(part, NormBase) and part.running_mean is not None:
                 other = first.setdefault(id(part.running_mean), index)
                 if workers[other] != workers[index]:
                     raise UserError(

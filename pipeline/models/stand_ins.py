@@ -15,13 +15,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn import functional
 from torch.nn.parameter import is_lazy
 
 from pipeline.core import patches
 from pipeline.models.mapped.memory import is_mapped
 from pipeline.models.quantised import is_quantised, layer_classes
+from pipeline.torch_internals import DisableTorchFunction, unset_fake_temporarily
 
 POOL = 65521  # the random values that stand-in weights repeat; a prime number of them
 STD = 0.02
@@ -45,7 +45,7 @@ def stand_in_scales(name: str, like: Tensor, device: torch.device) -> Tensor:
 
 def _random(name: str, shape: Any, dtype: torch.dtype, device: torch.device) -> Tensor:
     count = torch.Size(shape).numel()
-    with torch._C.DisableTorchFunction(), unset_fake_temporarily():
+    with DisableTorchFunction(), unset_fake_temporarily():
         pool = _pool().roll(sum(name.encode()) * 64 + len(name))[:count]
         pool = (pool if dtype.is_floating_point else (pool * 1e6).int()).to(device, dtype)
         return pool.repeat(math.ceil(count / POOL))[:count].view(shape)

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from pipeline.core import patches
 from pipeline.models.tensor_subclasses import is_wrapper
+from pipeline.torch_internals import DisableTorchFunction, swap_tensor_impl
 
 # Functions that a placeholder answers as well as the real tensor.
 METADATA = frozenset(
@@ -76,7 +77,7 @@ def as_bytes(tensor: Tensor) -> Tensor:
 
 def set_value(tensor: Tensor, value: Tensor) -> None:
     """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also for meta tensors and wrappers."""
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         if is_wrapper(value):
             vars(tensor).update(vars(value))  # its inner tensors
         if tensor.is_meta == value.is_meta and not is_wrapper(value):
@@ -85,7 +86,7 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
         hooks = tensor._backward_hooks
         accumulation_hooks = tensor._post_accumulate_grad_hooks
         # Not torch.utils.swap_tensors, which refuses a tensor with a weak reference, as an RNN's weights have.
-        torch._C._swap_tensor_impl(tensor, value.data.requires_grad_(tensor.requires_grad))
+        swap_tensor_impl(tensor, value.data.requires_grad_(tensor.requires_grad))
         if hooks is not None:
             patches.TENSOR_HOOKS.set(tensor, _backward_hooks=hooks)
         if accumulation_hooks is not None:

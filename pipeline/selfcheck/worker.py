@@ -27,6 +27,7 @@ from pipeline.core.registry import load
 from pipeline.placement import Placement
 from pipeline.selfcheck.experiment import Experiment, Outcome, largest_difference
 from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
+from pipeline.torch_internals import has_cuda_context
 
 PEER_TIMEOUT_S = 60
 SCENARIO_LIMIT_S = 300  # includes imports, which a network file system makes slow
@@ -139,7 +140,7 @@ def _other_contexts(device: torch.device) -> list[int] | None:
     """Return the other GPUs on which this process holds a context, and so memory; None if torch cannot tell."""
     others = [index for index in range(torch.cuda.device_count()) if index != device.index]
     try:
-        return [index for index in others if torch._C._cuda_hasPrimaryContext(index)]  # type: ignore[attr-defined]
+        return [index for index in others if has_cuda_context(index)]
     except (AttributeError, RuntimeError):  # the function is private
         return None
 

@@ -20,6 +20,7 @@ from pipeline.split.link import EFFECTS, SCALARS, Node, NotSendable, Parcel
 from pipeline.split.operations import Operations
 from pipeline.split.refusal import Absent, refusal
 from pipeline.split.remote import Remote, fetch, received_remote, stage_of
+from pipeline.torch_internals import DisableTorchFunction
 
 _UNSENT = "the program has changed {name} since the model's first call, and the other stages cannot follow that change"
 
@@ -38,7 +39,7 @@ class Changed(NamedTuple):
 
 
 def trained_flags(tensors: Iterable[Tensor]) -> list[bool]:
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         return [tensor.requires_grad and tensor.is_leaf for tensor in tensors]
 
 

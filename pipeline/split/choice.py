@@ -17,6 +17,7 @@ from pipeline.core.program_code import is_users_file
 from pipeline.models.python_state import is_ours
 from pipeline.split.division import Division, live_objects
 from pipeline.split.remote import Remote
+from pipeline.torch_internals import DisableTorchFunction
 from pipeline.unchanged.mapped_loading import moves
 from pipeline.unchanged.mapped_loading.promised import Promised
 
@@ -72,7 +73,7 @@ def size_of(model: nn.Module) -> int:
 
 
 def _bytes_of(tensors: Iterable[Tensor]) -> int:
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         return sum(tensor.numel() * tensor.itemsize for tensor in tensors if not is_lazy(tensor))
 
 

@@ -13,7 +13,6 @@ from typing import Any, ClassVar, NoReturn
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
-from torch.utils._pytree import tree_flatten, tree_unflatten
 from typing_extensions import override
 
 from pipeline.core import patches
@@ -22,6 +21,7 @@ from pipeline.models.forward_code import may_recompute, may_watch_gradients
 from pipeline.split.operations import is_shared
 from pipeline.split.refusal import refusal
 from pipeline.split.remote import is_query
+from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_flatten, tree_unflatten
 
 COPIED_BYTES = 16 << 20  # an output up to this size is a copy, which the program may change after its backward
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")  # of BatchNorm, whose backward needs none
@@ -124,7 +124,7 @@ class Watched(Tensor):
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if is_query(function):
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 return function(*args, **(kwargs or {}))
         Watched.settle()
         return function(*args, **(kwargs or {}))

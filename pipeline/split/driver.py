@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
@@ -43,6 +42,14 @@ from pipeline.split.operations import Operations
 from pipeline.split.refusal import as_refusal, lasting, raise_failure, reason_of, refusal, tentatively
 from pipeline.split.remote import Remote, fetch, received_remote
 from pipeline.split.servers import Handle
+from pipeline.torch_internals import (
+    DisableTorchFunction,
+    are_functorch_transforms_active,
+    backward_retains_graph,
+    is_forward_ad_active,
+    is_jit_tracing,
+    tree_map_only,
+)
 
 
 class _NotFollowed(Exception):
@@ -418,7 +425,7 @@ class Driver:
         """Start a backward on the earlier stages; return the gradients of the call's inputs."""
         link = self._link
         accumulates = self._accumulates[-1]
-        arguments = [torch._C._autograd._get_current_graph_task_keep_graph(), accumulates, Modes.current(self._device)]
+        arguments = [backward_retains_graph(), accumulates, Modes.current(self._device)]
         parcel = link.parcel()
         nodes = [None if gradient is None else parcel.add(gradient) for gradient in gradients]
         link.send(link.last - 1, GRADIENTS, {"result": nodes}, parcel)
@@ -456,7 +463,7 @@ class Driver:
         if self._roots:
             self._run_waiting(self.agreement.attributes.changes())
         self._send_backwards()
-        with Modes.current(self._device).plain().applied(self._device), torch._C.DisableTorchFunction():
+        with Modes.current(self._device).plain().applied(self._device), DisableTorchFunction():
             while self._with_gradients:
                 stage = self._with_gradients.pop()
                 for position, node in self._servers.ask(stage, "of_model", self.division.number, "gradients")[0]:
@@ -494,9 +501,9 @@ def flat_inputs(division: Division, call: Call) -> Tensors:
 
 def check_transforms() -> None:
     """Refuse a call that must see the whole model."""
-    if torch._C._is_tracing() or torch.compiler.is_exporting():
+    if is_jit_tracing() or torch.compiler.is_exporting():
         raise export_refusal()
-    if torch._C._are_functorch_transforms_active() or torch.autograd.forward_ad._current_level >= 0:
+    if are_functorch_transforms_active() or is_forward_ad_active():
         raise refusal("torch.func and forward-mode gradients cannot pass through the stages; call backward()")
 
 

@@ -22,6 +22,7 @@ from pipeline.errors import PeerLost, PeerOverdue
 from pipeline.models.python_state import is_ours
 from pipeline.models.replay.tape import dtype_name
 from pipeline.split.refusal import Unavailable, lasting, refusal
+from pipeline.torch_internals import DisableTorchFunction
 from pipeline.transport.protocol import Transport, bytes_of
 
 # The transport's channels, by what they carry here.
@@ -133,7 +134,7 @@ class Parcel:
         if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized:
             raise refusal(f"a {tensor.layout} tensor cannot travel between stages; make it a plain dense one")
         subclass = self._subclass_node(tensor) if has_own_class(tensor) else None
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             copy = tensor.detach().to(CPU, copy=True)
             self.blobs.append(bytes_of(copy) if copy.numel() else torch.empty(0, dtype=torch.uint8, device=CPU))
         on_host = tensor.is_cpu and self._device.type != "cpu"
@@ -238,7 +239,7 @@ class Link:
     def send(self, to: int, channel: str, content: Node, parcel: Parcel | None = None) -> None:
         """Send without waiting."""
         blobs = [] if parcel is None else parcel.blobs
-        with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
+        with self.lock, torch.inference_mode(False), DisableTorchFunction():
             try:
                 self._transport.send(to, channel, self._sent[to, channel], framed(content, blobs))
             except RuntimeError as error:
@@ -251,7 +252,7 @@ class Link:
         Raises:
             PeerLost: the stage has gone away, or has not answered in time.
         """
-        with self.lock, torch.inference_mode(False), torch._C.DisableTorchFunction():
+        with self.lock, torch.inference_mode(False), DisableTorchFunction():
             try:
                 tensors = self._transport.recv(source, channel, self._received[source, channel])
             except RuntimeError as error:

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from pipeline.core.log import get_logger
 from pipeline.models.replay.intercept import Unit
@@ -17,6 +16,7 @@ from pipeline.split.division import Division
 from pipeline.split.forward import Call, call_model
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.remote import Remote, brought_here, fetch
+from pipeline.torch_internals import tree_map_only
 
 logger = get_logger(__name__)
 

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.models.replay.tape import dtype_name
@@ -30,9 +29,17 @@ from pipeline.split.link import CPU, SCALARS, Node, NotSendable, decode, encode
 from pipeline.split.refusal import refusal
 from pipeline.split.remote import Remote, become, describe, fetch, new_remote, received_remote, stage_of
 from pipeline.split.servers import Servers
+from pipeline.torch_internals import (
+    DisableTorchFunction,
+    DispatchKey,
+    TensorBase,
+    count_storage_users,
+    has_kernel,
+    tree_map_only,
+)
 
 MAX_LAYOUTS = 100_000
-DATA = vars(torch._C.TensorBase)["data"]  # torch's own `Tensor.data`
+DATA = vars(TensorBase)["data"]  # torch's own `Tensor.data`
 _COPY = torch.ops.aten.copy_.default
 
 Arguments = dict[str, Any]  # by name
@@ -80,17 +87,13 @@ def traits_of(operator: Any) -> Traits:
         written=written,
         returned=written[: len(schema.returns)] if returns_written else None,
         takes_lists=takes_lists,
-        is_composite=_has_kernel(operator, "CompositeImplicitAutograd") and not _has_kernel(operator, "CPU"),
+        is_composite=has_kernel(operator, "CompositeImplicitAutograd") and not has_kernel(operator, "CPU"),
         is_random=torch.Tag.nondeterministic_seeded in tags,
         has_fixed_layout=operator.namespace == "aten"
         and not tags & {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output},
         is_elementwise=takes_lists or torch.Tag.pointwise in tags,
         changes_layout=torch.Tag.inplace_view in tags or name in ("set_", "record_stream"),
     )
-
-
-def _has_kernel(operator: Any, key: str) -> bool:
-    return bool(torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), key))
 
 
 def place_of(operands: Sequence[Tensor], written: Sequence[Tensor]) -> int | None:
@@ -126,7 +129,7 @@ class Operations:
     def run(self, operator: Any, args: Sequence[Any], kwargs: Arguments) -> Any:
         traits = traits_of(operator)
         if traits.is_composite:  # in inference mode, torch has not taken it apart
-            return operator._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
+            return operator._op_dk(DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
         arguments = dict(zip(traits.names, args, strict=False)) | kwargs
         if traits.changes_layout:
             remote = next(tensor for tensor in tensors_in(arguments) if isinstance(tensor, Remote))
@@ -256,7 +259,7 @@ class Operations:
         self.servers.settle()
         self._snapshots.clear()
         self._assigned.pop(id(target), None)
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             stage = stage_of(target)
             if stage is None and id(target) not in self.model_tensors:
                 become(target, value.detach())  # type: ignore[arg-type]
@@ -295,8 +298,7 @@ class Operations:
 
 def is_shared(tensor: Tensor) -> bool:
     """Whether another tensor uses the memory of this one."""
-    storage = tensor.untyped_storage()
-    return torch._C._storage_Use_Count(storage._cdata) > 2  # the storage's Python object counts too
+    return count_storage_users(tensor) > 1
 
 
 def _common_stage(arguments: Arguments) -> int | None:

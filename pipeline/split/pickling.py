@@ -42,6 +42,7 @@ from pipeline.split.code_search import is_infrastructure, is_plain_data, without
 from pipeline.split.lines import Line
 from pipeline.split.refusal import Unavailable, make_absent
 from pipeline.split.remote import Remote
+from pipeline.torch_internals import DisableTorchFunction
 
 _OF_FUNCTIONS = ("__name__", "__qualname__", "__module__", "__defaults__", "__kwdefaults__", "__dict__")
 _OF_MODULES = ("__name__", "__file__", "__package__")
@@ -158,7 +159,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_tensor(self, tensor: Tensor) -> Any:
         if isinstance(tensor, Remote):
             raise pickle.PicklingError("it uses a tensor of a model that is cut already")
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             is_dense = tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_nested)
             if not is_dense or tensor.is_meta or is_wrapper(tensor):
                 return NotImplemented

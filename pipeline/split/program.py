@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import CheckpointFunction, checkpoint, set_checkpoint_early_stop
 
 from pipeline.core import patches
@@ -47,6 +46,7 @@ from pipeline.split.refusal import as_refusal, raise_failure, reason_of, refusal
 from pipeline.split.remote import Remote, remote_class
 from pipeline.split.server import Server
 from pipeline.split.startup import Peers, Startup, StaysWhole
+from pipeline.torch_internals import tree_map_only
 from pipeline.unchanged.mapped_loading import moves
 
 logger = get_logger(__name__)

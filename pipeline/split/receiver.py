@@ -33,6 +33,7 @@ from pipeline.split.pickling import receive_pickle
 from pipeline.split.private_files import writing_privately
 from pipeline.split.refusal import reason_of, tentatively
 from pipeline.split.stage_trial import arithmetic_of, run_stage_trial
+from pipeline.torch_internals import DisableTorchFunction, MultiProcessingLoaderIter
 from pipeline.train.profiling.benchmark import benchmark
 from pipeline.unchanged.mapped_loading import promised
 
@@ -139,7 +140,7 @@ class Receiver(ModelSource):
         return attributes.names_of_state()
 
     def fill(self, regions: list[Node]) -> None:
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             for members, blob in zip(regions, self._blobs, strict=True):
                 first = self._tensors[members[0][0]]
                 memory = blob.view(first.dtype).to(first.device, copy=True)  # aligned as torch's kernels expect
@@ -196,7 +197,7 @@ def _free_all_but(tensors: dict[str, Tensor], attributes: Attributes) -> None:
     for tensor in unneeded:
         if id(tensor) not in needed and tensor.is_leaf and type(tensor) in (Tensor, nn.Parameter):
             release(tensor, "a tensor that the model was not seen to use is only on the last stage")
-    for loader in live_objects(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):
+    for loader in live_objects(MultiProcessingLoaderIter):
         loader._shutdown_workers()
     reachable = {id(holder) for holder in attributes.holders.values()}
     for dataset in live_objects(Dataset):

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn, TypeVar
 
-import torch
 from torch import Tensor
 from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
+from pipeline.torch_internals import DisableTorchFunctionSubclass
 
 E = TypeVar("E", bound=Exception)
 
@@ -107,7 +107,7 @@ class Absent(Tensor):
         if function_name(function) not in METADATA and function_name(function) not in ("is_leaf", "requires_grad"):
             absent = next(tensor for tensor in tensors_in((args, kwargs)) if isinstance(tensor, Absent))
             raise refusal(absent.reason)
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return function(*args, **(kwargs or {}))
 
 

@@ -23,13 +23,20 @@ from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.split.link import CPU, Node
 from pipeline.split.refusal import refusal
 from pipeline.split.servers import Handle, Servers
+from pipeline.torch_internals import (
+    DisableTorchFunction,
+    DisableTorchFunctionSubclass,
+    InferenceMode,
+    TensorBase,
+    swap_tensor_impl,
+)
 from pipeline.unchanged.mapped_loading.promised import MEMORY, WRITERS_OF_FILES, calling_module
 
 _QUERIES = (METADATA | {"stride", "storage_offset", "is_contiguous", "is_leaf", "grad_fn"}) - {"__repr__"}
 _BY_VALUE = frozenset({"tolist", "numpy", "__array__", "__repr__", "__format__"})
 _REFUSED = frozenset({"share_memory_", "__dlpack__", "__cuda_array_interface__", "apply_", "map_", "as_subclass"})
 _HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
-_GRAD = vars(torch._C.TensorBase)["grad"]
+_GRAD = vars(TensorBase)["grad"]
 
 
 def is_query(function: Any) -> bool:
@@ -56,7 +63,7 @@ class Remote(Tensor):
         kwargs = kwargs or {}
         if not is_query(function):
             cls.operations.servers.settle()
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             name = function_name(function)
             if name in _BY_VALUE:
                 return _read(function, name, args, kwargs)
@@ -70,20 +77,20 @@ class Remote(Tensor):
     @classmethod
     @override
     def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             return cls.operations.run(operator, args, kwargs or {})
 
     @property  # type: ignore[explicit-override]
     def grad(self) -> Any:
         """As torch's, without the detour through `__torch_function__`: loops read it for every weight."""
         self.operations.servers.settle()
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return _GRAD.__get__(self)
 
     @grad.setter
     def grad(self, gradient: Tensor | None) -> None:
         self.operations.servers.settle()
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             _GRAD.__set__(self, gradient)
 
     @grad.deleter
@@ -126,7 +133,7 @@ def new_remote(handle: Handle, layout: Node, device: torch.device) -> Remote:
     dtype, shape, stride, offset, on_host = layout
     if on_host:
         device = CPU
-    with torch._C._InferenceMode(False):  # a view of a normal tensor cannot be an inference tensor
+    with InferenceMode(False):  # a view of a normal tensor cannot be an inference tensor
         remote: Remote = Tensor._make_wrapper_subclass(
             Remote, shape, strides=stride, storage_offset=offset, dtype=getattr(torch, dtype), device=device
         )
@@ -143,7 +150,7 @@ def become(tensor: Tensor, remote: Remote) -> None:
     """Turn a leaf into `remote`, which is used up. Optimisers and closures keep the object."""
     gradient = tensor.grad
     remote.requires_grad_(tensor.requires_grad)
-    torch._C._swap_tensor_impl(tensor, remote)
+    swap_tensor_impl(tensor, remote)
     if not isinstance(tensor, Remote):
         tensor.__class__ = remote_class(type(tensor))
     vars(tensor).update(vars(remote))
@@ -174,20 +181,20 @@ def fetch(tensors: Sequence[Tensor], device: torch.device | None = None) -> list
 @contextmanager
 def brought_here(remotes: Sequence[Remote]) -> Iterator[None]:
     """Context without gradients in which these very objects are local. What is written to them then travels back."""
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         values = fetch(remotes)
         kinds = [type(remote) for remote in remotes]
         for remote, value, kind in zip(remotes, values, kinds, strict=True):
-            torch._C._swap_tensor_impl(remote, value.requires_grad_(remote.requires_grad))
+            swap_tensor_impl(remote, value.requires_grad_(remote.requires_grad))
             remote.__class__ = kind.__bases__[-1]
         checksums = [fast_checksum(remote) for remote in remotes]
     try:
         yield
     finally:
         torch.clear_autocast_cache()  # it would keep every layer's weights
-        with torch._C.DisableTorchFunction(), torch.no_grad():
+        with DisableTorchFunction(), torch.no_grad():
             for remote, value, kind in zip(remotes, values, kinds, strict=True):
-                torch._C._swap_tensor_impl(remote, value)
+                swap_tensor_impl(remote, value)
                 remote.__class__ = kind
             for remote, value, before in zip(remotes, values, checksums, strict=True):
                 if fast_checksum(value) == before:

@@ -31,6 +31,7 @@ from pipeline.split.modes import starting_switches
 from pipeline.split.pickling import ModelPickler, is_ordinary
 from pipeline.split.refusal import Unavailable
 from pipeline.split.stage_trial import arithmetic_of, difference, run_stage_trial
+from pipeline.torch_internals import DisableTorchFunction
 
 SAME_DEVICE_TOLERANCE = 1e-6
 BATCH_BYTES = 16 << 20  # of weights in one message
@@ -159,7 +160,7 @@ class Sender:
     def send_values(self, division: Division) -> None:
         """Send each stage the values of its own tensors. Those that share memory do so there too."""
         tensors = self._tensors
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             regions = _regions(tensors)
             for stage in range(len(self.lines)):
                 nodes = []

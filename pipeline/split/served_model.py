@@ -36,6 +36,7 @@ from pipeline.split.link import (
 )
 from pipeline.split.modes import Modes, pack_generators, set_generators
 from pipeline.split.refusal import Unavailable, refusal, tentatively
+from pipeline.torch_internals import DisableTorchFunction
 
 _STAYS = "the program reads {name}, which stays on another stage; let the model's forward return it"
 
@@ -131,7 +132,7 @@ class ServedModel:
             self._find_outside()
 
     def set_trained(self, flags: list[bool]) -> None:
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             for tensor, flag in zip(self._named, flags, strict=True):
                 if tensor is not None and tensor.is_leaf and tensor.requires_grad != flag:
                     tensor.requires_grad = flag

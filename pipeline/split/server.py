@@ -31,6 +31,7 @@ from pipeline.split.receiver import ModelSource, OwnModel, Receiver
 from pipeline.split.refusal import as_refusal
 from pipeline.split.served_model import Kept, ServedModel
 from pipeline.split.updates import step_on_stage
+from pipeline.torch_internals import DisableTorchFunction
 
 LIBRARIES_OF_OPERATORS = ("bitsandbytes", "torchao")  # of optimisers, which the model itself may not import
 
@@ -163,7 +164,7 @@ class Server:
 
     def operate(self, name: str, nodes: dict[str, Node], numbers: list[int] | None) -> Node:
         """Run an operator. Its results get these numbers; without any, they are described."""
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             # The program may have written through `.data`, which autograd does not count as a change.
             arguments = {key: decode(node, lambda leaf: self._kept.tensor(leaf).data) for key, node in nodes.items()}
             if arguments.get("device") is not None:

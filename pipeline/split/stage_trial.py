@@ -16,6 +16,7 @@ from pipeline.models.replay.trial import trial_of
 from pipeline.split.attributes import Attributes
 from pipeline.split.division import Division, Traced
 from pipeline.split.forward import StageForward
+from pipeline.torch_internals import DisableTorchFunction
 
 
 class StageTrial(NamedTuple):
@@ -44,7 +45,7 @@ def run_stage_trial(traced: Traced, counts: Sequence[int], stage: int, inputs: T
             tensors = [tensor.detach().clone() for tensor in tensors]  # one may be a weight
         if forward.error is not None:
             raise forward.error
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             sums = [_folded(tensor).tolist() for tensor in tensors if tensor.is_floating_point()]
         return StageTrial((tape, *tensors), sums, generator != _gpu_generator(device))
 

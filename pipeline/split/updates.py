@@ -23,6 +23,7 @@ from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import Node, NotSendable, decode, encode, not_sendable
 from pipeline.split.operations import is_shared
 from pipeline.split.remote import Remote, become, stage_of
+from pipeline.torch_internals import DisableTorchFunction
 
 # A weight's update depends only on its own gradient, state and group. They change state in place, and count "step".
 STEPPED_BY_STAGES = {
@@ -124,7 +125,7 @@ def stepping_on_stages(step: Callable[..., Any]) -> Callable[..., Any]:
         all_weights = [group["params"] for group in groups]
         with signals_postponed():
             try:
-                with torch._C.DisableTorchFunction():
+                with DisableTorchFunction():
                     for group in groups:
                         group["params"] = _post_steps(optimizer, group)
                 return step(optimizer)
@@ -260,7 +261,7 @@ def total_norm(
     servers.settle()
     if error_if_nonfinite or foreach is False or not _are_alike(tensors):
         return stock(tensors, norm_type, error_if_nonfinite, foreach)
-    with torch.no_grad(), torch._C.DisableTorchFunction():
+    with torch.no_grad(), DisableTorchFunction():
         norms: dict[int | None, Tensor] = {}
         for stage, members in _by_stage(tensors).items():
             if stage is None:
@@ -297,7 +298,7 @@ def clip_with_norm(
 
 
 def _are_alike(tensors: Sequence[Tensor]) -> bool:
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         forms = {(tensor.dtype, tensor.is_cpu, tensor.layout) for tensor in tensors}
     return len(forms) == 1 and set(map(type, tensors)) - {Tensor} == {Remote}
 

@@ -17,15 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm, _LazyNormBase, _NormBase
 from typing_extensions import override
 
 from pipeline.errors import UserError
+from pipeline.torch_internals import BatchNormBase, LazyNormBase, NormBase
 
 _ACCUMULATORS = ("_mean", "_deviations", "_count")
 
 
-class DeferredBatchNorm(_BatchNorm):
+class DeferredBatchNorm(BatchNormBase):
     """The base that `defer_batch_norm` adds to a BatchNorm, which then updates its statistics in `commit()`."""
 
     _mean: Tensor  # with the next two: per-channel statistics since the last commit
@@ -74,12 +74,12 @@ def defer_batch_norm(module: nn.Module) -> nn.Module:
         UserError: another kind of layer keeps running statistics.
     """
     for part in module.modules():
-        if isinstance(part, _NormBase) and part.track_running_stats and not isinstance(part, DeferredBatchNorm):
+        if isinstance(part, NormBase) and part.track_running_stats and not isinstance(part, DeferredBatchNorm):
             _defer(part)
     return module
 
 
-def _defer(norm: _NormBase) -> None:
+def _defer(norm: NormBase) -> None:
     was_training = norm.training
     norm.train()
     is_frozen = not norm.training
@@ -87,7 +87,7 @@ def _defer(norm: _NormBase) -> None:
     if is_frozen or norm.running_mean is None:  # its own `train` freezes the statistics
         return
     kind: Any = type(norm)
-    if kind.forward is not _BatchNorm.forward or isinstance(norm, _LazyNormBase):
+    if kind.forward is not BatchNormBase.forward or isinstance(norm, LazyNormBase):
         raise UserError(
             f"--batchnorm deferred cannot keep the running statistics of a {kind.__name__}; give the model "
             "BatchNorm1d, BatchNorm2d or BatchNorm3d, or choose --batchnorm microbatch"

@@ -14,6 +14,7 @@ from torch import nn
 from pipeline.core import patches
 from pipeline.models.quantised import prepare_for_training
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
+from pipeline.torch_internals import import_dynamo
 
 MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
 
@@ -88,6 +89,6 @@ def compiler(backend: str) -> Callable[[nn.Module], Callable[..., Any]]:
 
     Such blocks also share one recompile limit, beyond which they would silently run uncompiled, so it is raised.
     """
-    config: Any = torch._dynamo.config
+    config = import_dynamo().config
     patches.RECOMPILE_LIMIT.set(config, recompile_limit=max(config.recompile_limit, MAX_VARIANTS))
     return partial(torch.compile, dynamic=False, backend=backend)

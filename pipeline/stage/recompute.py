@@ -17,7 +17,6 @@ from weakref import WeakSet
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.checkpoint import checkpoint
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -28,6 +27,7 @@ from pipeline.models.replay.blocks import Segment
 from pipeline.models.replay.intercept import Unit, checkpoint_region
 from pipeline.stage.blocks import BlockModule
 from pipeline.stage.rng import generators_of
+from pipeline.torch_internals import are_functorch_transforms_active, tree_leaves, tree_map_only
 
 _KEPT_TABLES = (  # a forward may add to these
     *("_buffers", "_forward_hooks", "_forward_pre_hooks"),
@@ -187,7 +187,7 @@ def _writable(copy: Tensor) -> Tensor:
 
 
 def _is_in_checkpoint_or_transform() -> bool:
-    return checkpoint_region() is not None or torch._C._are_functorch_transforms_active()
+    return checkpoint_region() is not None or are_functorch_transforms_active()
 
 
 def _rewind_of(generator: Any) -> Callable[[], object]:

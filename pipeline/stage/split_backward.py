@@ -25,10 +25,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import GradientEdge, _engine_run_backward, get_gradient_edge
+from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.torch_internals import engine_run_backward, saved_tensors_show_hooks
 
 logger = get_logger(__name__)
 
@@ -74,7 +75,7 @@ class _Group:
                     edges.append(edge)
                     gradients.append(results[position])
         if edges:  # unlike `torch.autograd.backward`, the engine sums a broadcast gradient to its edge's shape
-            _engine_run_backward(
+            engine_run_backward(
                 tuple(edges), tuple(gradients), False, False, (), allow_unreachable=True, accumulate_grad=True
             )
 
@@ -119,7 +120,7 @@ def can_split() -> bool:
 
     Without that, the second pass could repeat a checkpointed forward, and update its BatchNorm statistics again.
     """
-    if hasattr(torch._C._autograd.SavedTensor, "unpack_hook"):
+    if saved_tensors_show_hooks():
         return True
     logger.warning(f"warning: torch {torch.__version__} cannot split a backward, so the bubble remains; upgrade torch")
     return False

@@ -33,6 +33,7 @@ from torch.utils.hooks import RemovableHandle
 
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import views_of_others
+from pipeline.torch_internals import preserving_versions
 
 ForParameters = Callable[[Collection[int]], object]  # acts on the parameters with these slot numbers
 
@@ -291,7 +292,7 @@ class Weights:
         """Context for writing to `parameters`, whose graphs in flight use other versions and so stay valid."""
         if self.versions == 1:
             return nullcontext()
-        return torch.autograd._unsafe_preserve_version_counter(tuple(self.parameters))  # type: ignore[attr-defined]
+        return preserving_versions(self.parameters)
 
     def reclaim(self) -> None:
         """Move parameters that the model's code has rebound (`weight.data = ...`) back into the installed buffer.

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from pipeline.torch_internals import storage_use_count
 from pipeline.transport.protocol import Layout, bytes_of
 
 MAX_CACHED_SIZES = 8  # distinct buffer sizes in a pool
@@ -56,13 +57,13 @@ class CountingSlot:
         self.more: tuple[Any, ...] = ()
         self._storage = self.tensor.untyped_storage()
         self._address = self._storage._cdata
-        self._idle_references = torch._C._storage_Use_Count(self._address)
+        self._idle_references = storage_use_count(self._address)
         self._idle_holders = getrefcount(self._storage)
 
     @property
     def idle(self) -> bool:
         return (
-            torch._C._storage_Use_Count(self._address) == self._idle_references
+            storage_use_count(self._address) == self._idle_references
             and getrefcount(self._storage) == self._idle_holders
         )
 
@@ -97,7 +98,7 @@ class NumpySlot:
 
 def best_slot_type() -> Callable[[Layout], ReceiveSlot]:
     """Return the fastest slot class that this build of torch supports."""
-    return CountingSlot if hasattr(torch._C, "_storage_Use_Count") else NumpySlot
+    return NumpySlot if storage_use_count is None else CountingSlot
 
 
 class SlotRing:

@@ -53,11 +53,12 @@ def take_over() -> None:
     import torch.distributed as dist
 
     from pipeline.cluster.rendezvous import adopt_store
+    from pipeline.torch_internals import default_store
 
     _adapt(module)
     if dist.is_initialized():
         me = identify_quietly(os.environ)
-        adopt_store(me, dist.distributed_c10d._get_default_store())
+        adopt_store(me, default_store())
         dist.destroy_process_group()
     _make_single(module.PartialState())
 

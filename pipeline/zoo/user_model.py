@@ -24,7 +24,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn.parameter import is_lazy
 
 from pipeline.core import patches
@@ -34,6 +33,7 @@ from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.module_copies import tensors_of
+from pipeline.torch_internals import unset_fake_temporarily
 from pipeline.zoo.registry import TORCHVISION
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")

@@ -24,9 +24,10 @@ TRAIN_MAY = (
     "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
     "checkpointing replicas datasets planning zoo replan"
 )
-# Package of `pipeline` -> the other packages that it may import. All may import `errors`.
+# Package of `pipeline` -> the other packages that it may import. All may import `errors` and `torch_internals`.
 LAYERS: dict[str, str] = {
     "errors": "",
+    "torch_internals": "",
     "core": "",
     "placement": "core",
     "settings": "core placement hetero schedules models sync zoo",  # their configs and registries
@@ -166,7 +167,7 @@ def violation(module: str, name: str) -> str | None:
     if (
         target
         and package
-        and target not in (package, "errors")
+        and target not in (package, "errors", "torch_internals")
         and LAYERS[package] != "*"
         and target not in LAYERS[package].split()
     ):

@@ -119,7 +119,8 @@ def foreign_imports(tree: ast.AST) -> set[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:
-                if not (getattr(node, "module", None) or alias.name).startswith(("pipeline", "heturun")):
+                module = getattr(node, "module", None) or alias.name
+                if module == "pipeline.torch_internals" or not module.startswith(("pipeline", "heturun")):
                     names.add((alias.asname or alias.name).partition(".")[0])
     return names
 

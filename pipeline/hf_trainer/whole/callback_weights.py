@@ -14,12 +14,13 @@ from functools import cached_property
 from typing import Any
 
 from torch import nn
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from pipeline.models.replay.released import Released
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in, writes_in_place
+from pipeline.torch_internals import without_mode
 
 # A tensor that is made like a released one would have no memory either.
 _MAKERS = frozenset(name for name in METADATA if name.startswith("new_") or name.endswith("_like"))
@@ -53,9 +54,7 @@ class WeightsOnDemand(TorchFunctionMode):
         """Split the model again for a call that runs through the stages, such as an evaluation."""
         may_fetch = self._may_fetch
         self._may_fetch = False
-        with ExitStack() as stack:
-            if _get_current_function_mode() is self:  # type: ignore[no-untyped-call]
-                stack.enter_context(_pop_mode_temporarily())
+        with without_mode(self):
             self._until_split.close()
             self._has_fetched = False
             try:

@@ -12,6 +12,7 @@ from pipeline.models.mapped.memory import is_mapped, is_plain_on_host
 from pipeline.models.mapped.store import host_store
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.tensor_subclasses import flattened
+from pipeline.torch_internals import DisableTorchFunction, count_storage_users
 
 
 def map_weights(module: nn.Module) -> None:
@@ -34,11 +35,11 @@ def map_in_place(tensor: Tensor, *aliases: Tensor) -> None:
     """
     if is_lazy(tensor):
         return
-    with torch._C.DisableTorchFunction(), torch.inference_mode(tensor.is_inference()):
+    with DisableTorchFunction(), torch.inference_mode(tensor.is_inference()):
         if not is_plain_on_host(tensor.data):
             return
         holders = {id(holder): holder for holder in (tensor, *aliases) if holder.data_ptr() == tensor.data_ptr()}
-        if _count_users(tensor) > len(holders):
+        if count_storage_users(tensor) > len(holders):
             return
         mapped = host_store().map_or_keep(tensor.data)
         for holder in holders.values():
@@ -49,9 +50,3 @@ def map_again(tensor: Tensor) -> None:
     """Give a mapped tensor that has been overwritten a new file, since writing has made its pages private."""
     if not is_lazy(tensor) and is_mapped(tensor.data):
         map_in_place(tensor)
-
-
-def _count_users(tensor: Tensor) -> int:
-    """Return how many tensors use the storage of this one."""
-    storage = tensor.untyped_storage()
-    return torch._C._storage_Use_Count(storage._cdata) - 1  # without the storage's Python object

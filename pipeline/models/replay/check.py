@@ -32,6 +32,7 @@ from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
 from pipeline.models.replay.units import COPY_REMEDY
 from pipeline.models.tensor_access import tensors_in
+from pipeline.torch_internals import DisableTorchFunction, has_storage
 
 TOLERANCE = 1e-4  # of a value's norm, as are the next two
 TF32_TOLERANCE = 1e-2
@@ -157,9 +158,9 @@ def _reseed(trial: Trial, forward: int, unit: int) -> None:
 def _compute(trial: Trial, outcome: Outcome, unit: Unit, call: Callable[[], Any]) -> Any:
     result = trial.compute(unit, call)
     folded = {}
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         for place, tensor in enumerate(tensors_in(result)):
-            is_dense = torch._C._has_storage(tensor) and not tensor.is_nested
+            is_dense = has_storage(tensor) and not tensor.is_nested
             if is_dense and tensor.grad_fn is not None and not tensor.is_complex():
                 folded[place] = _folded(tensor)
     outcome.results[unit.path, outcome.calls[unit.path]] = folded

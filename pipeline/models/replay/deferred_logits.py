@@ -23,7 +23,6 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.errors import UserError
@@ -31,6 +30,7 @@ from pipeline.models.chunked_loss import token_losses
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.replay.trial import users_line
 from pipeline.models.tensor_access import FIRST_ARGUMENT_ONLY, METADATA, function_name, placeholder, tensors_in
+from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_map_only
 
 _WITHOUT_VALUES = METADATA - {"__repr__"} | {"requires_grad", "is_leaf", "grad_fn", "untyped_storage"}
 _CASTS = frozenset({"float", "to", "type_as", "contiguous"})
@@ -169,7 +169,7 @@ class DeferredLogits(Tensor):
         name = function_name(function)
         first = next(iter(tensors_in((args, kwargs))), None)
         if name in _WITHOUT_VALUES or (name in FIRST_ARGUMENT_ONLY and not isinstance(first, cls)):
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 return function(*args, **kwargs)
         logits = args[0] if args else None
         if isinstance(logits, cls) and not logits.call.values and logits.call.has_graph == torch.is_grad_enabled():

@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.outputs import OutputRecorder
+from pipeline.torch_internals import tree_map_only
 
 
 class FunctionRecorder(OutputRecorder):

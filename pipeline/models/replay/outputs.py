@@ -16,12 +16,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_inputs
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss
+from pipeline.torch_internals import tree_flatten, tree_map_only, tree_unflatten
 
 Preprocess = Callable[[Any, Any], Any]  # (logits, labels) -> what is kept of the logits
 _NEVER_KEPT = ("loss", "cache", "past_key_values")

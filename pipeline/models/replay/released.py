@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.errors import UserError
@@ -32,6 +31,7 @@ from pipeline.models.tensor_access import (
     writes_in_place,
 )
 from pipeline.models.tensor_subclasses import SKELETON, inner_tensors, is_wrapper, map_inner
+from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_map_only
 
 # The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
@@ -55,7 +55,7 @@ class Released(Tensor):
         name = function_name(function)
         if name.startswith("_foreach_") and len(args[0]) > 1:
             return _one_by_one(function, args, kwargs)
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             if name in _PLAIN_QUERIES and len(args) == 1:
                 return function(*args, **kwargs)
             return _call(function, name, args, kwargs)

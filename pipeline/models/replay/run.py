@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
@@ -36,6 +36,7 @@ from pipeline.models.tensor_access import (
     tensors_in,
     writes_in_place,
 )
+from pipeline.torch_internals import without_mode
 
 RANDOM = frozenset(
     """
@@ -225,8 +226,7 @@ class Run(TorchFunctionMode):
         return tensor in self._numbers or isinstance(tensor, nn.Parameter) or id(tensor) in self._shell.buffers
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        on_top = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
-        with _pop_mode_temporarily() if on_top else nullcontext():
+        with without_mode(self):
             self._inside = True
             try:
                 return self._unit_event(unit, partial(function, *args, **kwargs), list(leaves((args, kwargs))))

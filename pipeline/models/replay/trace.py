@@ -22,6 +22,7 @@ from pipeline.models.replay.run import Run
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import Trial
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
+from pipeline.torch_internals import has_storage
 
 _ESCAPED = "a tensor leaves a layer other than as its result, for example through a hook or a list"
 _CUSTOM = "a custom autograd Function or a backward hook spans them"
@@ -269,7 +270,7 @@ class Tracer(Run):
 
 
 def _storage(tensor: Tensor) -> object:
-    return tensor.untyped_storage() if torch._C._has_storage(tensor) else tensor
+    return tensor.untyped_storage() if has_storage(tensor) else tensor
 
 
 def _attribute_tensors(module: nn.Module) -> dict[tuple[str, str], Tensor]:

@@ -15,7 +15,6 @@ import threading
 from types import FrameType
 
 import torch
-import torch._dynamo  # the first optimiser would import it, and keep a request waiting for seconds
 
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.malloc_tuning import keep_freed_memory
@@ -26,6 +25,7 @@ from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.replicas.parameter_server.shared_slots import serve_slots
 from pipeline.report.event_log import EventLog
+from pipeline.torch_internals import import_dynamo
 
 TIMEOUT_S = 300.0
 
@@ -37,6 +37,7 @@ def main() -> None:
     )
     parser.add_argument("--until-eof", action="store_true", help="exit once stdin is closed and no peer is connected")
     options = parser.parse_args()
+    import_dynamo()  # the first optimiser would import it, and keep a request waiting for seconds
     raise_file_limit()
     keep_freed_memory()
     torch.set_num_threads(1)  # each connection already has its own thread

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import inspect
 import math
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,6 +15,7 @@ from torch.optim import Optimizer
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
+from pipeline.torch_internals import forcing_eager
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
@@ -137,8 +137,7 @@ def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], de
 @contextmanager
 def _probing() -> Iterator[None]:
     """Let copies of an optimiser step without global hooks, compilation or the run's random numbers."""
-    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-    with without_global_hooks(), eager, seeded(0):
+    with without_global_hooks(), forcing_eager(), seeded(0):
         yield
 
 

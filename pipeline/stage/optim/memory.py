@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from pipeline.core.log import get_logger
 from pipeline.models.global_rng import kept_generators
@@ -22,6 +19,7 @@ from pipeline.models.memory_tracker import LiveBytes, stored_bytes
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
+from pipeline.torch_internals import forcing_eager, tree_leaves
 
 logger = get_logger(__name__)
 
@@ -90,9 +88,8 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
             first.setdefault(key, (build, name, parameter))
     if not sizes:
         return OptimizerMemory(0.0)
-    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
     try:
-        with eager, kept_generators(device), without_global_hooks():
+        with forcing_eager(), kept_generators(device), without_global_hooks():
             state = sum(size * _state(*first[key], device) for key, size in sizes.items()) / max(1, trained)
             largest = max(first.values(), key=lambda entry: entry[2].numel())
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))

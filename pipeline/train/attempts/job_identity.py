@@ -18,7 +18,6 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cache, partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -61,6 +60,7 @@ from pipeline.replan.last_comparison import Program, read_program, write_program
 from pipeline.replan.whole_data import whole_fingerprints
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import MEMBER_LISTS
+from pipeline.torch_internals import import_dynamo
 from pipeline.train.attempts.differences import Identity, difference
 from pipeline.train.attempts.first_start import compare_with_first_start
 from pipeline.train.checks.data import fingerprint, stored_fingerprint, summarise_samples
@@ -360,7 +360,7 @@ def _answer_probe(identity: Identity, program: Program | None, measure: Measure)
     if not problem and program is not None and request.get("directory"):
         write_program(Path(request["directory"]), request["identity"], program)
     if not problem and is_recording():
-        import_module("torch._dynamo")  # as the workers will for their optimisers; it takes as long as torch
+        import_dynamo()  # as the workers will for their optimisers; it takes as long as torch
         end_recording()
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)

@@ -15,7 +15,6 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, Any, NamedTuple
 
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from pipeline.core.agreement import Fold
 from pipeline.errors import UserError
@@ -23,6 +22,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+from pipeline.torch_internals import tree_map_only
 from pipeline.train.evaluation.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
 

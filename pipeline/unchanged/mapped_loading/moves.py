@@ -32,6 +32,7 @@ from pipeline.models.offloading import offload_layers, stop_offloading
 from pipeline.models.quantised import attached_tensors, move_attached
 from pipeline.models.replay.blocks import ReplayBlock
 from pipeline.models.tensor_access import keeping_views, tensors_in
+from pipeline.torch_internals import DisableTorchFunction, parse_to
 from pipeline.unchanged.mapped_loading import promised
 
 logger = get_logger(__name__)
@@ -244,7 +245,7 @@ def _pending_move(model: nn.Module) -> _PendingMove | None:
 def _move(model: Any, device: torch.device) -> None:
     _remove_hooks(model)
     # The call may be part of a traced forward, or in inference mode, whose tensors could never be trained.
-    with torch._C.DisableTorchFunction(), torch.inference_mode(False), keeping_views(model.parameters()):
+    with DisableTorchFunction(), torch.inference_mode(False), keeping_views(model.parameters()):
         if _state.awaited is not None:
             promised.fulfil(_tensors_of(model))
         model._apply(lambda tensor: tensor.to(device))
@@ -374,7 +375,7 @@ def _defer_module_moves() -> None:
 
     @wraps(stock_to)
     def to(module: nn.Module, /, *more: Any, **named: Any) -> Any:
-        device, dtype, _, memory_format = torch._C._nn._parse_to(*more, **named)
+        device, dtype, _, memory_format = parse_to(*more, **named)
         if device is None:
             return convert(module, *more, **named)
         _check_is_visible(device)

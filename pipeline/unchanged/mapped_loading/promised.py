@@ -15,12 +15,18 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in, writes_in_place
 from pipeline.models.tensor_subclasses import is_wrapper
+from pipeline.torch_internals import (
+    DisableTorchFunction,
+    DisableTorchFunctionSubclass,
+    is_alias_of,
+    parse_to,
+    tree_map_only,
+)
 
 WRITERS_OF_FILES = ("safetensors", "huggingface_hub", "transformers", "diffusers", "peft", "accelerate")
 MEMORY = frozenset({"data_ptr", "untyped_storage", "storage", "_typed_storage"})
@@ -55,7 +61,7 @@ class Promised(Tensor):
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         caller = calling_module(sys._getframe(1))
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             is_for_a_file = function_name(function) in MEMORY and caller.partition(".")[0] in WRITERS_OF_FILES
             if is_for_a_file or caller.startswith(_INSIDERS):
                 return function(*args, **(kwargs or {}))
@@ -129,7 +135,7 @@ def revealed(tensors: Iterable[Tensor]) -> Iterator[None]:
 
 def fulfil(tensors: Iterable[Tensor]) -> None:
     """Move promised tensors to their GPUs, with all that share their memory."""
-    with torch._C.DisableTorchFunction(), torch.inference_mode(False):
+    with DisableTorchFunction(), torch.inference_mode(False):
         moving = _with_views(_base_of(tensor) for tensor in tensors)
         views = [(view, _base_of(view)) for view in moving if _base_of(view) is not view]
         offsets = [view.storage_offset() - base.storage_offset() for view, base in views]
@@ -142,19 +148,15 @@ def fulfil(tensors: Iterable[Tensor]) -> None:
 
 def fulfil_all_but(kept: Container[int]) -> None:
     """Move all promised tensors, except those with these ids and their views."""
-    with torch._C.DisableTorchFunction():
+    with DisableTorchFunction():
         fulfil([tensor for tensor in _bases if id(_base_of(tensor)) not in kept])
 
 
 def _base_of(tensor: Tensor) -> Tensor:
     base: Tensor | None = _bases.get(tensor)
-    if base is None or base.dtype != tensor.dtype or not _share_memory(base, tensor):
+    if base is None or base.dtype != tensor.dtype or not is_alias_of(base, tensor):
         return tensor
     return base
-
-
-def _share_memory(one: Tensor, other: Tensor) -> bool:
-    return bool(torch._C._is_alias_of(one, other))  # type: ignore[attr-defined]
 
 
 def _call(function: Any, args: Any, kwargs: Any, gpu: torch.device) -> Any:
@@ -177,14 +179,14 @@ def _call(function: Any, args: Any, kwargs: Any, gpu: torch.device) -> Any:
         return first
     needs_graph = torch.is_grad_enabled() and first.requires_grad and name not in ("data", "detach")
     if name == "to" and len(tensors) == 1 and "copy" not in kwargs:
-        device, dtype, _, memory_format = torch._C._nn._parse_to(*args[1:], **kwargs)
+        device, dtype, _, memory_format = parse_to(*args[1:], **kwargs)
         if (device is None or device.type == "cuda") and not needs_graph:
             return promise(Tensor.to(first, dtype=dtype, memory_format=memory_format), gpu)
     if name not in _SAME_ON_HOST or len(tensors) > 1 or needs_graph:
         return _call_on_copies(function, args, kwargs, gpu)
     result = function(*args, **kwargs)
     for tensor in tensors_in(result):
-        promise(tensor, gpu, _base_of(first) if _share_memory(tensor, first) else None)
+        promise(tensor, gpu, _base_of(first) if is_alias_of(tensor, first) else None)
     return result
 
 
@@ -212,7 +214,7 @@ def _call_on_copies(function: Any, args: Any, kwargs: Any, gpu: torch.device) ->
     for key, twin in copies.items():
         if result is twin:
             return originals[key]
-        if not twin._version and any(_share_memory(twin, tensor) for tensor in tensors_in(result)):
+        if not twin._version and any(is_alias_of(twin, tensor) for tensor in tensors_in(result)):
             fulfil(originals.values())  # a write to that view must reach the tensor
             return function(*args, **kwargs)
     return result

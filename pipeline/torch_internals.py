@@ -1,0 +1,173 @@
+"""The private modules, classes and functions of torch that heturun uses: the first place to look after an upgrade.
+
+Most are aliases, not wrappers. A wrapper would slow every operator of a model, and would add a frame where code looks
+for its caller. What only one feature needs is looked up when it is called, so that its absence breaks no other.
+
+`tests/project/test_torch_internals.py` keeps such names out of all other modules. It allows `torch._foreach_*`, which
+torch documents, and attributes of objects, such as `module._parameters`. `core/patches.py` lists what is replaced,
+and `checkpointing/dcp_metadata.py` the private classes that checkpoints store.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, is_fake, unset_fake_temporarily
+from torch._utils import ExceptionWrapper
+from torch.autograd.graph import _engine_run_backward as engine_run_backward
+from torch.nn.modules.batchnorm import _BatchNorm as BatchNormBase
+from torch.nn.modules.batchnorm import _LazyNormBase as LazyNormBase
+from torch.nn.modules.batchnorm import _NormBase as NormBase
+from torch.nn.modules.dropout import _DropoutNd as DropoutBase
+from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
+from torch.utils.data._utils import worker as loader_worker
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as MultiProcessingLoaderIter
+
+__all__ = [
+    "BatchNormBase",
+    "DisableTorchFunction",
+    "DisableTorchFunctionSubclass",
+    "DispatchKey",
+    "DropoutBase",
+    "ExceptionWrapper",
+    "FakeTensor",
+    "FakeTensorMode",
+    "InferenceMode",
+    "LazyNormBase",
+    "MultiProcessingLoaderIter",
+    "NormBase",
+    "TensorBase",
+    "TorchDispatchMode",
+    "allgather_options",
+    "are_functorch_transforms_active",
+    "backward_retains_graph",
+    "count_storage_users",
+    "default_store",
+    "engine_run_backward",
+    "forcing_eager",
+    "has_cuda_context",
+    "has_kernel",
+    "has_storage",
+    "import_dynamo",
+    "is_alias_of",
+    "is_fake",
+    "is_forward_ad_active",
+    "is_jit_tracing",
+    "loader_worker",
+    "parse_to",
+    "preserving_versions",
+    "saved_tensors_show_hooks",
+    "storage_use_count",
+    "swap_tensor_impl",
+    "tree_flatten",
+    "tree_leaves",
+    "tree_map",
+    "tree_map_only",
+    "tree_unflatten",
+    "unset_fake_temporarily",
+    "without_mode",
+]
+
+_C: Any = torch._C  # its stubs are incomplete, and differ between releases
+
+# --- dispatch
+
+DisableTorchFunction: Callable[[], AbstractContextManager[None, None]] = _C.DisableTorchFunction
+DisableTorchFunctionSubclass: Callable[[], AbstractContextManager[None, None]] = _C.DisableTorchFunctionSubclass
+InferenceMode: Callable[[bool], AbstractContextManager[None, None]] = _C._InferenceMode
+DispatchKey = _C.DispatchKey
+
+
+def without_mode(mode: TorchFunctionMode) -> AbstractContextManager[object]:
+    """Return a context that suspends `mode` if it is the innermost function mode now."""
+    if _get_current_function_mode() is mode:  # type: ignore[no-untyped-call]
+        return _pop_mode_temporarily()
+    return nullcontext()
+
+
+def has_kernel(operator: Any, dispatch_key: str) -> bool:
+    return bool(_C._dispatch_has_kernel_for_dispatch_key(operator.name(), dispatch_key))
+
+
+# --- tensors and their memory
+
+TensorBase = _C.TensorBase
+has_storage: Callable[[Tensor], bool] = _C._has_storage
+is_alias_of: Callable[[Tensor, Tensor], bool] = _C._is_alias_of
+swap_tensor_impl: Callable[[Tensor, Tensor], None] = _C._swap_tensor_impl
+# Returns the device, dtype, `non_blocking` and memory format that the arguments of `to` ask for.
+parse_to: Callable[..., tuple[Any, Any, bool, Any]] = _C._nn._parse_to
+# Returns the references to the storage with this `_cdata`. It is None in a build that does not expose them.
+storage_use_count: Any = getattr(_C, "_storage_Use_Count", None)
+
+
+def count_storage_users(tensor: Tensor) -> int:
+    """Return how many tensors use the storage of this one."""
+    storage = tensor.untyped_storage()
+    return int(storage_use_count(storage._cdata)) - 1  # without the storage's Python object
+
+
+# --- autograd and tracing
+
+are_functorch_transforms_active: Callable[[], bool] = _C._are_functorch_transforms_active
+is_jit_tracing: Callable[[], bool] = _C._is_tracing
+
+
+def is_forward_ad_active() -> bool:
+    return torch.autograd.forward_ad._current_level >= 0
+
+
+def backward_retains_graph() -> bool:
+    """Return the `retain_graph` of the backward pass that is running."""
+    return bool(_C._autograd._get_current_graph_task_keep_graph())
+
+
+def saved_tensors_show_hooks() -> bool:
+    """Whether this torch tells which tensors of a graph were saved through hooks."""
+    return hasattr(_C._autograd.SavedTensor, "unpack_hook")
+
+
+def preserving_versions(tensors: Iterable[Tensor]) -> AbstractContextManager[object]:
+    """Return a context in which writing to the tensors leaves the graphs that have saved them valid."""
+    return torch.autograd._unsafe_preserve_version_counter(tuple(tensors))  # type: ignore[attr-defined]
+
+
+# --- torch.compile
+
+
+def import_dynamo() -> Any:
+    """Import and return TorchDynamo, which takes as long as importing torch."""
+    return import_module("torch._dynamo")
+
+
+def forcing_eager() -> AbstractContextManager[object]:
+    """Return a context in which compiled code runs uncompiled. Enter it at once: it takes effect when it is made."""
+    if "torch._dynamo" not in sys.modules:  # nothing is compiled
+        return nullcontext()
+    stance: AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
+    return stance
+
+
+# --- devices and process groups
+
+
+def has_cuda_context(index: int) -> bool:
+    """Whether this process holds a context on a GPU. Raises AttributeError in a build without CUDA."""
+    return bool(_C._cuda_hasPrimaryContext(index))
+
+
+def allgather_options() -> Any:
+    return _C._distributed_c10d.AllgatherOptions()
+
+
+def default_store() -> torch.distributed.Store:
+    """Return the store of the default process group."""
+    return torch.distributed.distributed_c10d._get_default_store()

@@ -1,0 +1,60 @@
+"""Only pipeline/torch_internals.py imports or names the private modules, classes and functions of torch."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+HOME = ROOT / "pipeline/torch_internals.py"
+# The classes that it names are part of the format of checkpoints, and their package is slow to import.
+CHECKPOINT_FORMAT = ROOT / "pipeline/checkpointing/dcp_metadata.py"
+PRIVATE = re.compile(r"torch(\.\w+)*\._[A-Za-z]\w*")
+# torch documents the first, and tensor subclasses cannot be made without the others.
+ALLOWED = re.compile(r"torch\.(_foreach_\w+|Tensor\._make_(wrapper_)?subclass)")
+
+
+def private_names(source: str) -> set[str]:
+    """Return the private names of torch that a module imports, or reaches from what it imports."""
+    nodes = list(ast.walk(ast.parse(source)))
+    used = set()
+    full_names = {"torch": "torch"}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            for alias in node.names:
+                full_names[alias.asname or alias.name] = prefix + alias.name
+                used.add(prefix + alias.name)
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and node.attr.startswith("_"):
+            first, _, rest = ast.unparse(node).partition(".")
+            used.add(f"{full_names.get(first)}.{rest}")
+    return {name for name in used if PRIVATE.match(name) and not ALLOWED.match(name)}
+
+
+def test_private_names_of_torch_stay_in_one_module() -> None:
+    found = []
+    for path in sorted({*ROOT.glob("pipeline/**/*.py"), *ROOT.glob("heturun/**/*.py")} - {HOME, CHECKPOINT_FORMAT}):
+        source = path.read_text()
+        if "torch" in source:
+            found += [f"{path.relative_to(ROOT)}: {name}" for name in private_names(source)]
+    assert not found, f"take these from {HOME.relative_to(ROOT)}:\n" + "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import torch.nn\ntorch._C.DisableTorchFunction()", {"torch._C"}),
+        ("import torch._dynamo", {"torch._dynamo"}),
+        ("def f():\n    from torch.utils._pytree import tree_map", {"torch.utils._pytree.tree_map"}),
+        ("from torch.overrides import _pop_mode as pop", {"torch.overrides._pop_mode"}),
+        ("import torch.distributed as dist\ndist.c10d._world", {"torch.distributed.c10d._world"}),
+        ("from torch import nn\nnn.modules.conv._ConvNd", {"torch.nn.modules.conv._ConvNd"}),
+        ("import os, torch\nos._exit, torch.__version__, torch._foreach_add_, module._parameters", set()),
+    ],
+)
+def test_every_spelling_of_a_private_name_is_found(source: str, expected: set[str]) -> None:
+    assert private_names(source) == expected
