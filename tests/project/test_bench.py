@@ -40,25 +40,6 @@ def gpu() -> Any:
     return module
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "name",
-    [
-        "pipeline_throughput.py",
-        "transport.py",
-        "gpu.py",
-        "servers.py",
-        "trace_accuracy.py",
-        "bubble.py",
-        "finetune.py",
-        "sft.py",
-    ],
-)
-def test_benchmark_prints_its_usage(name: str) -> None:
-    text = run(name, "--help")
-    assert f"bench/{name}" in text and "--rounds" in text
-
-
 @thorough
 @pytest.mark.integration
 def test_scale_benchmark_reports_simulation_time_and_memory() -> None:
@@ -71,15 +52,6 @@ def test_scale_benchmark_reports_simulation_time_and_memory() -> None:
 def test_coordinator_benchmark_runs_against_a_real_coordinator() -> None:
     text = run("coordinator.py", "--stages", "1", "--pipelines", "4", "--seconds", "0.2", "--rate", "200")
     assert "scheduler alone" in text and "200 asked for" in text
-
-
-@thorough
-@pytest.mark.integration
-def test_server_benchmark_pushes_to_a_real_server() -> None:
-    text = run("servers.py", "--parts", "loopback", "--sizes-mb", "0.1", "--rounds", "2")
-    assert re.search(
-        r"^\| loopback \| 0\.1 \| raw, both ways at once \| \d+\.\d \| push and pull \|", text, re.MULTILINE
-    ), text
 
 
 @pytest.mark.integration

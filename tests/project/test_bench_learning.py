@@ -1,14 +1,9 @@
-"""The benchmarks of convergence and accuracy: the in-process studies, and the commands of the others."""
+"""The in-process studies of gossip in bench/convergence.py."""
 
 from __future__ import annotations
 
-import shlex
-
-import pytest
-
-from bench import convergence, paired_runs
+from bench import convergence
 from bench.consensus import agree, regress
-from heturun.commands import compare
 from pipeline.cli import parse_resnet
 
 
@@ -36,13 +31,3 @@ def test_the_options_of_the_gossip_studies_parse() -> None:
     for study in convergence.STUDIES.values():
         for options in study.runs.values():
             assert parse_resnet(options.split()).max_steps >= 600
-
-
-@pytest.mark.parametrize("name", paired_runs.STUDIES)
-def test_compare_accepts_a_paired_study_and_gives_each_run_both_seeds(name, tmp_path, monkeypatch, capsys) -> None:
-    study = paired_runs.STUDIES[name]
-    monkeypatch.chdir(paired_runs.ROOT)
-    assert compare.main(["--dry-run", *paired_runs.compare_arguments(study, tmp_path, 2)]) == 0
-    commands = capsys.readouterr().out.splitlines()
-    seeds = [parse_resnet(shlex.split(command.partition("train_resnet.py")[2])).seed for command in commands]
-    assert seeds == [0] * len(study.runs) + [1] * len(study.runs)

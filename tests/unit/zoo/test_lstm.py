@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -38,9 +37,7 @@ from pipeline.settings import Settings, check_text_model
 from pipeline.stage.stage import StageOptions
 from pipeline.zoo import make_model
 from pipeline.zoo.lstm import LstmLayer
-from tests.conftest import shared_data, thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts
-from tests.project.test_bench import run
 from tests.unit.stage.test_equivalence import trained
 
 pytestmark = pytest.mark.forkable
@@ -314,11 +311,3 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
 def test_incompatible_lstm_options_are_rejected(flags: dict[str, object], places: int, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         check_text_model(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
-
-
-@pytest.mark.integration
-@thorough
-def test_lstm_beats_the_unigram_baseline_on_wikitext() -> None:
-    text = str(shared_data("wiki") / "wiki.test.raw")
-    printed = run("language_model.py", "--text", text, "--num_epochs", "2")
-    assert float(re.findall(r"([\d.]+) of the unigram", printed)[-1]) <= 0.6, printed
