@@ -33,7 +33,7 @@ dependencies:
       - "greenlet>=3.0"
       - "psutil>=5.9"
       - "xxhash>=3.4"
-      - "typing_extensions>=4.10"
+      - "typing_extensions>=4.13.2"
       - "rich>=13.0"
       - "tensorboard>=2.14"
       - "matplotlib>=3.8"
