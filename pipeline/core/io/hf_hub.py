@@ -9,8 +9,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,22 @@ def missing_owner_hint(given: str | Path) -> str:
     return "; a model on huggingface.co needs its owner, as in google-bert/bert-base-uncased"
 
 
+@contextmanager
+def _without_progress_bars() -> Iterator[None]:
+    """Hide the Hub's progress bars, of which each rank would draw its own."""
+    from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
+
+    if are_progress_bars_disabled():
+        yield
+        return
+    disable_progress_bars()
+    try:
+        yield
+    finally:
+        enable_progress_bars()
+
+
+@_without_progress_bars()
 def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
     """Download the matching files of a model unless they are cached, and return their local directory.
 
@@ -47,9 +63,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
     """
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError, RevisionNotFoundError
-    from huggingface_hub.utils.tqdm import disable_progress_bars
 
-    disable_progress_bars()  # each rank would draw its own
     model, _, revision = str(name).partition("@")
     pinned: dict[str, Any] = {"revision": revision} if revision else {}
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -132,3 +133,17 @@ def test_pretrained_microsoft_resnet_matches_transformers_logits() -> None:
     images = torch.randn(2, 3, 224, 224, generator=torch.Generator().manual_seed(1))
     with torch.no_grad():
         torch.testing.assert_close(logits(stages, images)[0], source(images).logits, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("were_off", [False, True])
+def test_progress_bars_are_off_only_during_a_download(were_off: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    bars = import_module("huggingface_hub.utils.tqdm")
+    monkeypatch.setattr(bars, "HF_HUB_DISABLE_PROGRESS_BARS", None)
+    monkeypatch.setattr(bars, "progress_bar_states", {})
+    if were_off:
+        bars.disable_progress_bars()
+    monkeypatch.setattr(
+        "huggingface_hub.snapshot_download", lambda *_, **__: f"off={bars.are_progress_bars_disabled()}"
+    )
+    assert fetch("some/model", ["*"], option="--init") == Path("off=True")
+    assert bars.are_progress_bars_disabled() is were_off
