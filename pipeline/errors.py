@@ -34,6 +34,22 @@ def shorten_message(message: str) -> str:
     return "\n".join(shorten(line, MAX_LINE_LENGTH) for line in lines)
 
 
+def first_line(error: BaseException) -> str:
+    """Return the first line of an error's message, without an `OSError`'s number and path; else the error's type."""
+    message = str(getattr(error, "strerror", None) or error).strip()
+    return message.splitlines()[0] if message else type(error).__name__
+
+
+def one_line(error: BaseException) -> str:
+    """Return the whole message of an error on one line."""
+    return " ".join(str(error).split())
+
+
+def type_and_message(error: BaseException) -> str:
+    """Return an error's type and the start of its message, on one line."""
+    return f"{type(error).__name__}: {one_line(error):.300}"
+
+
 class UserError(ValueError):
     """Invalid input from the user: printed as one line (given, expected, remedy), with exit status 2."""
 

@@ -34,8 +34,8 @@ from pipeline.checkpointing.directory import Writer, unfinished_replica_checkpoi
 from pipeline.checkpointing.disk import Disk, DiskTask
 from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.core.cgroups import available_memory
-from pipeline.core.io.atomic_write import describe_write_error, first_line
-from pipeline.errors import UserError
+from pipeline.core.io.atomic_write import describe_write_error
+from pipeline.errors import UserError, first_line
 
 POLL_S = 0.05
 REPLICAS_S = 10.0  # for the other pipelines' own checkpoints, which began earlier and are smaller

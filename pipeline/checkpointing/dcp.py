@@ -49,20 +49,14 @@ from pipeline.checkpointing.disk import Disk
 from pipeline.checkpointing.export_metadata import export_metadata
 from pipeline.checkpointing.frozen_weights import restore_frozen
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
+from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
 from pipeline.cluster.snapshots.records import TENSOR_INDEX_SUFFIX, is_tensor_file
 from pipeline.cluster.snapshots.store import local_snapshot
-from pipeline.core.io.atomic_write import (
-    FileChecksum,
-    atomic_replace,
-    describe_write_error,
-    file_checksum,
-    first_line,
-    write_bytes,
-)
-from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
+from pipeline.core.io.atomic_write import FileChecksum, atomic_replace, describe_write_error, file_checksum, write_bytes
+from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError, first_line
 from pipeline.models.mapped.memory import is_mapped, trim_heap
 from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import entry_name
@@ -387,13 +381,11 @@ def write_export(
     weights: Mapping[str, Tensor], path: str | Path, *, ties: Mapping[str, str], settings: Mapping[str, Any]
 ) -> None:
     """Write a whole model's host tensors as `export` does, given the run's stored settings; raises `UserError`."""
-    from safetensors.torch import save_file
-
     tensors = dict(weights)
     for alias, owner in ties.items():
-        tensors[alias] = tensors[owner].clone()  # safetensors refuses shared memory
+        tensors[alias] = tensors[owner]
     with atomic_replace(f"--export {path}", Path(path)) as unfinished:
-        save_file(tensors, unfinished, metadata=export_metadata(settings))
+        save_tensors(tensors, unfinished, export_metadata(settings))
 
 
 class WriterGroup:

@@ -23,6 +23,7 @@ from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata
 from typing_extensions import override
 
 from pipeline.checkpointing.tensor_files import StoredTensor
+from pipeline.errors import one_line
 
 _LAYOUTS = {str(layout): layout for layout in (torch.strided, torch.sparse_coo)}
 
@@ -92,7 +93,7 @@ def read_metadata_file(path: Path) -> Metadata:
         except OSError:
             raise
         except Exception as error:  # a damaged pickle can raise anything
-            reason = " ".join(str(error).split())[:200]
+            reason = one_line(error)[:200]
             raise ValueError(f"it is no list of tensors: {reason}") from None
     problem = _find_problem(unpickled)
     if problem is not None:

@@ -22,11 +22,11 @@ from torch import Tensor, nn
 from pipeline.checkpointing import tensor_files
 from pipeline.cluster.snapshots.frozen import FrozenTensor, file_name
 from pipeline.cluster.snapshots.store import NotHeld, Peers, SnapshotStore, local_snapshot
-from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, first_line
+from pipeline.core.io.atomic_write import FileChecksum, describe_write_error
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
-from pipeline.errors import PeerLost, UserError
-from pipeline.models.origins import dtype_name
+from pipeline.errors import PeerLost, UserError, first_line
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.quantised import quantised_layers, scales_of
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened

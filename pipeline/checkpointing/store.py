@@ -27,7 +27,7 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY
-from pipeline.errors import Preempted, UserError, attempt
+from pipeline.errors import Preempted, UserError, attempt, one_line
 from pipeline.replicas.collectives import Collectives
 
 if TYPE_CHECKING:
@@ -299,7 +299,7 @@ class CheckpointStore:
         return saved
 
     def _failed(self, kind: str, error: UserError) -> None:
-        reason = " ".join(str(error).split())
+        reason = one_line(error)
         is_first_stage = self._collectives.world.stage == 0
         if kind == REPLICA:
             if is_first_stage:

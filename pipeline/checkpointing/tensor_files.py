@@ -19,10 +19,11 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from pipeline.checkpointing.safetensors_writer import Entry, stream_file
 from pipeline.cluster.snapshots.records import is_tensor_file
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.models.checksums import SLICE
-from pipeline.stage.json_state import dtype_name, dtype_named
+from pipeline.models.dtypes import dtype_name, dtype_named
 
 
 class StoredTensor(NamedTuple):
@@ -41,27 +42,18 @@ class StoredTensor(NamedTuple):
 
 
 def chunks(sizes: Mapping[str, int], tensor_of: Callable[[str], Tensor]) -> Iterator[bytes | memoryview]:
-    """Yield a safetensors file of tensors with these sizes in bytes, asking for one tensor at a time.
+    """Yield a safetensors file of tensors with these sizes in bytes, asking for one tensor at a time."""
 
-    The library's writer needs all tensors in host memory, and its header may differ between the hosts' versions.
-    """
-    entries = {}
-    offset = 0
-    for name, size in sizes.items():
-        entries[name] = {"dtype": "U8", "shape": [size], "data_offsets": [offset, offset + size]}
-        offset += size
-    header = json.dumps(entries)
-    header += " " * (-(8 + len(header)) % 16)  # aligns the first tensor for any dtype
-    yield len(header).to_bytes(8, "little") + header.encode()
-
-    for name in sizes:
-        flat = tensor_of(name).detach().reshape(-1)
+    def pieces(entry: Entry) -> Iterator[memoryview]:
+        flat = tensor_of(entry.name).detach().reshape(-1)
         slice_length = SLICE // flat.element_size()
         for start in range(0, len(flat), slice_length):
             piece = flat[start : start + slice_length]
             # A copy also on a CPU: after `numpy`, memory cannot be resized.
             on_host = torch.empty(len(piece), dtype=piece.dtype, device="cpu").copy_(piece)
             yield on_host.view(torch.uint8).numpy().data
+
+    return stream_file([Entry(name, torch.uint8, [size]) for name, size in sizes.items()], pieces)
 
 
 def read(folder: Path, index: Mapping[str, StoredTensor]) -> Iterator[tuple[str, Tensor]]:

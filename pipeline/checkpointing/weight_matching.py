@@ -18,8 +18,9 @@ from pipeline.checkpointing.weight_conversion import CONVERTED, Paired, convert,
 from pipeline.checkpointing.weight_files import Source
 from pipeline.checkpointing.weight_names import pair_names
 from pipeline.errors import UserError, attempt
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.layered import LayeredModel
-from pipeline.models.origins import Origin, StoredTensor, dtype_name
+from pipeline.models.origins import Origin, StoredTensor
 from pipeline.models.quantised import VALUE, quantisation_of, quantised_layers, scale_names
 from pipeline.models.replay.adapters import adapter_parameters
 from pipeline.models.replay.cut import CutModel

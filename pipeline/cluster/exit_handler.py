@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.log import get_logger
-from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError
+from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError, one_line
 
 if TYPE_CHECKING:
     from pipeline.cluster.launcher_client import LauncherClient
@@ -68,13 +68,13 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
     try:
         yield
     except UserError as error:
-        line = " ".join(str(error).split())
+        line = one_line(error)
         note = _rescues.pop()() if _rescues else None
         if note is not None:
             line += f"; {note}"
         _exit("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:
-        line = f"error: {' '.join(str(error).split())}"
+        line = f"error: {one_line(error)}"
         _notify(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
         _exit(f"{line}\n", status=ERROR_STATUS)
     except Exception as error:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.errors import UntrustedMessage, UserError
+from pipeline.errors import UntrustedMessage, UserError, one_line
 
 MAX_BYTES = 64 << 20  # per value
 _CPU = torch.device("cpu")
@@ -132,7 +132,7 @@ def to_envelope(value: Any) -> list[Any]:
     try:
         _check(value, "the value")
     except TypeError as error:
-        return ["fault", " ".join(str(error).split())]
+        return ["fault", one_line(error)]
     except RecursionError:
         return ["fault", "the value is nested too deeply"]
     return ["value", value]

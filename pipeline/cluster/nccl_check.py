@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 
 ELEMENTS = 1 << 22  # 16 MB, more than NCCL buffers
 
@@ -59,4 +59,4 @@ def main() -> None:
     try:
         round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)
     except (UserError, RuntimeError) as error:
-        sys.exit(" ".join(str(error).split()))
+        sys.exit(one_line(error))

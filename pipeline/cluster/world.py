@@ -56,7 +56,7 @@ from pipeline.cluster.stage_threads import StageThreads
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, bind_to_tunnel
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
-from pipeline.errors import PeerLost, UntrustedMessage, UserError
+from pipeline.errors import PeerLost, UntrustedMessage, UserError, one_line
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
 
 __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failures"]
@@ -519,7 +519,7 @@ class World:
             if isinstance(error, PeerLost) or not is_secondary(error):
                 raise
             missing = self._missing(lambda rank: self._visit(store, f"{key}{rank}") >= visit, ranks)
-            why = " ".join(str(error).split())
+            why = one_line(error)
             waited = f"gone away or kept the others waiting for {self.timeout_s:g} s"
             raise PeerLost(f"{what}: {missing} {waited} ({why})") from error
 
@@ -549,7 +549,7 @@ class World:
             if self.rank == 0:
                 self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _SHUTDOWN_S)))
         except RuntimeError as error:
-            logger.warning(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}")
+            logger.warning(f"warning: a rank did not shut down cleanly: {one_line(error)}")
 
 
 # Agree on a fresh key prefix in torchrun's store, which keeps the keys of earlier attempts across restarts.

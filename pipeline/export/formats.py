@@ -22,14 +22,14 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from pipeline.checkpointing.export_metadata import METADATA, transformers_config, write_config
+from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core import patches
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import (
     adapter_configs,
     base_model_of,
@@ -166,7 +166,7 @@ def save_processing_class(processing_class: Any, directory: Path) -> None:
     except OSError:
         raise
     except Exception as error:
-        logger.warning(f"warning: {type(processing_class).__name__} was not saved ({one_line(error)})")
+        logger.warning(f"warning: {type(processing_class).__name__} was not saved ({type_and_message(error)})")
 
 
 def _save_directory(model: nn.Module, target: Path, directory: Path) -> None:
@@ -198,7 +198,7 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
         directory.mkdir()
         write_file(model.state_dict(), directory / WEIGHTS_FILE)
         logger.warning(
-            f"warning: save_pretrained failed ({one_line(error)}); {target / WEIGHTS_FILE} has the weights alone, "
+            f"warning: save_pretrained failed ({type_and_message(error)}); {target / WEIGHTS_FILE} has the weights alone, "
             "for load_state_dict"
         )
 
@@ -256,19 +256,12 @@ def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: An
 def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str, str] = METADATA) -> Path:
     """Write a safetensors file atomically."""
     tensors = {}
-    seen_storages = set()
     for name, value in state.items():
         if not isinstance(value, Tensor):
             raise UserError(f"{name} in the state dict is not a tensor, which safetensors needs; use torch.save")
-        value = dequantised(value.detach()).cpu().contiguous()
-        storage = value.untyped_storage().data_ptr()
-        if storage in seen_storages:  # safetensors refuses shared memory
-            tensors[name] = value.clone()
-        else:
-            tensors[name] = value
-        seen_storages.add(storage)
+        tensors[name] = dequantised(value.detach()).cpu()
     with atomic_replace(f"export to {target}", target) as unfinished:
-        save_file(tensors, unfinished, metadata=dict(metadata))
+        save_tensors(tensors, unfinished, metadata)
     return target
 
 
@@ -316,12 +309,6 @@ def tolerate_bad_configs(model: nn.Module) -> None:
             vars(config)["save_pretrained"] = partial(_save, config, name)
 
 
-def one_line(error: Exception) -> str:
-    """Return an exception's type and the start of its message."""
-    message = " ".join(str(error).split())
-    return f"{type(error).__name__}: {message:.300}"
-
-
 def _save(config: Any, name: str, directory: str, **options: Any) -> None:
     """Stand in for a config's `save_pretrained`, once; see `tolerate_bad_configs`."""
     del vars(config)["save_pretrained"]
@@ -332,7 +319,7 @@ def _save(config: Any, name: str, directory: str, **options: Any) -> None:
     except Exception as error:
         was_written = _save_unchecked(config, name, directory)
         outcome = "was written unchecked" if was_written else "was left out"
-        logger.warning(f"warning: the model's {name} is invalid ({one_line(error)}); {_FILES[name]} {outcome}")
+        logger.warning(f"warning: the model's {name} is invalid ({type_and_message(error)}); {_FILES[name]} {outcome}")
 
 
 def _save_unchecked(config: Any, name: str, directory: str) -> bool:

@@ -22,7 +22,7 @@ from pipeline.checkpointing.directory import find_latest
 from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError, attempt
+from pipeline.errors import UserError, attempt, type_and_message
 from pipeline.export.adapter_files import (
     ADAPTER_FILE,
     PEFT_PREFIX,
@@ -33,7 +33,7 @@ from pipeline.export.adapter_files import (
     diffusers_lora_files,
     trains_only,
 )
-from pipeline.export.formats import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
+from pipeline.export.formats import WEIGHTS_FILE, save_processing_class, tolerate_bad_configs
 from pipeline.models.libraries import is_diffusers_model, is_transformers_model
 from pipeline.models.mapped.weights import map_again
 from pipeline.models.module_copies import with_tensors
@@ -96,12 +96,16 @@ class ModelFiles:
             try:
                 _describe_export(model, directory)
             except Exception as error:  # a checkpoint matters more than what is exported from it
-                logger.warning(f"warning: heturun export will write this model's weights alone ({one_line(error)})")
+                logger.warning(
+                    f"warning: heturun export will write this model's weights alone ({type_and_message(error)})"
+                )
         if adapter_configs(model):
             try:
                 _write_merge_configs(model, directory / MERGE_FOLDER)
             except Exception as error:
-                logger.warning(f"warning: heturun export will not merge this model's adapter ({one_line(error)})")
+                logger.warning(
+                    f"warning: heturun export will not merge this model's adapter ({type_and_message(error)})"
+                )
         if self.processing_class not in (None, False):
             save_processing_class(self.processing_class, directory)
 

@@ -20,7 +20,8 @@ from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.io.hf_hub import is_hub_model_id
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError, attempt
-from pipeline.models.origins import Origin, StoredTensor, dtype_name
+from pipeline.models.dtypes import dtype_name
+from pipeline.models.origins import Origin, StoredTensor
 from pipeline.models.quantised import VALUE
 from pipeline.models.replay import cut as replay
 from pipeline.models.replay.batch import BatchFormat, Loss

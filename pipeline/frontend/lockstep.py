@@ -29,6 +29,7 @@ from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
 from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.checksums import checksum_of_inputs
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.replay import tape
 from pipeline.models.replay.intercept import Interceptor, Unit
 from pipeline.models.replay.plan import Plan
@@ -260,7 +261,7 @@ class Lockstep(TorchFunctionMode):
             known[id(tensor)] = ["again", len(parts)]
             parts.append(as_bytes(tensor))
             stays_on_host = tensor.device.type != self._device.type
-            return ["tensor", tape.dtype_name(tensor.dtype), list(tensor.shape), stays_on_host]
+            return ["tensor", dtype_name(tensor.dtype), list(tensor.shape), stays_on_host]
 
         description = tape.describe(value, known, on_tensor, self._classes)  # fills `parts`
         return [json_bytes(description), *parts]
@@ -277,8 +278,8 @@ class Lockstep(TorchFunctionMode):
                 return arguments[leaf[1]]
             if kind != "tensor":  # one that has occurred before
                 return tensors[leaf[1]]
-            _, dtype_name, shape, stays_on_host = leaf
-            dtype = getattr(torch, dtype_name)
+            _, name, shape, stays_on_host = leaf
+            dtype = getattr(torch, name)
             start = offset
             offset += math.prod(shape) * dtype.itemsize
             tensor = data[start:offset].clone().view(dtype).view(shape)  # the clone is aligned for the dtype
@@ -332,7 +333,7 @@ def _recording(unit: Unit, caches: Sequence[Any]) -> Iterator[tuple[list[Any], l
     updates: list[Any] = []
 
     def describe_tensor(tensor: Tensor) -> list[Any]:
-        return ["like", tape.dtype_name(tensor.dtype), tensor.shape]
+        return ["like", dtype_name(tensor.dtype), tensor.shape]
 
     def hook(part: int, module: nn.Module, args: Any, output: Any) -> None:
         hook_calls.append((part, args, output))

@@ -14,10 +14,10 @@ from typing import Any
 from torch import nn
 
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import adapter_configs, exports_adapters_alone
 from pipeline.export.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_wrappers
-from pipeline.export.formats import export_model, export_path, one_line, whole_model
+from pipeline.export.formats import export_model, export_path, whole_model
 from pipeline.export.model_files import checked_processing_class
 from pipeline.frontend.generation import Generation
 from pipeline.models.layered import LayeredModel
@@ -162,7 +162,7 @@ class Result:
         try:
             return merge_trained(module, weights, self._left_out, target, init=init, processing_class=processor)
         except Exception as error:  # it ends the script, which may hold the only copy of what was trained
-            reason = str(error) if isinstance(error, UserError) else f"merging failed ({one_line(error)})"
+            reason = str(error) if isinstance(error, UserError) else f"merging failed ({type_and_message(error)})"
             unmerged = self._write(_unmerged_path(target), processor)
             raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 from pipeline.frontend.generation import Call
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.side_effects import SideEffects
@@ -94,7 +94,7 @@ class ForwardPasses:
             return None
         if isinstance(error, UserError):  # without its remedy, which is meant for training
             return str(error).partition("; ")[0]
-        reason = " ".join(str(error).split())
+        reason = one_line(error)
         return f"stage {self._world.stage} has failed with {type(error).__name__}: {reason:.300}"
 
     def _gather(self, value: Any) -> list[Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from pipeline.errors import UserError
+from pipeline.models.dtypes import dtype_name
 from pipeline.torch_internals import is_fake
 
 IGNORE_INDEX = -100  # the default of F.cross_entropy
@@ -65,7 +66,7 @@ def _wrong_shape(labels: Tensor, scores: Tensor, expected: tuple[int, ...]) -> s
     elif labels.shape == scores.shape[:-1]:
         remedy = "classes belong in dimension 1 of the scores: end the model with .movedim(-1, 1)"
     return (
-        f"labels of shape {tuple(labels.shape)} ({str(labels.dtype).removeprefix('torch.')}) do not fit scores of "
+        f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not fit scores of "
         f"shape {tuple(scores.shape)}; expected class numbers of shape {expected}, or floating probabilities of the "
         f"scores' shape; {remedy}"
     )

@@ -128,11 +128,6 @@ class StoredTensor(NamedTuple):
         return self.read(self.name)
 
 
-def dtype_name(dtype: torch.dtype) -> str:
-    """Return the name of a dtype as `Origin` has it."""
-    return str(dtype).removeprefix("torch.")
-
-
 def finish_loading(layer: nn.Module | None, entries: Entries, origin: Origin) -> Loaded:
     """Give a layer the scales among the fetched `entries`, if there are any, once its weight has their value."""
     if len(entries) == 1:

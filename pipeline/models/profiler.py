@@ -27,6 +27,7 @@ from pipeline.core.activation_compression import MIN_VALUES
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes, stored_bytes
@@ -66,7 +67,7 @@ def conditions_of(
 ) -> Conditions:
     """Return the conditions of a measurement with these arguments."""
     inputs = " ".join("x".join(map(str, tensor.shape[1:])) for tensor in model.example_inputs())
-    precision = str(autocast or torch.float32).removeprefix("torch.")
+    precision = dtype_name(autocast or torch.float32)
     return Conditions(model.name, batch, inputs, device_name(device), precision)
 
 

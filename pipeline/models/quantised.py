@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.tensor_access import set_value
 from pipeline.models.tensor_subclasses import is_wrapper
 
@@ -250,7 +251,7 @@ def quantisation_of(layer: Any) -> tuple[Quantisation, torch.Size, torch.dtype]:
     if _is_int8(layer):
         return Quantisation("int8", transposed), shape, getattr(layer, "source_dtype", torch.float16)
     state = layer.weight.quant_state
-    storage = str(layer.weight.dtype).removeprefix("torch.")
+    storage = dtype_name(layer.weight.dtype)
     return Quantisation(state.quant_type, transposed, state.blocksize, state.nested, storage), shape, state.dtype
 
 

@@ -34,7 +34,7 @@ from pipeline.core.device_thread import DeviceThread
 from pipeline.core.extra_arguments import ATTEMPT, started_for
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import Resume, choose_resume
-from pipeline.errors import PeerLost, UserError, attempt
+from pipeline.errors import PeerLost, UserError, attempt, one_line
 from pipeline.replicas.collectives import Collectives, main_rank, text_of_one_rank
 from pipeline.settings import Settings
 
@@ -346,7 +346,7 @@ class Snapshots:
         try:
             write_part(self._store, snapshot, stage, tensors, manifest, finite=finite, left_out=left_out)
         except UserError as error:
-            return " ".join(str(error).split())
+            return one_line(error)
         return ""
 
     # --- collecting

@@ -20,8 +20,8 @@ from pipeline.cluster.json_collectives import gather_values
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.peers import Group
 from pipeline.models.checksums import checksum, fast_checksum
+from pipeline.models.dtypes import dtype_name, dtype_named
 from pipeline.replicas.sync_driver import CommContext, drive_generator
-from pipeline.stage.json_state import dtype_name, dtype_named
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home, read_homes

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from pipeline.cluster.signals import SignalWatch
-from pipeline.errors import PeerLost, Preempted
+from pipeline.errors import PeerLost, Preempted, one_line
 
 ROUND_S = 0.2  # between two rounds
 POLL_S = 0.005
@@ -97,7 +97,7 @@ class BatchGate:
             try:
                 yield
             except RuntimeError as error:  # other ranks may know the end, so this one must not train on
-                self._broken = f"agreeing on a checkpoint: another rank went away ({' '.join(str(error).split())})"
+                self._broken = f"agreeing on a checkpoint: another rank went away ({one_line(error)})"
                 raise
 
 

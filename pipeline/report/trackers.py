@@ -16,7 +16,7 @@ from time import monotonic, time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
@@ -174,5 +174,5 @@ def _serve(name: str, tracker: Tracker, queue: SimpleQueue[Any], opening: tuple[
 
 
 def _warn(name: str, what: str, error: BaseException) -> None:
-    reason = f"{type(error).__name__}: {' '.join(str(error).split()):.400}"
+    reason = f"{type(error).__name__}: {one_line(error):.400}"
     logger.warning(f"warning: --report-to {name} {what}, and training goes on ({reason})")

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.hardware import amd
 from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem, gpu_vendor
+from pipeline.errors import first_line
 from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, RESULT_MARK
 
 
@@ -29,7 +30,7 @@ def gpu_problem() -> str:
                 matrix = torch.ones(8, 8, device=torch.device("cuda", index))
                 (matrix @ matrix).cpu()
         except RuntimeError as error:
-            reason = str(error).partition("\n")[0]
+            reason = first_line(error)
             return f"GPU {index} fails a matrix product ({reason}); free it, or hide it with CUDA_VISIBLE_DEVICES"
     return ""
 

@@ -24,6 +24,7 @@ from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.cluster.rendezvous import LauncherConnection, choose_address, networks
 from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS
 from pipeline.core.registry import load
+from pipeline.errors import first_line
 from pipeline.placement import Placement
 from pipeline.selfcheck.experiment import Experiment, Outcome, largest_difference
 from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
@@ -122,8 +123,7 @@ class CheckWorker:
             if not SCENARIOS[name].libraries:
                 raise
             traceback.print_exc()
-            first_line = str(error).strip().partition("\n")[0]
-            _report(scenario=name, reference_error=f"{type(error).__name__}: {first_line}")
+            _report(scenario=name, reference_error=f"{type(error).__name__}: {first_line(error)}")
             return None
 
     def _wait_for_all(self, point: str, size: int, *, agrees: bool = True) -> bool:

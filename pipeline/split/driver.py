@@ -13,8 +13,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
-from pipeline.core.io.atomic_write import first_line
-from pipeline.errors import PeerLost, UserError
+from pipeline.errors import PeerLost, UserError, first_line
 from pipeline.models.boundary import Tensors
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in

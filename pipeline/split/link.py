@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.errors import PeerLost, PeerOverdue
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.python_state import is_ours
-from pipeline.models.replay.tape import dtype_name
 from pipeline.split.refusal import Unavailable, lasting, refusal
 from pipeline.torch_internals import DisableTorchFunction
 from pipeline.transport.protocol import Transport, bytes_of

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.backends import cuda, cudnn, mha, mkldnn
 
-from pipeline.models.replay.tape import dtype_name
+from pipeline.models.dtypes import dtype_name
 from pipeline.split.link import Node, Parcel
 
 

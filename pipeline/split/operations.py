@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from pipeline.models.replay.tape import dtype_name
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.tensor_access import tensors_in
 from pipeline.split.link import CPU, SCALARS, Node, NotSendable, decode, encode
 from pipeline.split.refusal import refusal

@@ -13,9 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from pipeline.core.io.atomic_write import first_line
 from pipeline.core.program_code import add_to_program
-from pipeline.errors import PeerLost, UserError
+from pipeline.errors import PeerLost, UserError, first_line
 from pipeline.models.python_state import fill
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.released import release

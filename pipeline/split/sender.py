@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.core.io.atomic_write import first_line
 from pipeline.core.program_code import program_packages
+from pipeline.errors import first_line
 from pipeline.models.python_state import Variable, contents_of
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.check import HALF_TOLERANCE, NOISE

@@ -18,10 +18,10 @@ from typing_extensions import override
 from pipeline.core.program_code import installed_package, program_packages
 from pipeline.errors import UserError
 from pipeline.models.checksums import fast_checksum
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.python_state import PythonState, Reachable, Variable, contents_of
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.released import release
-from pipeline.models.replay.tape import dtype_name
 from pipeline.split.attributes import Attributes, is_hook_table
 from pipeline.split.division import Division
 from pipeline.split.failures import Undo, describe_error

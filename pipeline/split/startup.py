@@ -16,13 +16,13 @@ from torch.autograd.graph import get_gradient_edge
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.checksums import fast_checksum
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.partition import check_enough_blocks, choose_partition, stage_ranges
 from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.check import _tolerance
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import run_trial
-from pipeline.models.replay.tape import dtype_name
 from pipeline.models.replay.trial import trial_of
 from pipeline.models.replay.units import held_tensors
 from pipeline.models.tensor_access import hook_tables

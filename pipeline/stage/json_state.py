@@ -25,6 +25,8 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
+from pipeline.models.dtypes import dtype_name, dtype_named
+
 KEPT = "kept"
 LISTED = 256  # a tensor with more elements is stored as bytes
 _BINARY: dict[str, Any] = {kind.__name__: kind for kind in (bytes, bytearray, BytesIO)}
@@ -162,16 +164,3 @@ def _registered_classes() -> dict[str, type]:
 
 def _path_of(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
-
-
-def dtype_name(dtype: torch.dtype) -> str:
-    """Return the name of a dtype, such as "float32"."""
-    return str(dtype).removeprefix("torch.")
-
-
-def dtype_named(name: str) -> torch.dtype:
-    """Invert `dtype_name`; raises `ValueError` for any other text."""
-    dtype = vars(torch).get(name)
-    if not isinstance(dtype, torch.dtype):
-        raise ValueError(f"{name!r} is not a dtype")
-    return dtype

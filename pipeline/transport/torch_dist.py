@@ -29,7 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.errors import PeerLost
+from pipeline.errors import PeerLost, first_line
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
     CHANNELS,
@@ -269,7 +269,7 @@ class TorchTransport(BaseTransport):
         except RuntimeError as error:
             raise PeerLost(
                 f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to take "
-                f"{CHANNELS[outbox.kind]} message {number}: {str(error).splitlines()[0]}"
+                f"{CHANNELS[outbox.kind]} message {number}: {first_line(error)}"
             ) from error
 
     def flush(self) -> None:
@@ -381,7 +381,7 @@ class TorchTransport(BaseTransport):
         except RuntimeError as error:
             # at most the deadline: on a busy machine this thread may learn of it a little later
             waited_s = min(time.monotonic() - start, self._timeout.total_seconds())
-            why = str(error).splitlines()[0]
+            why = first_line(error)
             late = waited_s >= self._timeout.total_seconds()
             raise self._who.lost(inbox.peer, inbox.channel, microbatch, waited_s, why, late=late) from error
 

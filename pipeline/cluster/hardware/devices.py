@@ -23,7 +23,7 @@ import torch
 from pipeline.cluster.hardware import nvidia
 from pipeline.cluster.hardware.gpus import count_gpus, count_rocm_gpus
 from pipeline.cluster.rank_info import RankInfo
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 from pipeline.placement import Placement, shape_gpu_index
 
 CPU = torch.device("cpu")
@@ -85,7 +85,7 @@ def _init_error() -> str:
     try:
         torch.cuda.init()  # type: ignore[no-untyped-call]
     except (RuntimeError, AssertionError) as error:
-        return " ".join(str(error).split()).partition(". ")[0]
+        return one_line(error).partition(". ")[0]
     return "CUDA finds no device"
 
 

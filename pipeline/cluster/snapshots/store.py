@@ -34,10 +34,11 @@ from pipeline.cluster.snapshots.records import (
 )
 from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.core.extra_arguments import HOST_DIRECTORY
-from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, first_line, fsync_directory
+from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, fsync_directory
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import report_progress
+from pipeline.errors import first_line
 
 FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 
 _CHUNK_BYTES = 1 << 20
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -113,9 +113,3 @@ def _disk_of(directory: Path) -> str:
     while not os.path.ismount(mount):
         mount = mount.parent
     return f"{mount} of host {socket.gethostname()}"
-
-
-def first_line(error: BaseException) -> str:
-    """Return the first line of an error's message."""
-    text = getattr(error, "strerror", None) or str(error) or type(error).__name__
-    return str(text).splitlines()[0]

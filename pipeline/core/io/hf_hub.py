@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 
 _PART = r"[A-Za-z0-9][\w.-]*"
 _NAME = re.compile(rf"{_PART}/{_PART}(@{_PART}(/{_PART})*)?")  # OWNER/MODEL[@REVISION]
@@ -84,7 +84,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
             cached = Path(snapshot_download(model, allow_patterns=list(files), local_files_only=True, **pinned))
             if any(cached.glob(files[-1])):  # an interrupted download leaves the directory, and the small files
                 return cached
-        why = (str(error).strip().splitlines() or [type(error).__name__])[0].removeprefix("Got: ")
+        why = first_line(error).removeprefix("Got: ")
         raise UserError(
             f"{option} {name}: no such path here, and huggingface.co did not send it ({why[:160]}); where a host "
             "cannot reach it, copy the model there and give its directory"

@@ -12,6 +12,7 @@ from collections import Counter
 from typing import Any
 
 from pipeline.core.limits import quoted
+from pipeline.errors import one_line
 
 
 def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> Any:
@@ -25,7 +26,7 @@ def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> A
     except RecursionError:
         raise ValueError("not JSON: nested too deeply") from None
     except ValueError as error:
-        raise ValueError(f"not JSON: {' '.join(str(error).split())}") from None
+        raise ValueError(f"not JSON: {one_line(error)}") from None
 
 
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_YAML_DEPTH, MAX_YAML_VALUES, quoted, shorten
+from pipeline.errors import one_line
 
 if TYPE_CHECKING or not yaml.__with_libyaml__:
     from yaml import SafeLoader
@@ -80,7 +81,7 @@ def load_yaml(text: str, *, as_text: bool = False) -> Any:
     except RecursionError:
         raise ValueError("not YAML: nested too deeply") from None
     except Exception as error:  # a control character, or of a tag's constructor: !!bool x is a KeyError, and so on
-        raise ValueError(f"not YAML: {shorten(' '.join(str(error).split()), 150)}") from None
+        raise ValueError(f"not YAML: {shorten(one_line(error), 150)}") from None
 
 
 def _explained(error: yaml.MarkedYAMLError, text: str) -> str:

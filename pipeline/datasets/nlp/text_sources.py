@@ -32,7 +32,7 @@ from pipeline.core.limits import quoted
 from pipeline.datasets.inventory import Inventory
 from pipeline.datasets.nlp.article_tails import without_tail
 from pipeline.datasets.nlp.sentence_splitter import LONGEST_ARTICLE, articles, heading_level, paragraphs
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 
 FORMATS = "plain text, JSON Lines or Parquet"
 MAX_MARKUP = 0.3  # of a file's characters
@@ -200,7 +200,7 @@ def _without_escapes(paragraph: str) -> str:
 
 
 def _damaged(name: str, error: Exception) -> UserError:
-    why = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+    why = first_line(error)
     return UserError(f"{name}: cannot be read ({why}); if it is damaged or incomplete, download it again")
 
 

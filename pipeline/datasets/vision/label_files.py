@@ -28,7 +28,7 @@ from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import MAX_CONFIG_BYTES, quoted
 from pipeline.datasets.image_io import is_image_name
 from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 
 KAGGLE_LABELS = "LOC_val_solution.csv"
 KAGGLE_CLASSES = "LOC_synset_mapping.txt"
@@ -253,6 +253,6 @@ def _from_archive(path: Path, name: str) -> bytes:
                 if file is not None:
                     return file.read(MAX_CONFIG_BYTES)
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
-        reason = str(error).splitlines()[0]
+        reason = first_line(error)
         raise UserError(f"{path}: cannot be read ({reason}); download it again") from error
     raise UserError(f"{path}: no {name} in it; give {DEVKIT}.tar.gz")

@@ -27,7 +27,7 @@ from pipeline.core.startup import report_progress
 from pipeline.datasets.image_io import EncodedImages, unreadable
 from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing
 from pipeline.datasets.vision.row_group_cache import RowGroupCache
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 from pipeline.loading.shard_shuffle import ShardShuffle
 
 IMAGE_COLUMNS = ("image", "img", "jpg", "jpeg", "png", "webp")
@@ -163,7 +163,7 @@ def _opened(path: Path) -> Iterator[pq.ParquetFile]:
     except (OSError, pa.ArrowException) as error:
         if isinstance(error, OSError) and error.errno is not None:
             raise unreadable(path, error) from error
-        reason = str(error).splitlines()[0]
+        reason = first_line(error)
         raise UserError(f"{path}: not a whole Parquet file ({reason}); download it again") from None
 
 

@@ -19,8 +19,8 @@ from pipeline.export.merge.layers import LayerMerger, Readers
 from pipeline.export.merge.shards import NamedTensors, write_shards, write_stream
 from pipeline.export.model_files import DIFFUSERS_WEIGHTS_FILE, write_model_configs
 from pipeline.models.checksums import checksum
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.libraries import is_diffusers_model, is_transformers_model
-from pipeline.models.origins import dtype_name
 from pipeline.models.quantised import VALUE
 
 logger = get_logger(__name__)

@@ -19,9 +19,8 @@ from peft.utils.other import AuxiliaryTrainingWrapper, ModulesToSaveWrapper
 from torch import Tensor, nn
 from transformers.pytorch_utils import Conv1D
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import PEFT_PREFIX, adapter_configs, is_peft_model
-from pipeline.export.formats import one_line
 from pipeline.export.merge.shards import NamedTensors
 from pipeline.models.module_copies import with_tensors
 from pipeline.models.quantised import VALUE, Entries, dequantised_entries, is_quantised, quantisation_of
@@ -109,7 +108,7 @@ class LayerMerger:
                 return layer.unload_and_optionally_merge_module(merge=True, safe_merge=False, adapter_names=None)
             layer.merge()
         except Exception as error:  # each of peft's methods refuses in its own way
-            raise UserError(f"{failure} ({one_line(error)})") from error
+            raise UserError(f"{failure} ({type_and_message(error)})") from error
         return layer.get_base_layer()
 
     def _read(self, module: nn.Module, prefix: str, key: str) -> Tensor:

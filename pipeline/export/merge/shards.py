@@ -1,4 +1,4 @@
-"""Write safetensors files from a stream of tensors. The library's writer needs all of a file's tensors in memory."""
+"""Write a model's safetensors files from a stream of tensors, whose shapes are not known in advance."""
 
 from __future__ import annotations
 
@@ -6,32 +6,19 @@ import json
 import math
 import tempfile
 from collections.abc import Iterator
-from functools import cache
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
 
-import torch
-from safetensors.torch import save
 from torch import Tensor
 
 from pipeline.checkpointing.export_metadata import METADATA
+from pipeline.checkpointing.safetensors_writer import Entry, stream_file
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.models.checksums import SLICE
 from pipeline.models.tensor_access import as_bytes
 
 NamedTensors = Iterator[tuple[str, Tensor]]
 SHARD_BYTES = 4 << 30  # a shard ends once it has so many; it is on the disk twice while it is written
-
-
-class _Spooled(NamedTuple):
-    """A tensor in a temporary file."""
-
-    name: str
-    dtype: torch.dtype
-    shape: torch.Size
-    start: int
-    nbytes: int
 
 
 def write_shards(tensors: NamedTensors, path: Path) -> None:
@@ -60,37 +47,19 @@ def write_stream(tensors: NamedTensors, path: Path, *, max_bytes: float = math.i
     # The header comes first and lists all tensors, so their data wait in another file.
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         entries = []
+        starts = {}
         for name, tensor in tensors:
-            entries.append(_Spooled(name, tensor.dtype, tensor.shape, spool.tell(), tensor.nbytes))
+            entries.append(Entry(name, tensor.dtype, tensor.shape))
+            starts[name] = spool.tell()
             spool.write(as_bytes(tensor).numpy().data)
             if spool.tell() >= max_bytes:
                 break
 
-        entries.sort(key=lambda entry: -entry.dtype.itemsize)  # aligns each tensor for its dtype
+        def read(entry: Entry) -> Iterator[bytes]:
+            spool.seek(starts[entry.name])
+            for copied in range(0, entry.nbytes, SLICE):
+                yield spool.read(min(SLICE, entry.nbytes - copied))
+
         with atomic_replace(f"export to {path}", path) as unfinished, unfinished.open("wb") as file:
-            file.write(_header(entries))
-            for entry in entries:
-                spool.seek(entry.start)
-                for copied in range(0, entry.nbytes, SLICE):
-                    file.write(spool.read(min(SLICE, entry.nbytes - copied)))
+            file.writelines(stream_file(entries, read, METADATA))
     return {entry.name: entry.nbytes for entry in entries}
-
-
-def _header(entries: list[_Spooled]) -> bytes:
-    fields: dict[str, Any] = {"__metadata__": METADATA}
-    start = 0
-    for entry in entries:
-        end = start + entry.nbytes
-        fields[entry.name] = {"dtype": _dtype_code(entry.dtype), "shape": entry.shape, "data_offsets": [start, end]}
-        start = end
-    header = json.dumps(fields).encode()
-    header += b" " * (-len(header) % 8)
-    return len(header).to_bytes(8, "little") + header
-
-
-@cache
-def _dtype_code(dtype: torch.dtype) -> str:
-    """Return safetensors' name of a dtype, from a file that the library writes."""
-    file = save({"sample": torch.empty(1, dtype=dtype, device="cpu")})
-    header = json.loads(file[8 : -dtype.itemsize])
-    return str(header["sample"]["dtype"])

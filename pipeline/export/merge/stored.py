@@ -17,10 +17,9 @@ from pipeline.checkpointing.weight_files import Source, model_folder, open_files
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.errors import UserError
+from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import ADAPTER_CONFIG, ADAPTER_FILE, PEFT_PREFIX, adapter_names
 from pipeline.export.directory import processing_files
-from pipeline.export.formats import one_line
 from pipeline.export.merge import skeletons
 from pipeline.export.merge.export import export_merged
 from pipeline.export.merge.layers import check_mergeable
@@ -135,7 +134,7 @@ def _building(where: str) -> Iterator[None]:
         raise
     except Exception as error:
         raise UserError(
-            f"{where}: the adapter's model cannot be built from the configs ({one_line(error)}); check them and "
+            f"{where}: the adapter's model cannot be built from the configs ({type_and_message(error)}); check them and "
             f"--init, or {skeletons.IN_THE_SCRIPT}"
         ) from error
 

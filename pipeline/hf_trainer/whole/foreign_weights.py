@@ -20,9 +20,8 @@ from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import barrier
 from pipeline.core.cgroups import available_memory
-from pipeline.core.io.atomic_write import first_line
 from pipeline.core.io.formatting import human_bytes
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 from pipeline.export.final_weights import Weights, put_weights
 from pipeline.hf_trainer.whole.checksums import Checksums
 from pipeline.models.mapped.store import DIRECTORY_VARIABLE, SMALLEST_BYTES, host_store, store_directory

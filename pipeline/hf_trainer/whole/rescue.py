@@ -12,8 +12,7 @@ from typing import Any
 from transformers.utils import SAFE_WEIGHTS_NAME
 
 from pipeline.cluster.exit_handler import before_refusal
-from pipeline.core.io.atomic_write import first_line
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 from pipeline.export.adapter_files import is_peft_model
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.unchanged.trainer_program import is_trainer_program

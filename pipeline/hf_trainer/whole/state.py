@@ -16,9 +16,8 @@ from torch import nn
 
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.core.agreement import Fold
-from pipeline.core.io.atomic_write import first_line
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 from pipeline.frontend.generation import adapter_switches
 from pipeline.hf_trainer.whole.callback_weights import WeightsOnDemand
 from pipeline.hf_trainer.whole.checksums import Checksums

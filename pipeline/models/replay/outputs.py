@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 from pipeline.models.boundary import Tensors, from_inputs
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss
@@ -209,7 +209,7 @@ def unlabelled_output(loss: Loss, model: nn.Module, batch: Any) -> Any:
         except (AttributeError, IndexError, KeyError, TypeError, ValueError) as error:
             raise UserError(
                 f"a batch has no labels, and the forward fails without them ({type(error).__name__}: "
-                f"{' '.join(str(error).split()):.200}); let the loss function call the model before it uses the "
+                f"{one_line(error):.200}); let the loss function call the model before it uses the "
                 "labels, or give the data dummy labels"
             ) from error
     raise _no_outputs("is never called by the loss function")

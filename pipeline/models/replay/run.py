@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
@@ -343,7 +344,7 @@ class Run(TorchFunctionMode):
             known[id(tensor)] = ["again", self._count - first]
             self._track(tensor, origin())
             on_host = tensor.device.type != self._shell.device.type
-            return ["tensor", tape.dtype_name(tensor.dtype), tuple(tensor.shape), on_host]
+            return ["tensor", dtype_name(tensor.dtype), tuple(tensor.shape), on_host]
 
         self._events.append((name, written, tape.describe(result, known, on_tensor, self._plan.classes)))
         return result

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import UserError
+from pipeline.models.dtypes import dtype_name
 
 _SCALARS = (bool, int, float, str, type(None))
 _SEQUENCES: Mapping[str, Callable[[Any], Any]] = {"tuple": tuple, "list": list, "size": torch.Size}
@@ -97,7 +98,3 @@ class Unavailable:
             f"the forward reads `{attribute}` of a {self._name} that a layer of an earlier stage returned; let layers "
             "return tensors in tuples, lists, dicts or dataclasses"
         )
-
-
-def dtype_name(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

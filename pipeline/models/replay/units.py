@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, first_line
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.released import parameter_like
 from pipeline.models.tensor_access import views_of_others
@@ -163,9 +163,7 @@ def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor] = alias)
             vars(twin).update(copy.deepcopy(dict(vars(twin)), memo))  # such as `quant_state`, which moves in place
         return result
     except (TypeError, RuntimeError, copy.Error) as error:
-        raise UserError(
-            f"{type(module).__name__} cannot be copied ({str(error).splitlines()[0]:.100}); {COPY_REMEDY}"
-        ) from None
+        raise UserError(f"{type(module).__name__} cannot be copied ({first_line(error):.100}); {COPY_REMEDY}") from None
 
 
 def check_is_cuttable(model: nn.Module) -> None:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from pipeline.cluster.hardware.devices import gpu_vendor
+from pipeline.errors import first_line
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of
@@ -145,7 +146,7 @@ class NcclRound:
                     pairs[key] = self._table.make_pair(int(self._p2p.pipeline > peer))
                 mine.update(connected=pairs[key].is_connected(), entries=pairs[key].new_entries())
             except RuntimeError as error:
-                mine["error"] = self._describe(peer, _first_line(error))
+                mine["error"] = self._describe(peer, first_line(error))
             if not mine["error"] and not mine["connected"] and self._p2p.now() > deadline:
                 mine["error"] = self._describe(peer, f"no connection after {CONNECT_SHARE * self._p2p.timeout_s:g} s")
             theirs = self._swap_messages({peer: mine}, CONNECT + step % 2)[peer]
@@ -167,7 +168,7 @@ class NcclRound:
                     pending[peer] = self._table.held[self._keys[peer]].swap(outgoing, incoming)
                     self._p2p.count_sent(outgoing.numel())
                 except RuntimeError as error:
-                    self._fail(peer, self._describe(peer, _first_line(error)))
+                    self._fail(peer, self._describe(peer, first_line(error)))
         began = self._p2p.now()
         limit_s = TRANSFER_SHARE * self._p2p.timeout_s
         while self.completed:
@@ -190,7 +191,7 @@ class NcclRound:
                 return False
             work.wait()  # raises its error, or orders the current stream behind it
         except RuntimeError as error:
-            self._fail(peer, self._describe(peer, _first_line(error)))
+            self._fail(peer, self._describe(peer, first_line(error)))
         return True
 
     def _has_stopped(self, peer: int) -> bool:
@@ -226,7 +227,3 @@ class NcclRound:
 
 def _decode(memory: Tensor) -> Any:
     return json.loads(bytes(view_of(memory)))
-
-
-def _first_line(error: Exception) -> str:
-    return (str(error).strip() or type(error).__name__).splitlines()[0]

@@ -25,13 +25,14 @@ from torch import Tensor
 from pipeline.cluster.relay.client import local_gateway
 from pipeline.cluster.secure.channel import client_handshake, split_address
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.models.dtypes import dtype_name
 from pipeline.replicas.p2p.wire import Hello, Wire, client_wire
 from pipeline.transport.protocol import DTYPES
 
 LOOPBACK_BUFFER_BYTES = 4 << 20  # holds a small model, so that the sender need not wait for the receiver
 MAX_BYTES = 1 << 40  # of one payload
 ALIGNED = 64  # bytes; alignment of the tensors in a payload
-DTYPES_BY_NAME = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES}
+DTYPES_BY_NAME = {dtype_name(dtype): dtype for dtype in DTYPES}
 _NUMPY_DTYPES = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
 
 View = memoryview
@@ -249,7 +250,7 @@ def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list
     places = {}
     at = 0
     for name, tensor in flat.items():
-        places[name] = [str(tensor.dtype).removeprefix("torch."), list(tensors[name].shape), at]
+        places[name] = [dtype_name(tensor.dtype), list(tensors[name].shape), at]
         padding = -tensor.nbytes % ALIGNED
         body += [view_of(tensor), bytes(padding)] if tensor.nbytes else []
         at += tensor.nbytes + padding

@@ -24,7 +24,7 @@ from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flags_of, option
 from pipeline.core.plugins import load_object
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import check_optimizer
 from pipeline.stage.weights import Weights
@@ -91,7 +91,7 @@ class PluginOptimizer:
         except UserError as error:
             raise UserError(f"{self._given}: {error}") from error
         except Exception as error:
-            raise UserError(f"{self._given}: {type(error).__name__}: {' '.join(str(error).split())}") from error
+            raise UserError(f"{self._given}: {type(error).__name__}: {one_line(error)}") from error
         return optimizer
 
 

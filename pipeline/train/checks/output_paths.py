@@ -20,6 +20,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from pipeline.checkpointing.export_metadata import METADATA
+from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.errors import UserError
 from pipeline.settings import Settings, option
@@ -108,15 +110,12 @@ def rescue_weights(
         metadata: of the safetensors file.
         what: their name in the message.
     """
-    from safetensors.torch import save_file
-
-    weights = {name.removeprefix("model."): tensor.detach().cpu().contiguous() for name, tensor in state.items()}
+    weights = {name.removeprefix("model."): tensor for name, tensor in state.items()}
     weights |= {alias: weights[owner] for alias, owner in ties.items() if owner in weights}
-    cloned = {name: tensor.clone() for name, tensor in weights.items()}  # safetensors refuses shared memory
     file_name = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
     try:
         path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / file_name
-        save_file(cloned, path, metadata=dict(metadata or {"format": "pt"}))
+        save_tensors(weights, path, metadata or METADATA)
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
         return f"nor could the {what} of stage {stage} be put anywhere else on {host} ({error})"
     return f"the {what} of stage {stage} are in {path} on {host}"

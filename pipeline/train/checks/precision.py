@@ -12,9 +12,9 @@ from torch import nn
 
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.quantised import quantised_layers
 from pipeline.replicas.collectives import Collectives
-from pipeline.stage.json_state import dtype_name
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import float16_overshoot, loses_small_updates
 from pipeline.stage.optim.rounding import DROPPED_BITS

@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from torch import Tensor
 
 from pipeline.core.agreement import Fold
-from pipeline.errors import UserError
+from pipeline.errors import UserError, one_line
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
 from pipeline.replicas.collectives import Collectives
@@ -260,7 +260,7 @@ class Evaluator:
 
 def describe_failure(error: Exception, what: str, rank: int) -> str:
     """Return the line that other ranks raise for an error in a user's function."""
-    text = f"{' '.join(str(error).split()):.2000}"
+    text = f"{one_line(error):.2000}"
     if isinstance(error, UserError):
         return text
     return f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"

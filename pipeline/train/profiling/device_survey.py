@@ -17,12 +17,12 @@ from pipeline.cluster.hardware.devices import choose_device, cuda_device_count
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.layered import LayeredModel
 from pipeline.models.profile_file import DeviceCosts, Profile
 from pipeline.models.profiler import device_name
 from pipeline.planning.device_types import SAME_BENCHMARK, costs_by_rank, costs_of_kind, resized
 from pipeline.replicas.collectives import Collectives
-from pipeline.stage.json_state import dtype_name
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.checks.precision import compute_dtype
 from pipeline.train.profiling.benchmark import benchmark

@@ -23,6 +23,7 @@ from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
     MAX_SPREAD,
@@ -145,7 +146,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     once = _one_pass(settings, task, device)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
-    dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.example_inputs())
+    dtypes = tuple(dtype_name(tensor.dtype) for tensor in task.model.example_inputs())
     optional = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}
     tied = None
     if settings.task == FIT or isinstance(task.model, CutModel):

@@ -21,7 +21,7 @@ from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
 from pipeline.core.extra_arguments import started_for
 from pipeline.core.startup import report_progress
-from pipeline.models.origins import dtype_name
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.tensor_access import as_bytes
 from pipeline.replicas.collectives import Collectives, Done, main_rank
 

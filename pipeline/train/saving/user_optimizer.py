@@ -20,10 +20,11 @@ from torch import Tensor
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
+from pipeline.models.dtypes import dtype_name, dtype_named
 from pipeline.models.layered import LayeredModel
 from pipeline.models.tensor_subclasses import describe_wrapper, inner_tensors, is_wrapper, rebuild_wrapper
 from pipeline.settings import Settings
-from pipeline.stage.json_state import decode, dtype_name, dtype_named, encode
+from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.checks import check_independent_updates

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core import patches
+from pipeline.models.dtypes import dtype_name
 from pipeline.models.mapped.safetensors_file import MappedSafetensors
 from pipeline.models.mapped.store import SMALLEST_BYTES, content_hash, host_store
 from pipeline.models.quantised import VALUE, Entries, Quantisation
@@ -51,7 +52,7 @@ def adapt_bitsandbytes(layers: ModuleType) -> None:
             transposed=False,
             blocksize=weight.blocksize,
             nested=weight.compress_statistics,
-            storage=str(weight.quant_storage).removeprefix("torch."),
+            storage=dtype_name(weight.quant_storage),
         )
         entries = quantise_once(weight.data, quantisation, quantising_device())
         weight.data = entries.pop(VALUE)
