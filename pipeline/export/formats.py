@@ -198,8 +198,8 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
         directory.mkdir()
         write_file(model.state_dict(), directory / WEIGHTS_FILE)
         logger.warning(
-            f"warning: save_pretrained failed ({type_and_message(error)}); {target / WEIGHTS_FILE} has the weights alone, "
-            "for load_state_dict"
+            f"warning: save_pretrained failed ({type_and_message(error)}); {target / WEIGHTS_FILE} has the weights "
+            "alone, for load_state_dict"
         )
 
 

@@ -67,7 +67,7 @@ class Lockstep(TorchFunctionMode):
         self._link = link
         self._device = device
         self._interceptor = Interceptor(model, plan.units)
-        self._classes = {**plan.classes, "builtins.dict": dict}
+        self._classes = dict(plan.classes)
         self._state = dict(named_state(model))
 
         local_sizes = {}

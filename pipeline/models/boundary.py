@@ -1,9 +1,9 @@
 """Values between blocks: how they are passed as arguments, and how they are flattened to cross a stage boundary.
 
-A tensor, or a flat tuple of tensors, crosses unchanged. Any other nesting of tuples, lists and dicts is followed by one
-more tensor, which holds a JSON description of the structure as host data (`core/host_data.py`):
+A tensor, or a flat tuple of tensors, crosses unchanged. The tensors of any other value are followed by one more, which
+holds its description (`models/nested.py`) as host data (`core/host_data.py`):
 
-    (out, (h, c))   ->   out, h, c, b'heturun:["tuple", [["tensor"], ["tuple", [["tensor"], ["tensor"]]]]]'
+    [out, 7]   ->   out, b'heturun:["list", null, ["tensor"], 7]'
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from __future__ import annotations
 import inspect
 import json
 import math
-from collections import OrderedDict, namedtuple
-from collections.abc import Callable, Iterator
+import sys
+from collections import namedtuple
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -22,6 +23,7 @@ from typing_extensions import override
 
 from pipeline.core.host_data import MARK, is_host_data
 from pipeline.errors import UserError
+from pipeline.models.nested import Node, ObjectDecoder, ObjectEncoder, holds_values
 
 Tensors = tuple[Tensor, ...]
 Call = Callable[[Any], Any]  # the previous block's result -> this block's result
@@ -87,15 +89,15 @@ def pack(value: Any, block: str) -> Tensors:
         return (value,)
     if type(value) is tuple and len(value) != 1 and all(isinstance(element, Tensor) for element in value):
         return value
-    leaves: list[Tensor] = []
-    description = _describe(value, leaves, block)
-    return (*leaves, to_host_data(description))
+    encoder = _BoundaryEncoder(block)
+    description = encoder.encode(value)
+    return (*encoder.tensors, to_host_data(description))
 
 
 def unpack(tensors: Tensors) -> Any:
     """The inverse of `pack`."""
     if tensors and is_host_data(tensors[-1]):
-        return _rebuild(from_host_data(tensors[-1]), iter(tensors))
+        return _BoundaryDecoder(tensors).decode(from_host_data(tensors[-1]))
     return from_inputs(tensors)
 
 
@@ -115,35 +117,65 @@ def _parse(text: bytes) -> Any:
     return json.loads(text.removeprefix(MARK))
 
 
-def _describe(value: Any, leaves: list[Tensor], block: str) -> list[Any]:
-    if isinstance(value, Tensor):
-        leaves.append(value)
+class _BoundaryEncoder(ObjectEncoder):
+    def __init__(self, block: str) -> None:
+        self._block = block
+        self.tensors: list[Tensor] = []
+
+    @override
+    def tensor(self, tensor: Tensor) -> Node:
+        self.tensors.append(tensor)
         return ["tensor"]
-    if isinstance(value, bool | int | float | str | None):
-        return ["constant", value]
-    if type(value) in (dict, OrderedDict):
-        return ["dict", [_describe(item, leaves, block) for item in value.items()]]
-    if isinstance(value, tuple) or type(value) is list:
-        items = [_describe(element, leaves, block) for element in value]
-        if hasattr(value, "_fields"):
-            return ["namedtuple", items, type(value).__name__, value._fields]
-        return ["list" if type(value) is list else "tuple", items]
-    raise UserError(
-        f"block {block} returns a {type(value).__name__}, which cannot go to another stage; return tensors, numbers or "
-        "None, in tuples, lists or dicts, or give a --partition that keeps this block and the next together"
-    )
+
+    @override
+    def unknown(self, value: Any) -> Node:
+        kind = type(value)
+        if isinstance(value, tuple):  # its class may be a local one, which the next stage could not find
+            items = self.sequence("tuple", value)
+            return ["namedtuple", [kind.__name__, value._fields], items] if hasattr(value, "_fields") else items
+        if isinstance(value, int | float | str):
+            return value
+        if _top_level_class(self.class_name(value)) is kind and (node := self.instance(value)):
+            return node
+        if node := self.array(value):
+            return node
+        raise UserError(
+            f"block {self._block} returns a {kind.__name__}, which cannot go to another stage; return tensors, numbers "
+            "or None, in tuples, lists, dicts or top-level dataclasses, or give a --partition that keeps this block "
+            "and the next together"
+        )
+
+    @override
+    def class_name(self, value: Any) -> str:
+        return f"{type(value).__module__}:{type(value).__qualname__}"
 
 
-def _rebuild(description: list[Any], leaves: Iterator[Tensor]) -> Any:
-    kind, *details = description
-    if kind == "tensor":
-        return next(leaves)
-    if kind == "constant":
-        return details[0]
-    items = [_rebuild(element, leaves) for element in details[0]]
-    if kind == "namedtuple":
-        return _namedtuple(details[1], tuple(details[2]))(*items)
-    return {"dict": dict, "list": list, "tuple": tuple}[kind](items)
+class _BoundaryDecoder(ObjectDecoder):
+    def __init__(self, tensors: Tensors) -> None:
+        self._tensors = iter(tensors)
+
+    @override
+    def other(self, node: Node) -> Any:
+        if node[0] == "tensor":
+            return next(self._tensors)
+        if node[0] == "namedtuple":
+            _, (name, fields), items = node
+            return _namedtuple(name, tuple(fields))(*self.decode(items))
+        return super().other(node)
+
+    @override
+    def find_class(self, name: str) -> Any:
+        kind = _top_level_class(name)
+        if kind is None:
+            raise UserError(f"the previous stage sends a {name}, which this one lacks; import it on every rank")
+        return kind
+
+
+def _top_level_class(name: str) -> type | None:
+    """Return the class MODULE:NAME if it is imported already and only holds values."""
+    module, _, attribute = name.rpartition(":")
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
+    return kind if isinstance(kind, type) and holds_values(kind) else None
 
 
 @lru_cache(maxsize=64)

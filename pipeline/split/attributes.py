@@ -25,6 +25,7 @@ from torch.utils.checkpoint import checkpoint
 from typing_extensions import override
 
 from pipeline.core.program_code import is_users_file
+from pipeline.models.nested import is_small_array
 from pipeline.models.python_state import (
     PythonState,
     Reachable,
@@ -34,7 +35,7 @@ from pipeline.models.python_state import (
     is_users_class,
 )
 from pipeline.split.code_search import CodeSearch, function_of, without_our_wrappers
-from pipeline.split.link import SCALARS, Node, NotSendable, decode, encode, is_small_array, not_sendable
+from pipeline.split.link import SCALARS, Node, NotSendable, decode, encode, not_sendable
 from pipeline.split.refusal import Unavailable, refusal
 
 Changes = Mapping[str, tuple[str, Any]]  # as `PythonState.changes` gives them
@@ -295,7 +296,7 @@ def _described(
         return encode(value, tensor_without_graph, on_object)
     except (NotSendable, RecursionError):
         unavailable = ["unavailable", reason]
-        return unavailable if is_entry else ["list", *[unavailable] * len(value)]
+        return unavailable if is_entry else ["list", None, *[unavailable] * len(value)]
 
 
 def _shown(name: str, holder_name: str, key: Any) -> str:

@@ -7,19 +7,22 @@ tensors share one frame, which is padded to a size that seldom changes.
 from __future__ import annotations
 
 import json
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum
-from pathlib import Path
 from threading import RLock
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.errors import PeerLost, PeerOverdue
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.nested import SCALARS as SCALARS
+from pipeline.models.nested import Encoder
+from pipeline.models.nested import Node as Node
+from pipeline.models.nested import decode as decode
 from pipeline.models.python_state import is_ours
 from pipeline.split.refusal import Unavailable, lasting, refusal
 from pipeline.torch_internals import DisableTorchFunction
@@ -32,12 +35,7 @@ COMMANDS = "C"
 REPLIES = "W"
 EFFECTS = "N"
 
-Node = Any  # a JSON value
 CPU = torch.device("cpu")
-SCALARS = frozenset({bool, int, float, str, type(None)})
-_SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
-_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict)}
-MAX_ARRAY = 100_000  # elements of a NumPy array that is part of a model; a larger one is data
 FRAME_BYTES = 8 << 10  # a frame has a multiple of this, and takes the tensors up to this size
 
 
@@ -52,54 +50,25 @@ def not_sendable(value: Any) -> Node:
 def encode(value: Any, on_tensor: Callable[[Tensor], Node], on_object: Callable[[Any], Node] = not_sendable) -> Node:
     """Describe a plain value as JSON; `on_tensor` and `on_object` return a list that starts with a tag of its own."""
     kind = type(value)
-    if kind in SCALARS:
+    if kind in SCALARS:  # most arguments of an operator need no encoder
         return value
     if issubclass(kind, Tensor):
         return on_tensor(value)
-    if _SEQUENCES.get(kind.__name__) is kind:
-        return [kind.__name__, *[encode(element, on_tensor, on_object) for element in value]]
-    if _MAPPINGS.get(kind.__name__) is kind:
-        return [kind.__name__, *[encode(item, on_tensor, on_object) for item in value.items()]]
-    if kind in (torch.dtype, torch.layout, torch.memory_format):
-        return ["torch", str(value).removeprefix("torch.")]
-    if kind is torch.device:
-        return ["device", str(value)]
-    if kind is bytes:
-        return ["bytes", value.decode("latin-1")]
-    if kind is complex:
-        return ["complex", value.real, value.imag]
-    if issubclass(kind, np.generic) and value.dtype.kind in "biuf":
-        return ["number", value.dtype.str, value.item()]
-    if is_small_array(value):
-        return ["array", value.dtype.str, value.shape, value.ravel().tolist()]
-    return on_object(value)
+    return _HookedEncoder(on_tensor, on_object).encode(value)
 
 
-def is_small_array(value: Any) -> bool:
-    return type(value) is np.ndarray and value.dtype.kind in "biuf" and value.size <= MAX_ARRAY
+class _HookedEncoder(Encoder):
+    def __init__(self, on_tensor: Callable[[Tensor], Node], on_object: Callable[[Any], Node]) -> None:
+        self._on_tensor = on_tensor
+        self._on_object = on_object
 
+    @override
+    def tensor(self, tensor: Tensor) -> Node:
+        return self._on_tensor(tensor)
 
-def decode(node: Node, on_tensor: Callable[[Node], Any]) -> Any:
-    """The inverse of `encode`."""
-    if type(node) is not list:
-        return node
-    tag = node[0]
-    container = _SEQUENCES.get(tag) or _MAPPINGS.get(tag)
-    if container is not None:
-        return container([decode(element, on_tensor) for element in node[1:]])
-    if tag == "torch":
-        return getattr(torch, node[1])
-    if tag == "device":
-        return torch.device(node[1])
-    if tag == "bytes":
-        return node[1].encode("latin-1")
-    if tag == "complex":
-        return complex(*node[1:])
-    if tag == "number":
-        return np.array([node[2]], dtype=node[1])[0]
-    if tag == "array":
-        return np.array(node[3], dtype=node[1]).reshape(node[2])
-    return on_tensor(node)
+    @override
+    def unknown(self, value: Any) -> Node:
+        return self._on_object(value)
 
 
 def class_name(kind: type) -> str:
@@ -148,8 +117,6 @@ class Parcel:
         def on_object(value: Any) -> Node:
             if isinstance(value, Enum):
                 return ["member", class_name(type(value)), value.name]
-            if isinstance(value, Path):
-                return ["path", str(value)]
             return ["unavailable", f"the {type(value).__name__} in a {kind.__name__} cannot travel between stages"]
 
         return [class_name(kind), encode(vars(tensor), self.add, on_object)]
@@ -157,8 +124,6 @@ class Parcel:
     def _attribute(self, node: Node) -> Any:
         if node[0] == "member":
             return _known_class(Enum, node[1])[node[2]]
-        if node[0] == "path":
-            return Path(node[1])
         return Unavailable(node[1]) if node[0] == "unavailable" else self.take(node)
 
     def add_on_host(self, tensor: Tensor) -> Node:

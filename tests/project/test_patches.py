@@ -56,8 +56,7 @@ NO_PATCHES = {
     "export/merge/layers.py": "__class__",
     "checkpointing/weight_conversion.py": "_weight_conversions",
     "models/module_copies.py": "* _buffers _modules _parameters",
-    "models/replay/structure.py": "* __dict__",
-    "models/replay/tape.py": "*",
+    "models/nested.py": "* __dict__",
     "models/replay/units.py": "*",
     "stage/optim/copies.py": "*",
     # weights and state that are loaded, received from another rank or put back

@@ -18,8 +18,9 @@ from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.labels import IGNORE_INDEX, as_targets
+from pipeline.models.nested import Node
 from pipeline.models.replay.rows import LONGEST_SHAPE, Rows
-from pipeline.models.replay.structure import Described, Known, Node, rebuild
+from pipeline.models.replay.structure import Described, Known, rebuild
 
 Loss = Callable[[Any, Any], Any]  # (model, batch) -> a scalar mean, or (that, {name: mean})
 _LABEL_KEYS = ("label", "labels")

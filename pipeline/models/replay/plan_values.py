@@ -1,6 +1,6 @@
 """A `Plan` as JSON values, for another process of the same program, which may be on another host.
 
-    {Origin(3, "add", ("/venv/llama.py", 70)): 4}   ->   ["dict", ["tuple", ["origin", 3, "add", "llama", 70], 4]]
+    Origin(3, "add", ("/venv/llama.py", 70))   ->   ["origin", 3, "add", "llama", 70]
 
 Files go by the names of their modules, since hosts have different paths. Reading imports nothing, and accepts only
 classes that merely hold values.
@@ -9,60 +9,58 @@ classes that merely hold values.
 from __future__ import annotations
 
 import sys
-from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any
 
 import torch
+from typing_extensions import override
 
+from pipeline.models.nested import Encoder, Node, decode
 from pipeline.models.replay.plan import Contents, Origin, Plan, Span
 
-_CONTAINERS: Mapping[str, Callable[[list[Any]], Any]] = {
-    "list": list,
-    "tuple": tuple,
-    "set": set,
-    "dict": dict,
-    "Span": lambda items: Span(*items),
-    "Contents": lambda items: Contents(*items),
-}
+_RECORDS: Mapping[str, Callable[..., Any]] = {"Span": Span, "Contents": Contents}
 
 
 def plan_to_values(plan: Plan) -> Any:
     """Return the plan as JSON values; raises `ValueError` if it holds what another process could not rebuild."""
-    module_names = {file: name for name, file in reversed(_module_files().items())}
+    return _PlanEncoder().encode(vars(plan))
 
-    def encode(value: Any) -> Any:
+
+class _PlanEncoder(Encoder):
+    def __init__(self) -> None:
+        self._module_names = {file: name for name, file in reversed(_module_files().items())}
+
+    @override
+    def sequence(self, tag: str, values: Iterable[Any]) -> Node:
+        return super().sequence(tag, sorted(values) if tag == "set" else values)  # equal plans have equal texts
+
+    @override
+    def tensor(self, tensor: torch.Tensor) -> Node:
+        return self.unknown(tensor)
+
+    @override
+    def unknown(self, value: Any) -> Node:
         kind = type(value)
-        if kind in (bool, int, str, type(None)):
-            return value
         if kind is Origin and isinstance(value.detail, int):
             return ["origin", value.position, value.event, None, value.detail]
-        if kind is Origin and value.detail[0] in module_names:
+        if kind is Origin and value.detail[0] in self._module_names:
             file, line = value.detail
-            return ["origin", value.position, value.event, module_names[file], line]
-        if kind in (list, tuple, Span):
-            return [kind.__name__, *map(encode, value)]
-        if kind is set:
-            return ["set", *map(encode, sorted(value))]
-        if kind is dict:
-            return ["dict", *map(encode, value.items())]
+            return ["origin", value.position, value.event, self._module_names[file], line]
+        if kind is Span:
+            return ["Span", *value]
         if kind is Contents:
-            return ["Contents", encode(value.units), encode(value.tensors)]
+            return ["Contents", self.encode(value.units), self.encode(value.tensors)]
         if isinstance(value, type) and _container_class(value.__module__, value.__qualname__) is value:
             return ["class", value.__module__, value.__qualname__]
         raise ValueError(f"the trace holds {value!r:.80}")
-
-    return encode(vars(plan))
 
 
 def plan_from_values(values: Any) -> Plan:
     """The inverse of `plan_to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
     files = _module_files()
 
-    def decode(node: Any) -> Any:
-        if not isinstance(node, list):
-            return node
+    def on_other(node: Node) -> Any:
         kind, *items = node
         if kind == "class":
             return _container_class(*items)
@@ -70,17 +68,17 @@ def plan_from_values(values: Any) -> Plan:
             position, event, module, number = items
             detail = number if module is None else (files[module], number)
             return Origin(position, event, detail)
-        return _CONTAINERS[kind]([decode(item) for item in items])
+        return _RECORDS[kind](*[decode(item, on_other) for item in items])
 
-    return Plan(**decode(values))
+    return Plan(**decode(values, on_other))
 
 
 def _container_class(module: str, name: str) -> type:
-    """Return a dict, or a class of results from torch or transformers; a stage calls it with the values of a tape."""
+    """Return a class of results from torch or transformers; a stage calls it with the values of a tape."""
     kind = _namespace(module).get(name)
     if isinstance(kind, type):
         model_output = _namespace("transformers.utils.generic").get("ModelOutput", ())
-        if kind in (dict, OrderedDict, *torch.return_types.all_return_types) or issubclass(kind, model_output):
+        if kind in torch.return_types.all_return_types or issubclass(kind, model_output):
             return kind
     raise ValueError(f"a layer returns a {name}")
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from pipeline.models.replay.structure import Described, Known, Node, rebuild
+from pipeline.models.nested import Node
+from pipeline.models.replay.structure import Described, Known, rebuild
 
 LONGEST_SHAPE = 4  # a list of so few numbers may be a shape, such as (height, width), rather than one per sample
 

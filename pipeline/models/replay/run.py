@@ -18,7 +18,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.models.boundary import Tensors, from_host_data, to_host_data
+from pipeline.models.boundary import Tensors
 from pipeline.models.dtypes import dtype_name
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
@@ -26,6 +26,7 @@ from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.outputs import outputs_are_needed, with_recording
 from pipeline.models.replay.plan import END, Origin, Plan
 from pipeline.models.replay.shell import ModuleTree, Shell
+from pipeline.models.replay.tape import Event, StageHeader
 from pipeline.models.replay.trial import Trial, collective_in_stages, users_line
 from pipeline.models.replay.units import find_units
 from pipeline.models.tensor_access import (
@@ -96,9 +97,10 @@ def travels_everywhere(tensor: Tensor) -> bool:
 
 def count_data_tensors(plan: Plan, outputs: Tensors) -> int:
     """Return how many of a stage's outputs, from the first, are not computed: the tape, the batch and buffers."""
-    _, numbers, _, (_, _, everywhere) = from_host_data(outputs[0])
+    header = StageHeader.decode(outputs[0])
+    everywhere = header.travels_everywhere
     first_results = everywhere.count(False) + len(plan.shared_buffers)  # see `Run._inputs`
-    return 1 + sum(everywhere) + sum(1 for number in numbers if number < first_results)
+    return 1 + sum(everywhere) + sum(1 for number in header.tensor_numbers if number < first_results)
 
 
 def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Tensor | None:
@@ -106,8 +108,8 @@ def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Te
     if is_first:
         _, paths, tensors = batches.parse(inputs)
     else:
-        _, paths, everywhere = from_host_data(inputs[0])[3]
-        paths = list(compress(paths, everywhere))
+        header = StageHeader.decode(inputs[0])
+        paths = list(compress(header.batch_paths, header.travels_everywhere))
         tensors = inputs[1:]
     by_key = {
         path.strip("[]'."): tensor for path, tensor in zip(paths, tensors, strict=False) if travels_everywhere(tensor)
@@ -135,7 +137,7 @@ class Run(TorchFunctionMode):
         self._stop = plan.starts[blocks.stop] if blocks.stop < len(plan.starts) else END + 1
         self._position = 0
         self._inside = False
-        self._events: list[Any] = []
+        self._events: list[Event] = []
         self._replayed = 0  # events of `_events` that this forward has passed
         self._count = 0  # tensors that events have made so far; each is known by its number
         self._numbers: Any = WeakIdKeyDictionary()
@@ -154,15 +156,16 @@ class Run(TorchFunctionMode):
             everywhere = [travels_everywhere(tensor) for tensor in batch_tensors]
             common = [tensor for tensor, travels in zip(batch_tensors, everywhere, strict=True) if travels]
         else:
-            events, numbers, have_graphs, (tree, paths, everywhere) = from_host_data(inputs[0])
+            header = StageHeader.decode(inputs[0])
+            tree = header.batch_tree
+            paths = header.batch_paths
+            everywhere = header.travels_everywhere
             batch_tensors = ()
             common = list(inputs[1 : 1 + sum(everywhere)])
             rest = inputs[1 + sum(everywhere) :]
-            received = (
-                tensor if has_graph else tensor.detach() for tensor, has_graph in zip(rest, have_graphs, strict=True)
-            )
-            self._events = list(events)
-            self._received = dict(zip(numbers, received, strict=True))
+            for number, tensor, has_graph in zip(header.tensor_numbers, rest, header.have_graphs, strict=True):
+                self._received[number] = tensor if has_graph else tensor.detach()
+            self._events = list(map(Event._make, header.events))
         try:
             with self._shell.forward(loss):
                 tracked = iter(
@@ -178,7 +181,8 @@ class Run(TorchFunctionMode):
             device = self._shell.device
             sent = [self._outgoing[number].to(device) for number in numbers]
             have_graphs = [tensor.requires_grad for tensor in sent]
-            return (to_host_data([self._events, numbers, have_graphs, [tree, paths, everywhere]]), *common, *sent)
+            header = StageHeader(self._events, numbers, have_graphs, tree, paths, everywhere)
+            return (header.encode(), *common, *sent)
         finally:  # this object may live until the next garbage collection, and must not keep the graph
             self._outgoing = {}
             self._received = {}
@@ -294,7 +298,7 @@ class Run(TorchFunctionMode):
 
     def _check_tape_is_used_up(self) -> None:
         if self._replayed < len(self._events):
-            raise _other_path(f"skips {self._events[self._replayed][0]}, which an earlier stage computed")
+            raise _other_path(f"skips {self._events[self._replayed].name}, which an earlier stage computed")
 
     # --- events
 
@@ -309,10 +313,10 @@ class Run(TorchFunctionMode):
 
         if self._replayed > len(self._events):
             return self._record(name, origin, arguments, compute)
-        recorded, written, description = self._events[self._replayed - 1]
-        if recorded != name:
-            raise _other_path(f"calls {name}, where an earlier stage called {recorded}")
-        for index, is_base in written:
+        event = self._events[self._replayed - 1]
+        if event.name != name:
+            raise _other_path(f"calls {name}, where an earlier stage called {event.name}")
+        for index, is_base in event.written:
             self._adopt(arguments[index]._base if is_base else arguments[index], origin())
         made: list[Tensor] = []
 
@@ -322,7 +326,7 @@ class Run(TorchFunctionMode):
             made.append(self._restore(origin(), *leaf[1:]))
             return made[-1]
 
-        return tape.rebuild(description, on_leaf, self._plan.classes)
+        return tape.rebuild(event.result, on_leaf, self._plan.classes)
 
     def _record(self, name: str, origin: Callable[[], Origin], arguments: Sequence[Any], compute: Any) -> Any:
         tensors = [(index, leaf) for index, leaf in enumerate(arguments) if isinstance(leaf, Tensor)]
@@ -346,7 +350,7 @@ class Run(TorchFunctionMode):
             on_host = tensor.device.type != self._shell.device.type
             return ["tensor", dtype_name(tensor.dtype), tuple(tensor.shape), on_host]
 
-        self._events.append((name, written, tape.describe(result, known, on_tensor, self._plan.classes)))
+        self._events.append(Event(name, written, tape.describe(result, known, on_tensor, self._plan.classes)))
         return result
 
     def _read(self, tensors: Sequence[Tensor], name: str) -> None:

@@ -1,6 +1,6 @@
-"""The tape: the structure, shapes and Python values of each event's result, as JSON.
+"""The tape: the structure, shapes and Python values of each event's result, as nodes of `models/nested.py`.
 
-    (hidden, None, 7)   ->   ["tuple", ["tensor", "float32", [8, 128, 768], false], null, 7]
+    (hidden, None, 7)   ->   ["tuple", null, ["tensor", "float32", [8, 128, 768], false], null, 7]
 
 A result that is one of the call's arguments is recorded as such, so in-place operations keep their identity. Classes
 are recorded by name, and looked up only among those that this process has traced.
@@ -9,26 +9,60 @@ are recorded by name, and looked up only among those that this process has trace
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.models.dtypes import dtype_name
+from pipeline.models.boundary import from_host_data, to_host_data
+from pipeline.models.nested import SCALARS, Node, ObjectDecoder, ObjectEncoder, class_key, holds_values
 
-_SCALARS = (bool, int, float, str, type(None))
-_SEQUENCES: Mapping[str, Callable[[Any], Any]] = {"tuple": tuple, "list": list, "size": torch.Size}
-_KINDS = {kind: name for name, kind in _SEQUENCES.items()}
 
-Description = Any  # a JSON value
+class Event(NamedTuple):
+    """A call of a unit or of a torch function.
+
+    Attributes:
+        written: for each local tensor that it writes to, the index of the argument, and whether that is a view of it.
+    """
+
+    name: str
+    written: Sequence[tuple[int, bool]]
+    result: Node
+
+
+class StageHeader(NamedTuple):
+    """The first tensor that a stage sends. The inputs that travel everywhere follow it, and then events' results.
+
+    Attributes:
+        events: the tape so far, as the fields of each `Event`.
+        tensor_numbers, have_graphs: of each of those results, its number and whether it needs a gradient.
+        batch_tree, batch_paths: as in `structure.Described`.
+        travels_everywhere: for each of the batch's tensors.
+    """
+
+    events: Sequence[Sequence[Any]]
+    tensor_numbers: list[int]
+    have_graphs: list[bool]
+    batch_tree: Node
+    batch_paths: list[str]
+    travels_everywhere: list[bool]
+
+    def encode(self) -> Tensor:
+        return to_host_data(self)
+
+    @classmethod
+    def decode(cls, tensor: Tensor) -> StageHeader:
+        """The inverse of `encode`. The lists are cached, and must not be modified."""
+        return cls(*from_host_data(tensor))
 
 
 def describe(
-    value: Any, known: Mapping[int, Description], on_tensor: Callable[[Tensor], Description], classes: dict[str, type]
-) -> Description:
+    value: Any, known: Mapping[int, Node], on_tensor: Callable[[Tensor], Node], classes: dict[str, type]
+) -> Node:
     """Describe a result.
 
     Args:
@@ -36,53 +70,86 @@ def describe(
         on_tensor: describes any other tensor.
         classes: collects the classes of the containers.
     """
-    kind = type(value)
-    if kind in _SCALARS:
-        return value
-    if id(value) in known:
-        return known[id(value)]
-    if isinstance(value, Tensor):
-        return on_tensor(value)
-    walk = partial(describe, known=known, on_tensor=on_tensor, classes=classes)
-    if kind in _KINDS:
-        return [_KINDS[kind], *map(walk, value)]
-    if kind is torch.dtype:
-        return ["dtype", dtype_name(value)]
-    name = f"{kind.__module__}.{kind.__qualname__}"
-    if isinstance(value, tuple | dict) or dataclasses.is_dataclass(value):
-        classes.setdefault(name, kind)
-        if isinstance(value, tuple):
-            return ["object", name, *map(walk, value)]
-        members = value if isinstance(value, dict) else vars(value)
-        return ["object", name, *map(walk, members.items())]
-    return ["opaque", name]
+    if isinstance(value, Tensor):  # most results are
+        return known.get(id(value)) or on_tensor(value)
+    return _ResultEncoder(known, on_tensor, classes).encode(value)
 
 
-def rebuild(description: Description, on_leaf: Callable[[list[Any]], Any], classes: Mapping[str, type]) -> Any:
+def rebuild(description: Node, on_leaf: Callable[[list[Any]], Any], classes: Mapping[str, type]) -> Any:
     """Rebuild a described result; `on_leaf` supplies tensors and arguments, in the order of their description."""
-    if not isinstance(description, list):
-        return description
-    kind = description[0]
-    if kind in _SEQUENCES:
-        return _SEQUENCES[kind]([rebuild(element, on_leaf, classes) for element in description[1:]])
-    if kind == "dtype":
-        return getattr(torch, description[1])
-    if kind not in ("object", "opaque"):
+    if type(description) is list and description[0] == "tensor":
         return on_leaf(description)
-    items = [rebuild(element, on_leaf, classes) for element in description[2:]]
-    known = classes.get(description[1]) if kind == "object" else None
-    return Unavailable(description[1]) if known is None else _instance(known, items)
+    return _ResultDecoder(on_leaf, classes).decode(description)
 
 
-def _instance(kind: Any, items: Sequence[Any]) -> Any:
-    if issubclass(kind, tuple):
-        return kind(*items) if hasattr(kind, "_make") else kind(items)
-    if issubclass(kind, MutableMapping):  # transformers' outputs are dataclasses too
-        construct: Any = kind
-        return construct(**dict(items)) if dataclasses.is_dataclass(kind) else construct(items)
-    made = object.__new__(kind)
-    vars(made).update(items)
-    return made
+class _ResultEncoder(ObjectEncoder):
+    def __init__(
+        self, known: Mapping[int, Node], on_tensor: Callable[[Tensor], Node], classes: dict[str, type]
+    ) -> None:
+        self._known = known
+        self._on_tensor = on_tensor
+        self._classes = classes
+
+    @override
+    def tensor(self, tensor: Tensor) -> Node:
+        return self._known.get(id(tensor)) or self._on_tensor(tensor)
+
+    @override
+    def other(self, value: Any) -> Node:
+        return self._known.get(id(value)) or super().other(value)
+
+    @override
+    def unknown(self, value: Any) -> Node:
+        kind = type(value)
+        opaque = ["opaque", class_key(kind)]
+        # Other objects stay behind: all the tensors of a cache, say, would become results of this event.
+        if not holds_values(kind) or (isinstance(value, Enum) and type(value.value) not in SCALARS):
+            return opaque
+        is_model_output = isinstance(value, dict) and dataclasses.is_dataclass(kind)  # its attributes repeat its items
+        if not is_model_output and (node := self.instance(value)):
+            return node
+        return self._constructed(value) if isinstance(value, tuple | dict) else opaque
+
+    def _constructed(self, value: tuple[Any, ...] | dict[Any, Any]) -> Node:
+        """Describe a container that its class makes from its contents, such as a result of `torch.max`."""
+        contents = self.mapping("dict", value) if isinstance(value, dict) else self.sequence("list", value)
+        return ["constructed", self.class_name(value), contents]
+
+    @override
+    def class_name(self, value: Any) -> str:
+        name = class_key(type(value))
+        self._classes.setdefault(name, type(value))
+        return name
+
+
+class _ResultDecoder(ObjectDecoder):
+    def __init__(self, on_leaf: Callable[[list[Any]], Any], classes: Mapping[str, type]) -> None:
+        self._on_leaf = on_leaf
+        self._classes = classes
+
+    @override
+    def other(self, node: Node) -> Any:
+        if node[0] == "opaque":
+            return Unavailable(node[1])
+        if node[0] not in {"object", "member", "ancestor", "constructed"}:
+            return self._on_leaf(node)
+        tag, name, *children = node
+        if tag == "constructed" and name in self._classes:
+            kind = self.find_class(name)
+            contents = self.decode(*children)
+            return kind(**contents) if hasattr(kind, "__dataclass_fields__") else kind(contents)
+        if tag == "ancestor" or name in self._classes:
+            return super().other(node)
+        # The trace has not met the class. The tensors in the object still take their numbers.
+        if tag == "object":
+            self.instance(SimpleNamespace, *children)
+        else:
+            self.decode(*children)
+        return Unavailable(name)
+
+    @override
+    def find_class(self, name: str) -> Any:
+        return self._classes[name]
 
 
 class Unavailable:

@@ -217,7 +217,7 @@ def shared_norm():
     return between(norm, norm)
 
 def an_object():
-    return between(Apply(lambda self, h: {h}), Apply(lambda self, hs: hs.pop()))
+    return between(Apply(lambda self, h: collections.deque([h])), Apply(lambda self, hs: hs.pop()))
 
 def thawed_by_another():
     block = Apply(lambda self, h: self.linear(getattr(self, "requires_" + "grad_")() and h))
@@ -446,5 +446,5 @@ def test_untrainable_parameter_use_raises_user_error(name, counts, expected):
 
 def test_unsendable_output_at_a_stage_boundary_is_named():
     stage = make_stage(model_of("an_object"), (2, 2), 0, make_optimizer("sgd", learning_rate=1), seed=0, criterion=None)
-    with pytest.raises(UserError, match="block 1 returns a set"):
+    with pytest.raises(UserError, match="block 1 returns a deque"):
         stage.forward(0, (torch.ones(2, 12),))
