@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -23,11 +23,13 @@ import torch
 from PIL.Image import Image
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
+from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
+from pipeline.models.sample_walker import SampleWalker
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -288,15 +290,37 @@ def _copy_of(sample: Any) -> Any:
 
 def _checksum(value: Any) -> int:
     """Return a CRC-32 of the tensors, arrays, images, numbers and texts in a sample."""
-    if isinstance(value, Mapping | tuple | list):
-        parts = value.values() if isinstance(value, Mapping) else value
-        return zlib.crc32(repr([part if isinstance(part, int) else _checksum(part) for part in parts]).encode())
-    if isinstance(value, Tensor) and value.layout == torch.strided:
-        value = value.detach().cpu()
-        value = (value.float() if value.is_floating_point() else value).numpy()
-    if isinstance(value, Image) or (isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject):
-        return zlib.crc32(value.tobytes())
-    return zlib.crc32(repr(value).encode()) if isinstance(value, str | bytes | int | float) else 0
+    walker = _Checksum()
+    walker.add(value)
+    return walker.crc
+
+
+class _Checksum(SampleWalker):
+    """The sum of one value, as bookmarks store it; 0 for a value that cannot be read."""
+
+    crc = 0
+
+    @override
+    def add_mapping(self, values: Mapping[Any, Any]) -> None:
+        self.add_sequence(list(values.values()), "")
+
+    @override
+    def add_sequence(self, values: Sequence[Any], column: str) -> None:
+        parts = [value if isinstance(value, int) else _checksum(value) for value in values]
+        self.crc = zlib.crc32(repr(parts).encode())
+
+    @override
+    def add_tensor(self, tensor: Tensor, column: str) -> None:
+        if tensor.layout == torch.strided:
+            widened = tensor.float() if tensor.is_floating_point() else tensor  # NumPy lacks bfloat16
+            self.add_other(widened.numpy(force=True), column)
+
+    @override
+    def add_other(self, value: Any, column: str) -> None:
+        if isinstance(value, Image) or (isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject):
+            self.crc = zlib.crc32(value.tobytes())
+        elif isinstance(value, str | bytes | int | float):
+            self.crc = zlib.crc32(repr(value).encode())
 
 
 def _size_bytes(sample: Any) -> int:

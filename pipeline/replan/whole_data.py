@@ -4,15 +4,13 @@
     floating-point numbers                  a random projection of each column, since hosts round differently
 
 It reads what the data set stores, and never calls its `__getitem__`. Paths differ between hosts, and are left out.
-Stopped jobs store the result, so any change to it needs a new `FORMAT`.
+Stopped jobs store the result, so a change to any of its sums needs a new `FORMAT`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
-import os
-import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
@@ -24,6 +22,9 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
+from typing_extensions import override
+
+from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
 FORMAT = 1
 MAX_BYTES = 8 << 30  # of one array or table; a larger one would delay every relaunch by minutes
@@ -33,9 +34,6 @@ _BLOCK = 65_521  # values that are projected at a time; a prime, so that rows do
 _ARROW_ROWS = 1000
 _MAX_COLUMNS = 64
 _MAX_WRAPPERS = 8
-# A path with spaces is absolute, or ends with a file's extension.
-_PATH = re.compile(r"\S*/\S*|/[\w.].*|[^/\n]*/.*\.[A-Za-z][A-Za-z0-9]{1,3}")
-_MAX_PATH_LENGTH = 1024
 _UNKNOWN = {"format": None, "is_whole": False}
 
 WholeFingerprint = dict[str, Any]  # JSON values; see `whole_fingerprint`
@@ -77,16 +75,18 @@ def _weights() -> np.ndarray:
     return weights
 
 
-class _Reader:
+class _Reader(SampleWalker):
     """Adds up the values of a data set.
 
     Attributes:
+        slashed_text: the hash of texts that only have the shape of a path. Fingerprints of 0.4.0 lack it.
         is_whole: False once it has met something whose contents it cannot read, such as a path.
         has_attributes: whether it has read those of an object, which may be caches.
     """
 
     def __init__(self) -> None:
         self.digest = hashlib.sha256()
+        self.slashed_text = hashlib.sha256()
         self.columns: dict[str, _Projection] = {}
         self.is_whole = True
         self.has_attributes = False
@@ -100,7 +100,7 @@ class _Reader:
             self._add_arrow_table(data)
         elif isinstance(data, Subset):
             self.add_data_set(data.dataset, wrappers + 1)
-            self._add_value(np.asarray(data.indices), "")
+            self.add(np.asarray(data.indices), "")
         elif isinstance(data, ConcatDataset):
             for part in data.datasets:
                 self.add_data_set(part, wrappers + 1)
@@ -110,7 +110,7 @@ class _Reader:
             for sample in data:
                 self._add_sample(sample)
         elif isinstance(data, Tensor | np.ndarray):
-            self._add_value(data, "")
+            self.add(data, "")
         else:
             self._add_attributes(data, wrappers)
 
@@ -121,12 +121,12 @@ class _Reader:
             if isinstance(value, Dataset | HasSource) or _is_arrow(value):
                 self.add_data_set(value, wrappers + 1)
             elif isinstance(value, Tensor | np.ndarray) or _is_column(value, len(data)):
-                self._add_value(value, name)
+                self.add(value, name)
             elif _is_table(value, len(data)):
                 for key in sorted(value.keys(), key=str):
-                    self._add_value(value[key], str(key))
+                    self.add(value[key], str(key))
             else:
-                self.is_whole &= not _is_path(value)
+                self.is_whole &= not is_path(value)
                 continue
             has_values = True
         self.is_whole &= has_values
@@ -135,42 +135,46 @@ class _Reader:
     def _add_sample(self, sample: Any) -> None:
         if isinstance(sample, tuple):
             for position, value in enumerate(sample):
-                self._add_value(value, str(position))
+                self.add(value, str(position))
         else:
-            self._add_value(sample, "")
+            self.add(sample, "")
 
-    def _add_value(self, value: Any, column: str) -> None:
-        if _is_path(value):
+    @override
+    def add_text(self, text: str) -> None:
+        data = text.encode(errors="surrogatepass")
+        if not has_path_shape(text):
+            self._add_bytes(data)
+        elif is_path(text):
             self.is_whole = False
-        elif isinstance(value, str):
-            self._add_bytes(value.encode(errors="surrogatepass"))
-        elif isinstance(value, bytes):
+        else:
+            self.slashed_text.update(b"%d:" % len(data) + data)
+
+    @override
+    def add_key(self, key: str) -> None:
+        self._add_bytes(key.encode())
+
+    @override
+    def add_other(self, value: Any, column: str) -> None:
+        if isinstance(value, bytes):
             self._add_bytes(value)
         elif isinstance(value, int) or value is None:
             self._add_bytes(repr(value).encode())
-        elif isinstance(value, Tensor):
-            self._add_tensor(value, column)
         elif isinstance(value, float | np.ndarray | np.generic) or hasattr(value, "iloc"):
             self._add_array(np.asarray(value), column)
-        elif isinstance(value, Mapping):
-            for key in sorted(value, key=str):
-                self._add_bytes(str(key).encode())
-                self._add_value(value[key], str(key))
-        elif isinstance(value, list | tuple):
-            self._add_list(value, column)
         else:
             self.is_whole = False
 
-    def _add_list(self, values: list[Any] | tuple[Any, ...], column: str) -> None:
+    @override
+    def add_sequence(self, values: Sequence[Any], column: str) -> None:
         kinds = set(map(type, values))
         if kinds in ({int}, {float}):
             self._add_array(np.array(values), column)
             return
         self._add_bytes(b"%d" % len(values))
-        for value in values:
-            self._add_value(value, column)
+        super().add_sequence(values, column)
 
-    def _add_tensor(self, tensor: Tensor, column: str) -> None:
+    @override
+    def add_tensor(self, tensor: Tensor, column: str) -> None:
         if tensor.is_meta or tensor.layout is not torch.strided or tensor.is_nested or tensor.nbytes > MAX_BYTES:
             self.is_whole = False
         elif tensor.dtype is torch.bfloat16:  # which numpy lacks
@@ -191,7 +195,7 @@ class _Reader:
                 projection.tolerance = HALF_TOLERANCE
         elif array.dtype.kind in "OUST":
             for value in array.reshape(-1).tolist():
-                self._add_value(value, column)
+                self.add(value, column)
         else:
             self.digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
 
@@ -226,12 +230,6 @@ class _Reader:
 
 def _is_arrow(data: Any) -> bool:
     return isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ()))
-
-
-def _is_path(value: Any) -> bool:
-    if isinstance(value, str):
-        return len(value) <= _MAX_PATH_LENGTH and _PATH.fullmatch(value) is not None
-    return isinstance(value, os.PathLike)
 
 
 def _is_column(value: Any, size: int) -> bool:
@@ -280,6 +278,7 @@ def whole_fingerprint(*parts: Any) -> WholeFingerprint:
         "is_whole": reader.is_whole,
         "has_attributes": reader.has_attributes,
         "digest": reader.digest.hexdigest(),
+        "slashed_text": reader.slashed_text.hexdigest(),
         "columns": columns,
     }
 
@@ -289,6 +288,8 @@ def same_values(one: WholeFingerprint | None, other: WholeFingerprint | None) ->
     if one is None or other is None or not one["format"] == other["format"] == FORMAT:
         return True
     if one["digest"] != other["digest"] or one["columns"].keys() != other["columns"].keys():
+        return False
+    if "slashed_text" in one and "slashed_text" in other and one["slashed_text"] != other["slashed_text"]:
         return False
     for name, (total, tolerance) in one["columns"].items():
         other_total, _ = other["columns"][name]

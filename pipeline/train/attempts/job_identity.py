@@ -15,13 +15,11 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -63,7 +61,7 @@ from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
 from pipeline.train.attempts.differences import Identity, difference
 from pipeline.train.attempts.first_start import compare_with_first_start
-from pipeline.train.checks.data import fingerprint, stored_fingerprint, summarise_samples
+from pipeline.train.checks.data import SampleColumns, fingerprint, stored_fingerprint, summarise_samples
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer
@@ -476,26 +474,8 @@ def _data_set(data: Any) -> list[Any]:
     if not isinstance(data, Sized) or isinstance(data, torch.utils.data.IterableDataset):
         return [0, []]
 
-    def read(index: int) -> list[Tensor]:
+    def read(index: int) -> SampleColumns:
         with seeded_for_sample(0, TRAIN, index):
-            return list(_tensors_in(data[index]))  # type: ignore[index]
+            return SampleColumns(data[index])  # type: ignore[index]
 
     return [len(data), summarise_samples(len(data), read)]
-
-
-def _tensors_in(sample: Any) -> Iterator[Tensor]:
-    """Yield the numbers and the text of a sample. A single word is left out, since it may be a path."""
-    if isinstance(sample, Mapping):
-        for key in sorted(sample, key=str):
-            yield from _tensors_in(sample[key])
-    elif isinstance(sample, list | tuple) and not all(isinstance(item, int | float) for item in sample):
-        for item in sample:
-            yield from _tensors_in(item)
-    elif isinstance(sample, str):
-        if " " in sample and not os.path.exists(sample):
-            yield torch.tensor(list(sample.encode(errors="replace")))
-    elif isinstance(sample, Tensor):
-        yield sample
-    else:
-        with suppress(TypeError, ValueError):  # it holds no numbers
-            yield torch.tensor(np.array(sample))

@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import hashlib
 import math
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
@@ -23,6 +27,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.loading.loader import Comparable, Marked
 from pipeline.loading.read_retry import read_sample
+from pipeline.models.sample_walker import SampleWalker, is_path
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task, is_stream
 
@@ -195,24 +200,73 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
     return fingerprints
 
 
-def summarise_samples(size: int, read: Callable[[int], Sequence[Tensor]]) -> StoredFingerprint:
-    """Return the fingerprint of `size` samples in any format; `read` returns the tensors of one."""
-    indices = _compared_indices(size, STORED_SAMPLES)
+class SampleColumns(SampleWalker):
+    """A sample in any format, as tensors and without its paths.
 
-    def tensors() -> Iterator[tuple[int, Tensor]]:
-        for index in indices:
-            for tensor in read(index):
-                yield index, tensor
+    Attributes:
+        values: its numbers, and its texts that have spaces.
+        unspaced_text: its other texts, such as labels or Chinese. Identities of 0.4.0 and earlier lack this column.
+    """
 
+    def __init__(self, sample: Any) -> None:
+        self.values: list[Tensor] = []
+        self.unspaced_text: list[Tensor] = []
+        self.add(sample)
+
+    @override
+    def add_sequence(self, values: Sequence[Any], column: str) -> None:
+        if all(isinstance(value, int | float) for value in values):
+            self.add_other(values, column)
+        else:
+            super().add_sequence(values, column)
+
+    @override
+    def add_text(self, text: str) -> None:
+        codes = torch.tensor(list(text.encode(errors="replace")))
+        if " " in text:
+            if not os.path.exists(text):
+                self.values.append(codes)
+        elif not is_path(text):
+            self.unspaced_text.append(codes)
+
+    @override
+    def add_tensor(self, tensor: Tensor, column: str) -> None:
+        self.values.append(tensor)
+
+    @override
+    def add_other(self, value: Any, column: str) -> None:
+        with suppress(TypeError, ValueError):  # it holds no numbers
+            self.values.append(torch.tensor(np.array(value)))
+
+
+def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> StoredFingerprint:
+    """Return the fingerprint of `size` samples in any format; `read` returns one."""
     try:
-        first_reading = _summarise(size, tensors())
-        second_reading = _summarise(size, tensors())
+        values, text = _summarise_columns(size, read)
+        values_again, text_again = _summarise_columns(size, read)
     except Exception as error:  # training reports it, if the error lasts
         logger.debug(f"the data have no fingerprint: {error!r}")
         return []
-    if first_reading != second_reading:  # the samples are not repeatable
+    if values != values_again:  # the samples are not repeatable
         return [None]
-    return [list(first_reading)]
+    if text != text_again:  # such as an id that is drawn at each reading
+        return [list(values)]
+    return [list(values), list(text)]
+
+
+def _summarise_columns(size: int, read: Callable[[int], SampleColumns]) -> tuple[DataFingerprint, DataFingerprint]:
+    """Read some samples once, one at a time, and return the fingerprint of each of their columns."""
+    texts: list[tuple[int, Tensor]] = []
+
+    def values() -> Iterator[tuple[int, Tensor]]:
+        for index in _compared_indices(size, STORED_SAMPLES):
+            sample = read(index)
+            texts.extend((index, text) for text in sample.unspaced_text)
+            for tensor in sample.values:
+                yield index, tensor
+
+    of_values = _summarise(size, values())  # fills `texts`
+    return of_values, _summarise(size, texts)
 
 
 def _combined(parts: Sequence[DataFingerprint]) -> DataFingerprint:

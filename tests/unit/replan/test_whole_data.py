@@ -1,5 +1,6 @@
 """Hosts compare every value of data that lie in memory or in Arrow files, whatever their paths and rounding."""
 
+import hashlib
 import json
 
 import numpy as np
@@ -93,6 +94,14 @@ def test_paths_and_caches_are_left_out():
 
     assert agree(images("/home/a", [None] * ROWS), images("/mnt/my data", [torch.ones(1)] + [None] * (ROWS - 1)))
     assert not whole_fingerprint(images("/home/a", {}))["is_whole"]
+
+
+def test_text_with_a_slash_and_no_space_is_compared_unless_a_release_has_left_it_out():
+    assert not agree(["约3/4的人同意"], ["约1/4的人同意"])
+    assert agree(["甲/猫.jpg"], ["乙/猫.jpg"])
+    of_release = {"format": 1, "digest": hashlib.sha256(b"1:7").hexdigest(), "columns": {}}
+    assert same_values(of_release, whole_fingerprint([("约3/4的人同意", 7)]))
+    assert not same_values(of_release, whole_fingerprint([("约3/4的人同意", 8)]))
 
 
 def test_a_relative_path_with_a_space_is_left_out_but_a_sentence_with_a_slash_is_not():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ import heturun
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import DamagedSample
 from pipeline.train.attempts import job_identity
+from pipeline.train.checks.data import same_samples
 from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
 from tests.helpers.tiny_task import Column, tiny_task
@@ -183,6 +185,18 @@ def test_a_trainer_is_compared_by_its_model_samples_and_arguments(compare: Compa
     assert "the data differ" in compare(trainer(), trainer(first=1))["problem"]
     assert "the model differs" in compare(trainer(), trainer(width=3))["problem"]
     assert "learning_rate is 0.2" in compare(trainer(), trainer(rate=0.2))["problem"]
+
+
+def test_text_without_spaces_is_compared_but_paths_are_not() -> None:
+    def samples(text: str, folder: str = "a", label: int = 1) -> Any:
+        return job_identity._data_set([{"text": text, "file": f"{folder}/猫.jpg", "label": label}])[1]
+
+    assert same_samples(samples("今天天气很好"), samples("今天天气很好", folder="b"))
+    assert not same_samples(samples("今天天气很好"), samples("今天天气不好"))
+    assert not same_samples(samples("约3/4的人同意"), samples("约1/4的人同意"))
+    of_release = [[1, hashlib.sha256(b"0()" + (1).to_bytes(8, "little")).hexdigest(), 0.0, 0.0]]  # only the label
+    assert same_samples(of_release, samples("今天天气很好"))
+    assert not same_samples(of_release, samples("今天天气很好", label=2))
 
 
 def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
