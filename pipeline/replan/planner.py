@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
 from math import inf
 from statistics import median_low
 from typing import NamedTuple
@@ -29,6 +28,9 @@ CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
 IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's efficiency without slowdowns
 LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed
 UNITS = 64  # the most parts into which the global batch is divided, under a schedule that does not split batches
+MAX_HALVINGS = 2  # of the size of micro-batches, for speed alone
+PER_PIPELINE = 4  # micro-batches to start from, if the job's first schedule did not split batches
+LOAD_MARGIN = 1.001  # so that rounding does not refuse the layout that is known to fit
 PER_DEVICE = 4  # smaller micro-batches are tried for speed only up to this many per device
 
 
@@ -70,7 +72,8 @@ class Forecast:
     def slowdown(self, rank: int, own_s: float) -> float:
         """Return how many times slower than its benchmark a worker is, if it computes for `own_s` in an update."""
         busy_s = self.busy_s[rank]
-        if not (busy_s and own_s) or max(busy_s, own_s) < LEAST_BUSY * max(self.busy_s):
+        is_mostly_idle = max(busy_s, own_s) < LEAST_BUSY * max(self.busy_s)
+        if not busy_s or not own_s or is_mostly_idle:
             return self.slowdowns[rank]
         return self.slowdowns[rank] * own_s / busy_s
 
@@ -81,9 +84,10 @@ def predict(workload: Workload, offers: Sequence[Offer], layout: Layout) -> Fore
     Raises:
         ValueError: a rank is not among the offers.
     """
-    if (running := _running(offers, layout)) is None:
+    running = _on_offers(offers, layout)
+    if not running:
         raise ValueError(f"the layout has {sum(layout.depths)} ranks, and not all of them are offered")
-    return _Model(workload, offers, layout).forecast(running)
+    return _CostModel(workload, offers, layout).forecast(running)
 
 
 def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None = None) -> Forecast | None:
@@ -94,201 +98,304 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     """
     if not offers:
         return None
-    order = sorted(range(len(offers)), key=lambda index: inf if (rank := offers[index].rank) is None else rank)
+    order = sorted(range(len(offers)), key=lambda index: _rank_or_last(offers[index]))
     ordered = [offers[index] for index in order]
-    first = workload.layout
-    ranks = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(workload.memory_bytes)]
-    known_load = 0.0
-    if workload.fits:  # the bound is not tight
-        known_load = _Model(workload, ranks, first).load(_running(ranks, first) or ())
-    rooms = dict.fromkeys([MAX_LOAD, max(1.0, known_load * 1.001)])
-    for pipelines in range(min(workload.min_replicas, len(offers)), 0, -1):
-        for room in rooms:
-            if (best := _best(workload, ordered, room=room, min_pipelines=pipelines)) is not None:
-                best = best if current is None else _in_place(workload, ordered, current, best, room=max(rooms))
-                return replace(best, offers=tuple(order[index] for index in best.offers))
+    # The estimate of memory is not tight, so a layout that has run may have a load above 1.
+    most_room = max(1.0, _load_known_to_fit(workload) * LOAD_MARGIN)
+
+    # The reserve of memory is given up first, and only then a replica.
+    wanted_pipelines = min(workload.min_replicas, len(offers))
+    for min_pipelines in range(wanted_pipelines, 0, -1):
+        for room in (MAX_LOAD, most_room):
+            best = _fastest_layout(workload, ordered, room=room, min_pipelines=min_pipelines)
+            if best is None:
+                continue
+            if current is not None:
+                best = _prefer_in_place(workload, ordered, current, best, room=most_room)
+            return replace(best, offers=tuple(order[index] for index in best.offers))
     return None
+
+
+def _rank_or_last(offer: Offer) -> float:
+    return inf if offer.rank is None else offer.rank
+
+
+def _load_known_to_fit(workload: Workload) -> float:
+    """Return the estimated share of memory that the job's first layout takes; 0 if that has not fitted."""
+    if not workload.fits:
+        return 0.0
+    return _load(workload, workload.layout, workload.memory_bytes)
+
+
+def _load(workload: Workload, layout: Layout, memory_bytes: Sequence[float]) -> float:
+    """Return the share of its memory that the fullest rank needs, given the memory of each."""
+    offers = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(memory_bytes)]
+    return _CostModel(workload, offers, layout).load(_on_offers(offers, layout))
 
 
 def needed_bytes(workload: Workload, layout: Layout, ranks: Collection[int]) -> float:
     """Return the memory that the fullest of these ranks needs in a layout."""
-    offers = [Offer(cpu(rank), 1.0 if rank in ranks else inf, rank=rank) for rank in range(sum(layout.depths))]
-    return _Model(workload, offers, layout).load(_running(offers, layout) or ())
+    # The load of a device with one byte is its need in bytes. The other ranks have no load.
+    memory_bytes = [1.0 if rank in ranks else inf for rank in range(sum(layout.depths))]
+    return _load(workload, layout, memory_bytes)
 
 
 def least_bytes(workload: Workload) -> float:
     """Return the memory that the devices of one pipeline need together, with the smallest micro-batches."""
-    *_, finest = _finer(workload, _schedules(workload)[-1])
-    whole = finest._replace(partitions=((len(workload.profile.costs),),))
-    if whole.stages_per_worker > 1:
-        whole = whole._replace(schedule="1f1b", stages_per_worker=1)
-    return needed_bytes(workload, whole, [0])
+    template = _schedule_templates(workload)[-1]
+    most_microbatches = _microbatch_counts(workload, template)[-1]
+    blocks = len(workload.profile.costs)
+    one_stage = template._replace(partitions=((blocks,),), microbatches=(most_microbatches,))
+    if one_stage.stages_per_worker > 1:
+        one_stage = one_stage._replace(schedule="1f1b", stages_per_worker=1)
+    return needed_bytes(workload, one_stage, [0])
 
 
-def _best(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
+def _fastest_layout(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
     """Return the fastest layout that takes at most the share `room` of each device's memory."""
     best = None
-    to_beat = 0.0
-    for schedule in _schedules(workload):
-        for number, like in enumerate(_finer(workload, schedule)):
-            if number and best is not None and (number > 2 or like.microbatches[0] > PER_DEVICE * len(offers)):
+    speed_to_beat = 0.0
+    for template in _schedule_templates(workload):
+        for halvings, count in enumerate(_microbatch_counts(workload, template)):
+            # Very small micro-batches are tried only while nothing else fits.
+            is_very_small = halvings > MAX_HALVINGS or count > PER_DEVICE * len(offers)
+            if halvings and is_very_small and best is not None:
                 break
-            model = _Model(workload, offers, like, room=room, min_pipelines=min_pipelines)
-            fastest_plan = fastest(model.times, candidates(model.times))
-            if fastest_plan is not None and (speed := merit(model.times, fastest_plan) * model.samples) > to_beat:
-                best = model.forecast(fastest_plan)
-                to_beat = speed * CHANGE_GAIN
+            divided = template._replace(microbatches=(count,))
+            model = _CostModel(workload, offers, divided, room=room, min_pipelines=min_pipelines)
+            pipelines = fastest(model.times, candidates(model.times))
+            if pipelines is None:
+                continue
+            speed = merit(model.times, pipelines) * model.microbatch_size
+            if speed > speed_to_beat:
+                best = model.forecast(pipelines)
+                speed_to_beat = speed * CHANGE_GAIN
     return best
 
 
-def _schedules(workload: Workload) -> list[Layout]:
+def _schedule_templates(workload: Workload) -> list[Layout]:
+    """Return the job's first layout under each schedule that the job may use."""
     first = workload.layout
-    other = workload.other_schedule
-    return [
-        first,
-        *([first._replace(schedule=other, stages_per_worker=1)] if other not in ("", first.schedule) else []),
-    ]
+    templates = [first]
+    if workload.other_schedule and workload.other_schedule != first.schedule:
+        templates.append(first._replace(schedule=workload.other_schedule, stages_per_worker=1))
+    return templates
 
 
-def _finer(workload: Workload, like: Layout) -> Iterator[Layout]:
-    """Yield layouts of which only the schedule and the total of the micro-batches count, with ever more of them."""
-    most = max(1, workload.samples // workload.least_samples)
-    count = sum(like.microbatches) if workload.strategy.shared else max(like.microbatches)
-    if not SCHEDULES[like.schedule].splits_batches:
-        count = most = max(count, min(most, UNITS)) if workload.strategy.shared else 1
-    elif not SCHEDULES[workload.layout.schedule].splits_batches:
-        count = min(most, 4 * (len(like.microbatches) if workload.strategy.shared else 1))
-    yield like._replace(microbatches=(count,))
-    while count < most:
-        count = min(most, 2 * count)
-        yield like._replace(microbatches=(count,))
+def _microbatch_count(workload: Workload, layout: Layout) -> int:
+    """Return the parts into which a layout divides `workload.samples`: over all pipelines, if they share a batch."""
+    if workload.strategy.shared:
+        return sum(layout.microbatches)
+    return max(layout.microbatches)
 
 
-def _in_place(workload: Workload, offers: Sequence[Offer], current: Layout, best: Forecast, *, room: float) -> Forecast:
+def _microbatch_counts(workload: Workload, template: Layout) -> list[int]:
+    """Return the values of `_microbatch_count` to try under the schedule of `template`, in ascending order."""
+    shares_batch = workload.strategy.shared
+    max_count = max(1, workload.samples // workload.least_samples)
+    count = _microbatch_count(workload, template)
+    if not SCHEDULES[template.schedule].splits_batches:
+        if not shares_batch:
+            return [1]
+        # The parts are only the units of the pipelines' shares, so small ones cost nothing.
+        return [max(count, min(max_count, UNITS))]
+
+    if not SCHEDULES[workload.layout.schedule].splits_batches:
+        sharing_pipelines = len(template.microbatches) if shares_batch else 1
+        count = min(max_count, PER_PIPELINE * sharing_pipelines)
+    counts = [count]
+    while counts[-1] < max_count:
+        counts.append(min(max_count, 2 * counts[-1]))
+    return counts
+
+
+def _prefer_in_place(
+    workload: Workload, offers: Sequence[Offer], current: Layout, best: Forecast, *, room: float
+) -> Forecast:
     """Return the running devices in their places, with new cuts and shares; `best` if that is not enough."""
-    running = _running(offers, current)
-    used = [device for pipeline in running or () for device in pipeline.devices]
-    if running is None or not set(best.offers) <= set(used):
+    running_devices = _devices_of(_on_offers(offers, current))
+    if not set(best.offers) <= set(running_devices):  # a device is lost, or a new one is worth using
         return best
 
     def efficiency(forecast: Forecast, devices: Sequence[Offer]) -> float:
-        problem = _Model(workload, devices, current).times.problem
-        return forecast.samples_per_s / sum(map(problem.speed_of, used))
+        problem = _CostModel(workload, devices, current).times.problem
+        return forecast.samples_per_s / sum(map(problem.speed_of, running_devices))
 
     in_place = recut_in_place(workload, offers, current, room=room)
-    undisturbed = [offer._replace(slowdown=None) for offer in offers]
-    usual = efficiency(recut_in_place(workload, undisturbed, current, room=room), undisturbed)
-    return in_place if efficiency(in_place, offers) >= IN_PLACE * usual else best
+    undisturbed_offers = [offer._replace(slowdown=None) for offer in offers]
+    undisturbed = recut_in_place(workload, undisturbed_offers, current, room=room)
+    if efficiency(in_place, offers) >= IN_PLACE * efficiency(undisturbed, undisturbed_offers):
+        return in_place
+    return best
 
 
 def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout, *, room: float = 1.0) -> Forecast:
     """Return the best cuts and shares for the devices of a layout, which keep their places; raises as `predict`."""
-    now = predict(workload, offers, current)
-    like = current if SCHEDULES[current.schedule].splits_batches else next(_finer(workload, current))
-    model = _Model(workload, offers, like, room=room)
-    recut = fastest(model.times, filter(None, model.recut(_running(offers, current) or ())))
+    unchanged = predict(workload, offers, current)
+    template = current
+    if not SCHEDULES[current.schedule].splits_batches:
+        (units,) = _microbatch_counts(workload, current)
+        template = current._replace(microbatches=(units,))
+    model = _CostModel(workload, offers, template, room=room)
+    recut = fastest(model.times, model.recuts(_on_offers(offers, current)))
     if recut is None:
-        return now
-    return max(now, model.forecast(recut), key=lambda option: option.samples_per_s)
+        return unchanged
+    return max(unchanged, model.forecast(recut), key=lambda option: option.samples_per_s)
 
 
-def _running(offers: Sequence[Offer], layout: Layout) -> Pipelines | None:
-    """Return a layout on the offers with its ranks, or None if one is missing."""
-    by_rank = {offer.rank: number for number, offer in enumerate(offers)}
-    if any(rank not in by_rank for rank in range(sum(layout.depths))):
-        return None
-    devices = (tuple(by_rank[rank] for rank in range(*ends)) for ends in pairwise(accumulate(layout.depths, initial=0)))
-    return tuple(map(PipelinePlan, devices, layout.partitions, layout.microbatches))
+def _on_offers(offers: Sequence[Offer], layout: Layout) -> Pipelines:
+    """Return the pipelines of a layout on the offers with its ranks; none if a rank is missing."""
+    offer_of_rank = {offer.rank: index for index, offer in enumerate(offers)}
+    if any(rank not in offer_of_rank for rank in range(sum(layout.depths))):
+        return ()
+    pipelines = []
+    first_rank = 0
+    for depth, partition, microbatches in zip(layout.depths, layout.partitions, layout.microbatches, strict=False):
+        devices = tuple(offer_of_rank[first_rank + worker] for worker in range(depth))
+        pipelines.append(PipelinePlan(devices, partition, microbatches))
+        first_rank += depth
+    return tuple(pipelines)
 
 
-class _Model:
-    """The cost model of a workload on some devices, with the schedule and the size of micro-batches of `like`.
+def _devices_of(pipelines: Pipelines) -> tuple[int, ...]:
+    """Return the index of each rank's offer."""
+    return tuple(device for pipeline in pipelines for device in pipeline.devices)
 
-    Attributes:
-        samples: of a micro-batch.
-    """
+
+class _Capacity(NamedTuple):
+    """What makes devices one kind: their speed relative to the profile's device, and the memory that they may use."""
+
+    speed: float
+    memory_bytes: float
+
+
+class _Levels:
+    """Rounds a value to the first earlier one within a ratio of it, so that noise makes no new kind of device."""
+
+    def __init__(self, ratio: float, levels: Sequence[float] = ()) -> None:
+        self._ratio = ratio
+        self._levels = list(levels)
+
+    def round(self, value: float) -> float:
+        for level in self._levels:
+            if max(level, value) <= self._ratio * min(level, value):
+                return level
+        self._levels.append(value)
+        return value
+
+
+class _CostModel:
+    """The costs of a workload on some devices, with the schedule and the size of micro-batches of `template`."""
 
     def __init__(
-        self, workload: Workload, offers: Sequence[Offer], like: Layout, *, room: float = 1.0, min_pipelines: int = 1
+        self,
+        workload: Workload,
+        offers: Sequence[Offer],
+        template: Layout,
+        *,
+        room: float = 1.0,
+        min_pipelines: int = 1,
     ) -> None:
         self._workload = workload
-        self._like = like
-        shared = workload.strategy.shared
-        schedule = SCHEDULES[like.schedule]
-        count = (sum if shared else max)(like.microbatches)
+        self._template = template
+        self._splits_batches = SCHEDULES[template.schedule].splits_batches
+        self._is_on_cpus = workload.profile.conditions.device == CPU
+        count = _microbatch_count(workload, template)
+        self.microbatch_size = workload.samples / count
+
+        # A pipeline of one worker takes the other schedule, if there is one.
+        needs_two_workers = template.stages_per_worker > 1 and workload.other_schedule
         strategy = replace(
             workload.strategy,
-            schedule=like.schedule,
-            stages_per_worker=like.stages_per_worker,
-            microbatches=count if schedule.splits_batches else 1,
-            min_stages=2 if like.stages_per_worker > 1 and workload.other_schedule else 1,
+            schedule=template.schedule,
+            stages_per_worker=template.stages_per_worker,
+            microbatches=count if self._splits_batches else 1,
+            min_stages=2 if needs_two_workers else 1,
         )
-        self.samples = workload.samples / count
-        self._alone = 1 if shared else workload.first_pipelines
+
         observed = [offer.slowdown for offer in offers if offer.slowdown]
-        self._slowdowns = [offer.slowdown or median_low(observed or [1.0]) for offer in offers]
-        kinds, devices = self._kinds(offers, strategy.microbatches, room)
+        typical_slowdown = median_low(observed or [1.0])
+        self._slowdowns = [offer.slowdown or typical_slowdown for offer in offers]
+        kind_of: dict[_Capacity, int] = {}
+        devices = []
+        for offer, capacity in zip(offers, self._capacities(offers, room), strict=True):
+            kind = kind_of.setdefault(capacity, len(kind_of))
+            devices.append((offer.device, kind))
+
         problem = Problem(
-            kinds=kinds,
-            devices=devices,
+            kinds=tuple(self._device_kind(capacity, strategy.microbatches) for capacity in kind_of),
+            devices=tuple(devices),
             strategies=(strategy,),
             moments=workload.moments,
             scratch=workload.scratch,
-            input_bytes=round(workload.input_bytes * self.samples * strategy.microbatches),
+            input_bytes=round(workload.input_bytes * self.microbatch_size * strategy.microbatches),
             tied=(workload.profile.data and workload.profile.data.tied) or (),
             recompute=workload.recompute,
             accumulate=workload.accumulate,
             message_s=message_time(workload.profile, workload.bandwidth or None),
             relay_host=workload.relay_host,
             activation_compression=workload.activation_compression,
-            ordered=workload.profile.conditions.device != CPU,
+            ordered=not self._is_on_cpus,
             min_pipelines=min_pipelines,
         )
-        self.times = LayoutTimes(problem, strategy, total=count if shared else None, alone=self._alone)
+        if workload.strategy.shared:
+            total = count
+            self._batches_when_alone = 1
+        else:
+            total = None
+            self._batches_when_alone = workload.first_pipelines
+        self.times = LayoutTimes(problem, strategy, total=total, alone=self._batches_when_alone)
 
-    def _kinds(
-        self, offers: Sequence[Offer], parts: int, room: float
-    ) -> tuple[tuple[DeviceKind, ...], tuple[tuple[Device, int], ...]]:
-        """Return the kinds of device, and each device with the index of its kind."""
+    def _capacities(self, offers: Sequence[Offer], room: float) -> Iterator[_Capacity]:
+        """Yield the capacity of each offer."""
         workload = self._workload
-        profile = self._workload.profile
-        same_benchmark = SAME_CPU if profile.conditions.device == CPU else SAME_BENCHMARK
-        offered = list[float]()
-        benchmarks = [1.0]
-        speeds = [1.0]
-        keys = list[tuple[float, float]]()
-        devices = []
+        same_benchmark = SAME_CPU if self._is_on_cpus else SAME_BENCHMARK
+        among_offers = _Levels(same_benchmark)
+        with_profiled = _Levels(same_benchmark, [1.0])
+        speeds = _Levels(SAME_SPEED, [1.0])
         for offer, slowdown in zip(offers, self._slowdowns, strict=True):
-            relative = offer.speed / workload.speed if offer.speed and workload.speed else 1.0
-            relative = _rounded(relative, offered, same_benchmark)  # equal devices may be near the limit from 1
-            speed = _rounded(_rounded(relative, benchmarks, same_benchmark) / slowdown, speeds, SAME_SPEED)
-            key = speed, room * (offer.memory_bytes or workload.memory_bytes[0])
-            keys += [] if key in keys else [key]
-            devices.append((offer.device, keys.index(key)))
-        overhead = workload.overhead if SCHEDULES[self._like.schedule].splits_batches else 0.0
-        share = self.samples / profile.conditions.batch
-        kinds = tuple(
-            DeviceKind(
-                name=f"{speed:.3g}",
-                costs={parts: resized(profile.costs, share, speed=speed, overhead=overhead)},
-                memory_bytes=memory,
-                is_cpu=bool(workload.speed) and profile.conditions.device == CPU,
-            )
-            for speed, memory in keys
-        )
-        return kinds, tuple(devices)
+            benchmark = 1.0
+            if offer.speed and workload.speed:
+                benchmark = offer.speed / workload.speed
+            # Offers are first compared with each other: two equal ones may lie on both sides of the limit from 1.
+            benchmark = among_offers.round(benchmark)
+            benchmark = with_profiled.round(benchmark)
+            memory_bytes = offer.memory_bytes or workload.memory_bytes[0]
+            yield _Capacity(speeds.round(benchmark / slowdown), room * memory_bytes)
 
-    def recut(self, running: Pipelines) -> Iterator[Pipelines | None]:
+    def _device_kind(self, capacity: _Capacity, microbatches: int) -> DeviceKind:
+        workload = self._workload
+        overhead = workload.overhead if self._splits_batches else 0.0
+        share = self.microbatch_size / workload.profile.conditions.batch
+        costs = resized(workload.profile.costs, share, speed=capacity.speed, overhead=overhead)
+        return DeviceKind(
+            name=f"{capacity.speed:.3g}",
+            costs={microbatches: costs},
+            memory_bytes=capacity.memory_bytes,
+            is_cpu=bool(workload.speed) and self._is_on_cpus,
+        )
+
+    def recuts(self, running: Pipelines) -> Iterator[Pipelines]:
         """Yield the running devices with their partitions, with the best common one, and with the best of each."""
         yield running
-        if len({len(pipeline.devices) for pipeline in running}) == 1:
-            yield rectangle(self.times, tuple(zip(*(pipeline.devices for pipeline in running), strict=True)))
+
+        by_pipeline = [pipeline.devices for pipeline in running]
+        depths = {len(devices) for devices in by_pipeline}
+        if len(depths) == 1:
+            by_stage = tuple(zip(*by_pipeline, strict=True))
+            common = rectangle(self.times, by_stage)
+            if common:
+                yield common
+
         if self.times.strategy.packs:
             packer = Packer(self.times)
-            repartitioned = tuple(
-                filter(None, (packer.partitioned(pipeline.devices, replicas=len(running)) for pipeline in running))
-            )
-            yield repartitioned if len(repartitioned) == len(running) else None
+            repartitioned = []
+            for devices in by_pipeline:
+                pipeline = packer.partitioned(devices, replicas=len(running))
+                if pipeline is None:
+                    return
+                repartitioned.append(pipeline)
+            yield tuple(repartitioned)
 
     def _as_run(self, pipelines: Pipelines) -> Pipelines:
         """Under partial reduce, a pipeline that is left alone trains the global batch in each update."""
@@ -297,34 +404,33 @@ class _Model:
         return tuple(pipeline._replace(microbatches=self.times.typical_share(len(pipelines))) for pipeline in pipelines)
 
     def load(self, pipelines: Pipelines) -> float:
+        """Return the share of its memory that the fullest device needs."""
         return self.times.load(self._as_run(pipelines))
 
     def forecast(self, pipelines: Pipelines) -> Forecast:
-        times = self.times
         pipelines = self._as_run(pipelines)
-        shares = tuple(pipeline.microbatches // (self._alone if len(pipelines) == 1 else 1) for pipeline in pipelines)
-        layout = self._like._replace(partitions=tuple(pipeline.counts for pipeline in pipelines), microbatches=shares)
-        offers = tuple(device for pipeline in pipelines for device in pipeline.devices)
+        shares = [pipeline.microbatches for pipeline in pipelines]
+        if len(pipelines) == 1:  # a layout gives the micro-batches of one batch
+            shares[0] //= self._batches_when_alone
+        partitions = tuple(pipeline.counts for pipeline in pipelines)
+        layout = self._template._replace(partitions=partitions, microbatches=tuple(shares))
+
         name = f"replanned {depths_text(layout.depths)}"
         if len(set(layout.depths)) == 1:
-            name += f"x{len(shares)}"
+            name += f"x{len(pipelines)}"
+
+        busy_s = []
+        for pipeline in pipelines:
+            for work in self.times.work(pipeline.devices, pipeline.counts):
+                busy_s.append(work.seconds(pipeline.microbatches) * self._workload.accumulate)
+
+        offers = _devices_of(pipelines)
         return Forecast(
             layout=layout,
-            placement=times.problem.placement(name, pipelines),
+            placement=self.times.problem.placement(name, pipelines),
             offers=offers,
-            samples_per_s=times.speed(pipelines) * self.samples,
-            busy_s=tuple(
-                work.seconds(pipeline.microbatches) * self._workload.accumulate
-                for pipeline in pipelines
-                for work in times.work(pipeline.devices, pipeline.counts)
-            ),
-            slowdowns=tuple(self._slowdowns[pipeline] for pipeline in offers),
+            samples_per_s=self.times.speed(pipelines) * self.microbatch_size,
+            busy_s=tuple(busy_s),
+            slowdowns=tuple(self._slowdowns[offer] for offer in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
         )
-
-
-def _rounded(value: float, known: list[float], ratio: float) -> float:
-    """Return the first of `known` within this ratio of `value`; if there is none, add `value` to them."""
-    near = next((candidate for candidate in known if max(candidate, value) <= ratio * min(candidate, value)), value)
-    known += [] if near in known else [near]
-    return near
