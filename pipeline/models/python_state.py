@@ -48,6 +48,26 @@ class Variable(NamedTuple):
 _HOLDERS = (dict, list, set, deque, Variable, CellType, *_GENERATORS)
 
 
+class HolderKey(NamedTuple):
+    """Tells apart holders of the same name, such as a variable and the list in it. Tables and messages use its text.
+
+    >>> HolderKey("cache", 2).text, HolderKey.parse("cache #2").name, HolderKey.parse("cache").occurrence
+    ('cache #2', 'cache', 1)
+    """
+
+    name: str
+    occurrence: int = 1
+
+    @property
+    def text(self) -> str:
+        return self.name if self.occurrence == 1 else f"{self.name} #{self.occurrence}"
+
+    @classmethod
+    def parse(cls, text: str) -> HolderKey:
+        name, mark, number = text.rpartition(" #")
+        return cls(name, int(number)) if mark and number.isdecimal() else cls(text)
+
+
 class Reachable:
     """The mutable objects that a model and further code refer to.
 
@@ -161,9 +181,12 @@ class Reachable:
 
     def _hold(self, name: str, holder: Any) -> None:
         if isinstance(holder, _HOLDERS):
-            while name in self.holders:  # such as a variable, and the list in it
-                name += " "
-            self.holders[name] = holder
+            key = name
+            occurrence = 1
+            while key in self.holders:
+                occurrence += 1
+                key = HolderKey(name, occurrence).text
+            self.holders[key] = holder
 
 
 def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -276,12 +299,12 @@ class PythonState:
             before = self.before(name)
             now = contents_of(holder)
             if isinstance(before, dict) and isinstance(now, dict):
-                path = name.rstrip()
+                path = HolderKey.parse(name).name
                 path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
                 keys = (key for key in {**before, **now} if not equal(before.get(key, _ABSENT), now.get(key, _ABSENT)))
                 changed |= {_joined(path, key): (name, key) for key in keys}
             elif len(before) != len(now) or not all(map(equal, before, now)):
-                changed[name.rstrip()] = name, None
+                changed[HolderKey.parse(name).name] = name, None
         return changed
 
     def restore(self, only: Collection[tuple[str, Any]] | None = None) -> None:

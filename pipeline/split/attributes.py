@@ -27,6 +27,7 @@ from typing_extensions import override
 from pipeline.core.program_code import is_users_file
 from pipeline.models.nested import is_small_array
 from pipeline.models.python_state import (
+    HolderKey,
     PythonState,
     Reachable,
     Variable,
@@ -44,12 +45,12 @@ LARGE_BYTES = 16 << 20  # a larger array is data, and its values are not compare
 ENVIRONMENT = "os.environ"
 GLOBAL_HOOKS = ("_global_forward_pre_hooks", "_global_forward_hooks", "_global_backward_hooks")
 _OF_OPTIONS = ("argparse", "omegaconf", "ml_collections")
-_NOT_FOR_A_FORWARD = re.compile(r"_state_dict_\w*hooks *$")
-_HOOK_TABLE = re.compile(r"_hooks(_with_kwargs|_always_called)? *$")
+_NOT_FOR_A_FORWARD = re.compile(r"_state_dict_\w*hooks$")
+_HOOK_TABLE = re.compile(r"_hooks(_with_kwargs|_always_called)?$")
 
 
 def is_hook_table(holder_name: str) -> bool:
-    return _HOOK_TABLE.search(holder_name) is not None
+    return _HOOK_TABLE.search(HolderKey.parse(holder_name).name) is not None
 
 
 class ReachableWithOptions(Reachable):
@@ -115,7 +116,7 @@ class Attributes:
         self.holders = self.of_process | {
             names.get(_identity(holder), name): holder
             for name, holder in reachable.holders.items()
-            if id(holder) not in of_tensors and not _NOT_FOR_A_FORWARD.search(name)
+            if id(holder) not in of_tensors and not _NOT_FOR_A_FORWARD.search(HolderKey.parse(name).name)
         }
         self.agreed = PythonState(self.holders)
 
@@ -200,7 +201,8 @@ class Attributes:
             holder = self.holders[holder_name]
             key_node = _described(key, not_sendable, not_sendable, "", is_entry=True)
             if key_node == ["unavailable", ""]:
-                raise refusal(f"{holder_name.strip()} changes, but has a {type(key).__name__} as a key; use strings")
+                shown = HolderKey.parse(holder_name).name
+                raise refusal(f"{shown} changes, but has a {type(key).__name__} as a key; use strings")
             if isinstance(holder, dict) and key not in holder:
                 entries.append([name, holder_name, key_node, None])
                 continue
@@ -303,5 +305,5 @@ def _shown(name: str, holder_name: str, key: Any) -> str:
     if holder_name == ENVIRONMENT:
         return f"the environment variable {os.fsdecode(key)}"
     if is_hook_table(holder_name):
-        return f"a hook in {holder_name.strip()}"
-    return name.strip()
+        return f"a hook in {HolderKey.parse(holder_name).name}"
+    return HolderKey.parse(name).name

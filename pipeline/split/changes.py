@@ -122,7 +122,7 @@ class Agreement:
         for name, tensor, stamp in stamps:
             if self._stamp(tensor) != stamp:
                 raise refusal(
-                    f"the program has written to {name.strip()} through a view or an array, while a backward was "
+                    f"the program has written to {name} through a view or an array, while a backward was "
                     "waiting for the model's next call; write to that tensor itself"
                 )
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.partition import stage_ranges
+from pipeline.models.python_state import HolderKey
 from pipeline.models.quantised import attached_tensors, quantised_layers
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.cut import CutModel, CutOptions, cut
@@ -146,7 +147,7 @@ class Division:
 
     def owners(self, name: str) -> set[int]:
         """Return the stages that compute the unit in which a module, tensor or attribute lies; none outside units."""
-        path = name.partition("[")[0].strip()
+        path = HolderKey.parse(name).name.partition("[")[0]
         while path and path not in self._of_path:
             path = path.rpartition(".")[0]
         return self._of_path.get(path, set())

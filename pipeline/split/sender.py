@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.core.program_code import program_packages
 from pipeline.errors import first_line
-from pipeline.models.python_state import Variable, contents_of
+from pipeline.models.python_state import HolderKey, Variable, contents_of
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.check import HALF_TOLERANCE, NOISE
 from pipeline.models.tensor_access import as_bytes
@@ -118,7 +118,7 @@ class Sender:
         plain_values = attributes.pack(attributes.plain_values(), not_sendable, "")
         for stage, names in enumerate(self._ask_all("names_of_state", plain_values)):
             if unmatched := set(names) ^ set(attributes.names_of_state()):
-                raise NotSent(f"{min(unmatched, key=len).strip()} is not the same on stage {stage}")
+                raise NotSent(f"{HolderKey.parse(min(unmatched, key=len)).name} is not the same on stage {stage}")
         self._sent_bindings |= of_state.keys()
 
     def _updates(

@@ -167,7 +167,7 @@ class Startup:
         taken = {id(tensor) for driver in self.drivers for tensor in driver.agreement.tensors}
         for key, (name, _) in Attributes(model).tensors.items():
             if key in taken:
-                raise StaysWhole(f"it shares {name.strip()} with a model that is cut already")
+                raise StaysWhole(f"it shares {name} with a model that is cut already")
 
     def _trace(self, model: nn.Module, call: Call, modes: Modes, outside: Sequence[OutsideWeight]) -> CutModel:
         check_transforms()

@@ -172,7 +172,9 @@ class PartialReducePolicy:
             best = last_met.index(min(last_met))
             group.append(pool[best])
             row = self._met[pool[best]]
-            last_met = [met if (met := row[other]) > last else last for other, last in zip(pool, last_met, strict=True)]
+            for index, other in enumerate(pool):
+                if row[other] > last_met[index]:  # `max` would slow the coordinator of a large job
+                    last_met[index] = row[other]
             last_met[best] = never
         return group
 

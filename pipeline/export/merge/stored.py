@@ -134,8 +134,8 @@ def _building(where: str) -> Iterator[None]:
         raise
     except Exception as error:
         raise UserError(
-            f"{where}: the adapter's model cannot be built from the configs ({type_and_message(error)}); check them and "
-            f"--init, or {skeletons.IN_THE_SCRIPT}"
+            f"{where}: the adapter's model cannot be built from the configs ({type_and_message(error)}); check them "
+            f"and --init, or {skeletons.IN_THE_SCRIPT}"
         ) from error
 
 

@@ -45,6 +45,7 @@ class Recipe:
         in_place: whether stages train `template` itself. Otherwise each instance is a copy of it.
         stored: the initial values of parameters, which are read when their block is built for training.
         example: the flat batch that was traced, under `conditions`.
+        needs_full_microbatch: whether that is a real micro-batch, since the forward fails on the small example.
         checks: whether the stages are to be compared with the whole model before they train.
         head: whether the head and the loss are computed in chunks.
         cleanup: undoes what the stages have done to the modules, other than training them.
@@ -58,6 +59,7 @@ class Recipe:
     stored: Stored
     example: Tensors
     conditions: Conditions
+    needs_full_microbatch: bool
     checks: bool
     head: ChunkedHead = field(default_factory=ChunkedHead)
     cleanup: ExitStack = field(default_factory=ExitStack)

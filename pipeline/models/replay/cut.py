@@ -222,6 +222,7 @@ def _cut(
     recipe = Recipe(
         template=template, in_place=options.in_place, plan=plan, batches=batches, loss=loss, stored=stored,
         example=example, conditions=conditions, checks=options.check, head=head,
+        needs_full_microbatch=example is not batches.example,
     )  # fmt: skip
     first_units = {position: path for path, position in plan.positions.items() if plan.is_traced}
     names = [first_units.get(start, "model") for start in plan.starts]

@@ -133,7 +133,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     workers_per_device = Counter(device.name for device in memory.devices)
     overhead = overhead_samples(model, world.device.type)
     least_samples = task.least_samples
-    needs_its_size = isinstance(model, CutModel) and model.recipe.example is not model.recipe.batches.example
+    needs_its_size = isinstance(model, CutModel) and model.recipe.needs_full_microbatch
     if needs_its_size or (plan.schedule.splits_batches and depends_on_batch(task)):
         least_samples = max(least_samples, microbatch_samples)
     return Workload(

@@ -47,7 +47,7 @@ def choose_microbatches(
         stored: the settings of the checkpoint that the run resumes, or {}.
     """
     workers = max(memory.world.placement.depths)
-    of_checkpoint = _kept_size(settings, stored, workers=workers)
+    of_checkpoint = _count_for_checkpoint_size(settings, stored, workers=workers)
     count: int
     if of_checkpoint is None:
         count, reason = memory.ask_leader(collectives, lambda: _choose(settings, memory))
@@ -64,35 +64,35 @@ def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, worker
     settings = decisions.before_startup
     if not settings.chooses_microbatches:
         return None
-    of_checkpoint = _kept(settings, stored, workers=workers)
+    of_checkpoint = _checkpoint_count(settings, stored, workers=workers)
     if of_checkpoint is None:
         return None
     count, _ = of_checkpoint
     return count
 
 
-def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
+def _checkpoint_count(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
     """Return the checkpoint's count, if this run can use it."""
     if not stored or settings.nominal_batch_sizes:  # with nominal sizes, the pipelines' shares have changed
         return None
     count = stored_microbatches(stored)
-    if count is not None and _fewest(settings, workers) <= count <= settings.smallest_batch_size:
+    if count is not None and _min_count(settings, workers) <= count <= settings.smallest_batch_size:
         return count, "as in the checkpoint"
     return None
 
 
-def _kept_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
+def _count_for_checkpoint_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
     """Under another --batch-size, keep the size of the micro-batches, on which memory and BatchNorm depend."""
     count = stored_microbatches(stored) if stored else None
     if count is None or stored["batch_size"] == settings.batch_size or stored["batch_sizes"] or settings.batch_sizes:
-        return _kept(settings, stored, workers=workers)
+        return _checkpoint_count(settings, stored, workers=workers)
     count, rest = divmod(count * settings.batch_size, stored["batch_size"])
-    if rest or count < _fewest(settings, workers):
+    if rest or count < _min_count(settings, workers):
         return None
     return count, "as large as in the checkpoint"
 
 
-def _fewest(settings: Settings, workers: int) -> int:
+def _min_count(settings: Settings, workers: int) -> int:
     return workers if schedule_of(settings.pipeline).delayed else 1
 
 
@@ -101,7 +101,7 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     model = memory.task.model
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
-    if isinstance(model, CutModel) and model.recipe.example is not model.recipe.batches.example:
+    if isinstance(model, CutModel) and model.recipe.needs_full_microbatch:
         return settings.num_microbatches, "since the model runs on that size, and not on two samples"
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
@@ -118,9 +118,9 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
     if workers == 1:
         return 1, "since one stage has no pipeline to fill"
     batch = task.own_batch_size or settings.batch_size
-    fewest = max(settings.num_microbatches, _fewest(settings, workers))
+    fewest = max(settings.num_microbatches, _min_count(settings, workers))
     most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
-    most = min(most, _most(settings, task, most))
+    most = min(most, _max_count(settings, task, most))
     first = min(most, max(fewest, workers))
     # On a GPU, short samples may take longer in several small matrix products than the bubble does.
     if device == "cuda" and not schedule_of(settings.pipeline).delayed and not depends_on_batch(task):
@@ -144,7 +144,7 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
     partitions = {
         pipeline: static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)
     }
-    most = max(fewest, _most(settings, task, settings.smallest_batch_size))
+    most = max(fewest, _max_count(settings, task, settings.smallest_batch_size))
     usual = max(fewest, min(most, settings.num_microbatches))
 
     def load(count: int) -> float:
@@ -159,7 +159,7 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
     return count
 
 
-def _most(settings: Settings, task: Task, wanted: int) -> int:
+def _max_count(settings: Settings, task: Task, wanted: int) -> int:
     """Return the most micro-batches that a batch allows; the model is tried only if `wanted` makes single samples."""
     samples = task.own_batch_size or settings.smallest_batch_size
     with GENERATOR_LOCK:
