@@ -96,6 +96,8 @@ class _ResultEncoder(ObjectEncoder):
 
     @override
     def other(self, value: Any) -> Node:
+        if type(value).__module__ == "torch.return_types":  # as of a router's `topk`, in every layer
+            return self._constructed(value)
         return self._known.get(id(value)) or super().other(value)
 
     @override
