@@ -428,7 +428,7 @@ NO_REENTRY = Patch(
 )
 OWN_GPU = Patch(
     "os",
-    "os.putenv _Environ.__setitem__ _Environ.__contains__ _Environ.setdefault",
+    "os.putenv _Environ.__setitem__ _Environ.__contains__ _Environ.setdefault _Environ.get _Environ.update",
     "A program that sets CUDA_VISIBLE_DEVICES would put all stages on one GPU.",
 )
 PROMPTS = Patch(
@@ -440,6 +440,7 @@ PRIVATE_FILES = Patch(
     "os",
     "builtins.open os.stat os.lstat os.access os.chdir os.listxattr os.chmod os.utime os.truncate os.setxattr os.mkdir "
     "os.symlink os.remove os.unlink os.rmdir os.listdir os.scandir os.rename os.replace shutil.rmtree sqlite3.connect "
+    "os.link os.readlink tempfile.mkdtemp tarfile.bltn_open bz2._builtin_open "
     "serialization._open_zipfile_writer safetensors.save_file safetensors.load_file",
     "A serving stage that imports the program's modules or repeats its start would change the program's files.",
 )

@@ -12,6 +12,7 @@ from pipeline.cluster.hardware.nvidia import visible_devices
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.core import patches
 from pipeline.core.log import get_logger
+from pipeline.core.program_code import FRAMEWORKS, is_users_file
 
 logger = get_logger(__name__)
 
@@ -46,10 +47,18 @@ def keep_to_own_gpu(me: RankInfo) -> None:
         return
     given = os.environ.setdefault(GIVEN_GPUS, os.environ.get(VISIBLE_GPUS, ""))
     os.environ[VISIBLE_GPUS] = gpu
+    own_gpus = {gpu}  # the values that this stage has had
     environ_class: Any = type(os.environ)
     stock_assign = environ_class.__setitem__
     stock_contains = environ_class.__contains__
+    stock_get = environ_class.get
+    stock_update = environ_class.update
     stock_putenv = os.putenv
+
+    def put(gpu: str) -> None:
+        own_gpus.add(gpu)
+        with patches.OWN_GPU.applied(os, putenv=stock_putenv):
+            stock_assign(os.environ, VISIBLE_GPUS, gpu)
 
     def choose(wanted: str) -> None:
         cuda = sys.modules.get("torch.cuda")
@@ -57,8 +66,7 @@ def keep_to_own_gpu(me: RankInfo) -> None:
         if is_written_back or getattr(cuda, "_initialized", False):  # the driver has read it by then
             return
         os.environ[SCRIPTS_GPUS] = wanted
-        with patches.OWN_GPU.applied(os, putenv=stock_putenv):
-            stock_assign(os.environ, VISIBLE_GPUS, gpu_for_script(me, wanted, given))
+        put(gpu_for_script(me, wanted, given))
         if 0 < len(visible_devices({VISIBLE_GPUS: wanted}) or ()) < me.local_size:
             outcome = (
                 f"they use {given}, as given to heturun"
@@ -90,5 +98,28 @@ def keep_to_own_gpu(me: RankInfo) -> None:
             environ[key] = value
         return environ[key]
 
-    patches.OWN_GPU.set(environ_class, __setitem__=assign, __contains__=contains, setdefault=setdefault)
+    def get(environ: Any, key: Any, default: Any = None) -> Any:
+        """A script that falls back on its own GPUs must not take its stage's for the user's choice."""
+        if key == VISIBLE_GPUS and key not in environ and _is_of_script(sys._getframe(1)):
+            return default
+        return stock_get(environ, key, default)
+
+    def update(environ: Any, other: Any = (), /, **named: Any) -> None:
+        values = dict(other, **named)
+        if GIVEN_GPUS in values and values.get(VISIBLE_GPUS) in own_gpus:  # a copy of the environment is put back
+            put(values.pop(VISIBLE_GPUS))
+        stock_update(environ, values)
+
+    patches.OWN_GPU.set(
+        environ_class, __setitem__=assign, __contains__=contains, setdefault=setdefault, get=get, update=update
+    )
     patches.OWN_GPU.set(os, putenv=putenv)
+
+
+def _is_of_script(frame: Any) -> bool:
+    if frame.f_globals is vars(os):  # `getenv`
+        frame = frame.f_back
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    if package in FRAMEWORKS:
+        return False
+    return package == "__main__" or is_users_file(frame.f_code.co_filename)

@@ -10,6 +10,7 @@ import builtins
 import ctypes
 import io
 import os
+import pathlib
 import shutil
 import struct
 import sys
@@ -24,19 +25,33 @@ from typing import Any
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 
-_CACHES = ("~/.cache", "~/.triton", "~/.nv")
+_CACHES = ("~/.triton", "~/.nv")
+_IN_CACHE_HOME = ("heturun", "huggingface", "modelscope", "torch", "torch_extensions", "flashinfer")
 _CACHE_VARIABLES = """
-    XDG_CACHE_HOME HF_HOME HF_HUB_CACHE HF_DATASETS_CACHE TORCH_HOME TORCH_EXTENSIONS_DIR TRITON_CACHE_DIR
+    HF_HOME HF_HUB_CACHE HF_DATASETS_CACHE TORCH_HOME TORCH_EXTENSIONS_DIR TRITON_CACHE_DIR
     TORCHINDUCTOR_CACHE_DIR CUDA_CACHE_PATH HETURUN_MAPPED_DIR
 """.split()  # noqa: SIM905
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 
 
 def _shared_directories(root: str) -> list[str]:
-    """Return where a stage writes as usual: devices, and caches that are made for several processes."""
+    """Return where a stage writes as usual: `root`, and libraries' caches that are made for several processes."""
     caches = [*_CACHES, *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
-    paths = [os.path.realpath(os.path.expanduser(path)) for path in caches]
-    return ["/dev", "/proc", root, *(path for path in paths if not _is_within(os.getcwd(), path))]
+    caches += [os.path.join(_cache_home(), name) for name in _IN_CACHE_HOME]
+    return [root, *_apart_from_program(caches)]
+
+
+def _cache_home() -> str:
+    return os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+
+
+def _apart_from_program(directories: list[str]) -> list[str]:
+    paths = [os.path.realpath(os.path.expanduser(path)) for path in directories]
+    return [path for path in paths if not _is_within(os.getcwd(), path)]
+
+
+def _is_of_kernel(path: str) -> bool:
+    return path.startswith(("/dev/", "/proc/")) and not _is_within(path, "/dev/shm")  # programs keep data there
 
 
 def _is_within(path: str, directory: str) -> bool:
@@ -53,19 +68,30 @@ class _Overlay:
     def __init__(self, root: str, hidden_since: float) -> None:
         self._root = os.path.realpath(root)
         self.copies = f"{self._root}/files"
-        self._shared = _shared_directories(self._root)
+        self.shared = _shared_directories(self._root)
         self._hidden_since = hidden_since
         self._removed: set[str] = set()
 
-    def locate(self, path: Any, directory: int | None = None) -> str | None:
+    def locate(self, path: Any, directory: int | None = None, *, follows_link: bool = True) -> str | None:
         """Return the real path that the program means; None if it is not redirected."""
         if not isinstance(path, str | bytes | os.PathLike) or not os.fspath(path):
             return None
         given = os.path.join("" if directory is None else f"/proc/self/fd/{directory}", os.fsdecode(path))
-        if directory is None and given.startswith(("/dev/", "/proc/")):
+        if directory is None and _is_of_kernel(given):
             return None
-        real = os.path.realpath(given).removeprefix(self.copies)
-        return None if any(_is_within(real, shared) for shared in self._shared) else real
+        parent, name = os.path.split(given)
+        if follows_link or name in ("", ".", ".."):
+            real = self._resolved(given)
+        else:
+            real = os.path.join(self._resolved(parent), name)
+        if _is_of_kernel(real) or any(_is_within(real, shared) for shared in self.shared):
+            return None
+        return real
+
+    def _resolved(self, path: str) -> str:
+        """Follow the program's links, and then this stage's, which may lead back to the program's files."""
+        real = os.path.realpath(path).removeprefix(self.copies)
+        return os.path.realpath(self.copies + real).removeprefix(self.copies) or "/"
 
     def _is_hidden(self, real: str) -> bool:
         is_new = self._hidden_since < inf and _birth_time(real) >= self._hidden_since
@@ -203,7 +229,9 @@ def _overlay_at_work() -> Iterator[_Overlay | None]:
         _thread.is_inside = False
 
 
-def _redirect(owner: Any, names: str, action: Callable[..., Any], position: int = 0) -> None:
+def _redirect(
+    owner: Any, names: str, action: Callable[..., Any], position: int = 0, *, follows_link: bool = True
+) -> None:
     """Patch functions that take a path at this position. An action returns NotImplemented to leave a call as it is."""
 
     def redirected(stock: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -211,7 +239,10 @@ def _redirect(owner: Any, names: str, action: Callable[..., Any], position: int 
             if len(args) == position and keyword in kwargs:
                 args = (*args, kwargs.pop(keyword))
         with _overlay_at_work() as overlay:
-            real = overlay.locate(args[position], kwargs.get("dir_fd")) if overlay and args[position:] else None
+            real = None
+            if overlay and args[position:]:
+                follows = follows_link and kwargs.get("follow_symlinks", True)
+                real = overlay.locate(args[position], kwargs.get("dir_fd"), follows_link=follows)
             if real is not None and args[position] != ":memory:":
                 result = action(overlay, partial(stock, *args[:position]), real, *args[position + 1 :], **kwargs)
                 if result is not NotImplemented:
@@ -230,8 +261,8 @@ def _replace(owner: Any, name: str, function: Callable[..., Any]) -> None:
 
 def _rename(stock: Any, /, src: Any, dst: Any, **directories: Any) -> None:
     with _overlay_at_work() as overlay:
-        source = overlay and overlay.locate(src, directories.get("src_dir_fd"))
-        target = overlay and overlay.locate(dst, directories.get("dst_dir_fd"))
+        source = overlay and overlay.locate(src, directories.get("src_dir_fd"), follows_link=False)
+        target = overlay and overlay.locate(dst, directories.get("dst_dir_fd"), follows_link=False)
         if overlay is None or not (source or target):
             stock(src, dst, **directories)
             return
@@ -244,21 +275,56 @@ def _rename(stock: Any, /, src: Any, dst: Any, **directories: Any) -> None:
             shutil.move(src, dst)
 
 
+def _link(stock: Any, /, src: Any, dst: Any, **options: Any) -> None:
+    """A write to a hard link would change the program's file."""
+    with _overlay_at_work() as overlay:
+        is_private = overlay and (overlay.locate(src) or overlay.locate(dst))
+    if is_private:
+        shutil.copyfile(src, dst)
+    else:
+        stock(src, dst, **options)
+
+
+def _make_scratch_directory(stock: Any, /, suffix: Any = None, prefix: Any = None, dir: Any = None) -> Any:
+    """Its name is new, and a compiler must find the sources that Python writes there, as for Triton's kernels."""
+    if dir is not None:
+        return stock(suffix, prefix, dir)
+    with _overlay_at_work() as overlay:
+        directory = stock(suffix, prefix)
+        if overlay is not None:
+            overlay.shared.append(os.path.realpath(os.fsdecode(directory)))
+    return directory
+
+
+def _patch_kept_functions() -> None:
+    """Patch the references that Python's own modules have taken when they were imported."""
+    when_imported("tarfile", lambda module: _redirect(module, "bltn_open", _open))
+    when_imported("bz2", lambda module: _redirect(module, "_builtin_open", _open))
+    accessor = getattr(pathlib, "_NormalAccessor", None)  # of Python 3.10
+    if accessor is not None:
+        names = vars(accessor).keys() & set(patches.PRIVATE_FILES.attributes) - {"open"}
+        patches.PRIVATE_FILES.set(accessor, open=io.open, **{name: getattr(os, name) for name in names})
+
+
 @cache
 def _patch_file_functions() -> None:
     _redirect(builtins, "open", _open)
     _redirect(io, "open", _open)
     _redirect(os, "open", _open_descriptor)
-    _redirect(os, "stat lstat access chdir listxattr", _read)
+    _redirect(os, "stat access chdir listxattr", _read)
+    _redirect(os, "lstat readlink", _read, follows_link=False)
     _redirect(os, "chmod utime truncate setxattr", _change)
     _redirect(os, "mkdir", _create)
-    _redirect(os, "symlink", _create, 1)
-    _redirect(os, "remove unlink rmdir", _remove)
+    _redirect(os, "symlink", _create, 1, follows_link=False)
+    _redirect(os, "remove unlink rmdir", _remove, follows_link=False)
     _redirect(shutil, "rmtree", _remove)
     _redirect(os, "listdir", _list)
     _redirect(os, "scandir", _Entries)
     _replace(os, "rename", _rename)
     _replace(os, "replace", _rename)
+    _replace(os, "link", _link)
+    _replace(tempfile, "mkdtemp", _make_scratch_directory)
+    _patch_kept_functions()
     when_imported("sqlite3", lambda module: _redirect(module, "connect", _change))
     when_imported("torch.serialization", lambda module: _redirect(module, "_open_zipfile_writer", _create))
     when_imported("safetensors.torch", lambda module: _redirect(module, "save_file", _create, 1))
@@ -268,6 +334,8 @@ def _patch_file_functions() -> None:
 @contextmanager
 def writing_privately(root: str | None = None, *, hidden_since: float = inf) -> Iterator[None]:
     """Context in which Python's writes go below `root`; by default, to a directory that is removed afterwards."""
+    with suppress(OSError):  # the shared caches must not get a private parent
+        os.makedirs(os.path.expanduser(_cache_home()), exist_ok=True)
     _patch_file_functions()
     with nullcontext(root) if root else tempfile.TemporaryDirectory(prefix="heturun.stage.") as directory:
         _overlays.append(_Overlay(directory, hidden_since))
@@ -293,7 +361,9 @@ def forbid_other_writes(root: str) -> None:
     if version >= 3:
         rights |= 1 << 14  # to truncate
     ruleset = libc.syscall(create_ruleset, struct.pack("=Q", rights), ctypes.c_size_t(8), 0)
-    for directory in _shared_directories(root):
+    homes = _apart_from_program([_cache_home()])  # native libraries have further caches there
+    others = [path for path in _shared_directories(root) if not any(_is_within(path, home) for home in homes)]
+    for directory in ("/dev", "/proc", *homes, *others):
         with suppress(OSError):
             os.makedirs(directory, exist_ok=True)
             descriptor = os.open(directory, os.O_PATH)
