@@ -55,6 +55,7 @@ __all__ = [
     "forcing_eager",
     "has_cuda_context",
     "has_kernel",
+    "has_saved_tensors_hooks",
     "has_storage",
     "import_dynamo",
     "is_alias_of",
@@ -128,6 +129,11 @@ def is_forward_ad_active() -> bool:
 def backward_retains_graph() -> bool:
     """Return the `retain_graph` of the backward pass that is running."""
     return bool(_C._autograd._get_current_graph_task_keep_graph())
+
+
+def has_saved_tensors_hooks() -> bool:
+    """Whether a context of `saved_tensors_hooks` is active."""
+    return _C._autograd._top_saved_tensors_default_hooks(True) is not None
 
 
 def saved_tensors_show_hooks() -> bool:

@@ -334,6 +334,8 @@ def _builtin_of(container: Any) -> Any:
 def _describe(key: Any) -> str:
     if type(key) is tuple:
         return f"({', '.join(map(_describe, key))})"
+    if type(key) is int and key >> 32 > 0:  # an `id`, which another process does not share
+        return "id"
     return repr(key) if type(key) in _SCALARS else type(key).__name__
 
 

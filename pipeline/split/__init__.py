@@ -12,6 +12,7 @@ their shares, and they serve: they compute their layers, and what the program do
     program.py      takes over the calls of models; `choice.py` finds those, `adapters.py` their adapters
     sender.py       hands a model to a `receiver.py`, over `lines.py`, as `pickling.py` writes it
     bindings.py     compares what its code reaches on both sides, and `stage_trial.py` what it computes
+    graph_trial.py  that trial's look at the backward
     serving_process.py   a stage until it has its model; a repeated start, behind `private_files.py`
     startup.py      cuts the model; `balance.py` chooses the cut, and `division.py` says which stage has what
     driver.py       the last stage's part of a call and of a backward

@@ -508,11 +508,15 @@ def check_transforms() -> None:
 
 def check_arguments(call: Call) -> None:
     """Refuse arguments that have a state which all stages would change."""
+    if (reason := why_not_shared(call)) is not None:
+        raise refusal(f"{reason}; leave it out")
+
+
+def why_not_shared(call: Call) -> str | None:
     for argument in leaves(call):
         if is_cache(argument) or isinstance(argument, torch.Generator):
-            raise refusal(
-                f"the model is given a {type(argument).__name__}, which the stages cannot share; leave it out"
-            )
+            return f"the model is given a {type(argument).__name__}, which the stages cannot share"
+    return None
 
 
 def export_refusal() -> UserError:

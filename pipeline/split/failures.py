@@ -20,9 +20,12 @@ SAVED_BYTES = 64 << 10  # a buffer up to this size, such as BatchNorm's, is copi
 
 def describe_error(error: Exception, stage: int) -> Node:
     """Describe an error by the names of its classes, and by its values; objects among those become text."""
+    args = error.args
+    if isinstance(error, OSError):  # its `args` lack the names of its files
+        args = tuple(OSError.__reduce__(error)[1])
     return {
         "classes": [class_name(kind) for kind in type(error).__mro__],
-        "values": encode([error.args, vars(error)], str, str),
+        "values": encode([args, vars(error)], str, str),
         "trace": f"on stage {stage}:\n{''.join(traceback.format_exception(error))}",
     }
 

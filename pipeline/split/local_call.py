@@ -43,10 +43,12 @@ class LocalCalls:
             return call_model(model, call)
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        is_inference = torch.is_inference_mode_enabled()  # a cache that was made in it can be written only in it
         with signals_postponed(), torch.inference_mode(False), torch.no_grad(), brought_here(self._remotes_of(unit)):
             if any(isinstance(tensor, Remote) for tensor in tensors_in((args, kwargs))):
                 args, kwargs = tree_map_only(Remote, lambda remote: fetch([remote])[0], (args, kwargs))
-            return function(*args, **kwargs)
+            with torch.inference_mode(is_inference), torch.no_grad():
+                return function(*args, **kwargs)
 
     def _remotes_of(self, unit: Unit) -> list[Remote]:
         tensors = [tensor for _, tensor in held_tensors(unit.module)]

@@ -200,10 +200,14 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
         reduced = _dynamic_class_reduce(kind)
         if issubclass(kind, CONSTANTS):  # an Enum
             return reduced
-        make, (*arguments, _, extra), (members, slots), *rest = reduced
+        make, (*arguments, namespace, _, extra), (members, slots), *rest = reduced
+        if "__slots__" in vars(kind):  # cloudpickle would give its objects a `__dict__` instead
+            namespace = {**namespace, "__slots__": kind.__slots__}
         in_order = {name: members[name] for name in vars(kind) if name in members}  # holders are named in this order
+        in_order["__qualname__"] = kind.__qualname__  # errors and tensors travel under it
         # Without an id to track it by, each model gets a class of its own, with the globals that it keeps up to date.
-        return make, (*arguments, None, extra), (self._pruned(in_order, self._search.names), slots), *rest
+        arguments += [namespace, None, extra]
+        return make, tuple(arguments), (self._pruned(in_order, self._search.names), slots), *rest
 
 
 def _submodules_named(code: Any, values: Collection[Any]) -> list[ModuleType]:

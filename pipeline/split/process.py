@@ -127,6 +127,8 @@ class _Worker:
             self._run_patched(run, shows_help=shows_help)
             if self._program is not None:
                 self._program.finish()
+                if self._program.has_run_whole:
+                    return
             if not (self._follower.has_trained or self._follower.is_child):
                 raise UserError(
                     f"--split: {self._name} has ended without calling a model that a torch.optim optimiser trains; "

@@ -34,7 +34,7 @@ from pipeline.split.choice import (
     size_of,
 )
 from pipeline.split.deferral import Watched
-from pipeline.split.driver import Driver, export_refusal
+from pipeline.split.driver import Driver, export_refusal, why_not_shared
 from pipeline.split.forward import Call
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.lines import Line
@@ -76,6 +76,7 @@ class Program:
     Attributes:
         model: the first that was cut.
         drivers: one for each model that is cut.
+        has_run_whole: whether a call has come before the cut, since it could not serve as the example for that.
     """
 
     def __init__(self, peers: Peers, leave: Leave, partition: str | None) -> None:
@@ -93,6 +94,8 @@ class Program:
         self._place_state = updates.StatePlacer()
         self._has_stepped = False
         self._is_in_trial = False
+        self._runs_whole = False
+        self.has_run_whole = False
         self.model: nn.Module | None = None
         self.drivers: list[Driver] = []
 
@@ -159,15 +162,33 @@ class Program:
         @wraps(original)
         def enter(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             call = [list(args), kwargs, method]
+            if module in self._possible and not torch.is_grad_enabled() and (reason := why_not_shared(call)):
+                with self._running_whole(module, reason):
+                    return original(module, *args, **kwargs)
             if type(module) is kind and (driver := self._driver_for(module, call)) is not None:
                 return driver.call(call)
             return original(module, *args, **kwargs)
 
         self._patches.enter_context(patches.SPLIT_MODEL.applied(kind, **{method: enter}))
 
+    @contextmanager
+    def _running_whole(self, model: nn.Module, reason: str) -> Iterator[None]:
+        """Context in which no call cuts a model."""
+        if not self.has_run_whole:
+            logger.info(
+                f"--split: a call of {type(model).__name__} runs in the program before the cut, because {reason}"
+            )
+        self.has_run_whole = True
+        before = self._runs_whole
+        self._runs_whole = True
+        try:
+            yield
+        finally:
+            self._runs_whole = before
+
     def _driver_for(self, module: nn.Module, call: Call) -> Driver | None:
         """Return the driver that runs a call, after cutting its module if that is due; None to run it as it is."""
-        if self._is_in_trial or any(driver.is_in_forward for driver in self.drivers):
+        if self._is_in_trial or self._runs_whole or any(driver.is_in_forward for driver in self.drivers):
             return None
         if module in self._possible or (module in self._further and self._may_be_cut(module, call)):
             self._cut(module, call)
@@ -337,6 +358,10 @@ class Program:
 
         @wraps(generate)
         def generate_without_cache(model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
+            if is_encoder_decoder and model in self._possible and self._partition is None:
+                with self._running_whole(model, "it calls its encoder and its decoder apart"):
+                    return generate(model, *args, **kwargs)
             cut_models = {id(driver.division.model) for driver in self.drivers}
             if any(id(part) in cut_models or part in self._possible for part in model.modules()):
                 kwargs["use_cache"] = False

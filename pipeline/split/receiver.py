@@ -79,7 +79,7 @@ class Receiver(ModelSource):
                 self._blobs = [torch.from_numpy(np.frombuffer(blob, np.uint8)) for blob in blobs]
                 result = None
                 try:
-                    if failure is None:
+                    if failure is None or name == "forget":
                         with tentatively():
                             result = getattr(self, name)(*arguments)
                 except PeerLost:
@@ -148,9 +148,10 @@ class Receiver(ModelSource):
                     tensor.data = memory.as_strided(tensor.shape, stride, offset)
 
     def try_call(self, counts: list[int], stage: int, nodes: list[Node], training: bool) -> Node:
-        inputs = tuple(map(Parcel(self.device, self._blobs).take, nodes))
+        parcel = Parcel(self.device, self._blobs)
+        inputs = tuple(parcel.take(node).requires_grad_(has_graph) for node, has_graph in nodes)
         trial = run_stage_trial(self._traced, counts, stage, inputs, training)
-        return [trial.sums, *arithmetic_of(self.device)]
+        return [trial.sums, trial.leaves, *arithmetic_of(self.device)]
 
 
 class OwnModel(ModelSource):

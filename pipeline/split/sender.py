@@ -180,20 +180,28 @@ class Sender:
                         batch_bytes = 0
                 self.ask(stage, "fill", nodes, blobs=blobs)
 
-    def check_first_calls(self, traced: Traced, counts: Sequence[int], *, evaluates: bool, tolerance: float) -> None:
+    def check_first_calls(
+        self, traced: Traced, call: Call, counts: Sequence[int], *, evaluates: bool, tolerance: float
+    ) -> None:
         """Compare what each stage computes for the first call, in both modes, with what the program would.
 
         Args:
             tolerance: for a stage with another kind of device.
         """
+        example = list(traced.batches.example)
+        for position, given in enumerate(traced.batches.flatten(call)):
+            if given.requires_grad:  # a frozen model has no graph otherwise
+                example[position] = example[position].detach().requires_grad_()
         for training in (True, False) if evaluates else (True,):
-            inputs = traced.batches.example
+            inputs = tuple(example)
             for stage in range(len(self.lines)):
                 parcel = Parcel(self._device)
-                nodes = [parcel.add(tensor) for tensor in inputs]
+                nodes = [[parcel.add(tensor), tensor.requires_grad] for tensor in inputs]
                 blobs = [blob.numpy() for blob in parcel.blobs]
-                sums, *device = self.ask(stage, "try_call", counts, stage, nodes, training, blobs=blobs)
+                sums, leaves, *device = self.ask(stage, "try_call", counts, stage, nodes, training, blobs=blobs)
                 expected = run_stage_trial(traced, counts, stage, inputs, training)
+                if leaves != expected.leaves:
+                    raise NotSent(f"gradients reach {leaves} tensors on stage {stage}, instead of {expected.leaves}")
                 error = difference(expected.sums, sums)
                 is_same_device = device == arithmetic_of(self._device)
                 if error > (SAME_DEVICE_TOLERANCE if is_same_device else tolerance):
@@ -201,7 +209,7 @@ class Sender:
                     draws_alike = is_same_device or not expected.has_drawn_on_gpu
                     if draws_alike and error > min(NOISE * noise, HALF_TOLERANCE):
                         mode = "training" if training else "evaluation"
-                        raise NotSent(f"stage {stage} computes another result in {mode} mode")
+                        raise NotSent(f"stage {stage} computes other results or gradients in {mode} mode")
                 inputs = expected.outputs
 
     def finish(self) -> None:

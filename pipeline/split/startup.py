@@ -22,6 +22,7 @@ from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.check import _tolerance
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import trial_of
 from pipeline.models.replay.units import held_tensors
@@ -51,6 +52,7 @@ from pipeline.split.refusal import reason_of, refusal, tentatively
 from pipeline.split.remote import Remote, become, received_remote
 from pipeline.split.sender import NotSent, Sender
 from pipeline.split.servers import Servers
+from pipeline.torch_internals import has_saved_tensors_hooks
 from pipeline.train.profiling.benchmark import benchmark
 
 logger = get_logger(__name__)
@@ -179,6 +181,8 @@ class Startup:
         sender = self._sender
         if not sender.lines:
             raise NotSent("no heturun launcher has given the stages a key")
+        if has_saved_tensors_hooks() and checkpoint_region() is None:
+            raise NotSent("it is called under saved_tensors_hooks, as for offloading, which they would lack")
         try:
             sender.send_structure(traced, call)
         except (NotSent, PeerLost):
@@ -188,7 +192,7 @@ class Startup:
         cut = self._choose(cut_model, traced)
         sender.send_values(Division(traced, cut.counts, len(sender.lines)))
         evaluates = traced.plan.evaluation_error == "" and not cut.evaluation_problem
-        sender.check_first_calls(traced, cut.counts, evaluates=evaluates, tolerance=_tolerance(cut_model.recipe))
+        sender.check_first_calls(traced, call, cut.counts, evaluates=evaluates, tolerance=_tolerance(cut_model.recipe))
         return cut
 
     def _connect(self) -> Servers:

@@ -75,10 +75,12 @@ def _place_strays(optimizer: Optimizer) -> None:
             for key, value in state.items():
                 if type(value) is Tensor and (value.dim() or counts_on_device) and value.device == weight.device:
                     strays.append((weight, state, key))
+    kind = type(optimizer)
     uses = Counter(id(state[key]) for _, state, key in strays)
     for weight, state, key in strays:
         value = state[key]
-        if library_of(type(optimizer)) is not None:  # what its weights share, such as a code book, is constant
+        if library_of(kind) or kind.__module__.startswith("bitsandbytes."):
+            # What its weights share, such as a code book, is constant.
             state[key] = Remote.operations.upload(value, stage_of(weight))
         elif uses[id(value)] == 1 and value.numel() <= weight.numel() and _can_become_remote(value):
             become(value, Remote.operations.upload(value, stage_of(weight)))
@@ -147,6 +149,8 @@ def _is_stock(optimizer: Any) -> bool:
         return False
     overrides = getattr(optimizer, "mng", None)  # bitsandbytes' options for single weights
     if overrides and (overrides.pid2config or overrides.index2config or overrides.module_weight_config_triple):
+        return False
+    if overrides and not getattr(optimizer.args, "block_wise", True):  # each step then swaps tensors of the state
         return False
     if any(callable(value) and name != "step" for name, value in vars(optimizer).items()):
         return False

@@ -5,16 +5,19 @@ from __future__ import annotations
 import re
 import sys
 
+import pytest
+
 from tests.conftest import thorough
 from tests.cuda_stand_in import Hardware
 from tests.helpers.heturun_jobs import heturun
 
 PROGRAM = """
+import sys
 import torch
 from torch import nn
 from tests import cuda_stand_in
 
-layers = [nn.TransformerEncoderLayer(64, 2, 64, dropout=0.0, batch_first=True) for _ in range(12)]
+layers = [nn.TransformerEncoderLayer(64, 2, 64, dropout=0.0, batch_first=True) for _ in range(int(sys.argv[1]))]
 model = nn.Sequential(nn.Embedding(32, 64), *layers, nn.Linear(64, 32)).cuda()
 tokens = torch.zeros(2, 8, dtype=torch.int64).cuda()
 for kernels in ("foreach", "fused"):
@@ -30,11 +33,13 @@ for kernels in ("foreach", "fused"):
 
 
 @thorough
-def test_an_update_waits_for_its_messages_and_not_for_each_weight(tmp_path):
+@pytest.mark.integration
+@pytest.mark.parametrize("depth", [12, 42])
+def test_an_update_waits_for_its_messages_and_not_for_each_weight(tmp_path, depth):
     script = tmp_path / "train.py"
     script.write_text(PROGRAM)
-    variables = {**Hardware().environment(), "HETURUN_ARGS": "--partition 7,7"}
-    done = heturun("-w", "2", "--split", sys.executable, str(script), **variables)
+    variables = {**Hardware().environment(), "HETURUN_ARGS": f"--partition {depth // 2 + 1},{depth // 2 + 1}"}
+    done = heturun("-w", "2", "--split", sys.executable, str(script), str(depth), **variables)
     print(done.stdout, done.stderr)
     assert done.returncode == 0
     foreach, fused = map(int, re.findall(r"waits (\d+)", done.stdout))

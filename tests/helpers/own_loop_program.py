@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import psutil
@@ -28,6 +29,8 @@ if habit == "cannot be sent":
     torch.save(os.getpid(), output.parent / "run/process.tmp")
     (output.parent / "run/process.tmp").rename(output.parent / "run/process.pt")
     assert [torch.load(path) for path in (output.parent / "run").glob("*")] == [os.getpid()]
+if habit == "asks and waits" and sys.stdin.read() != "first\nsecond\n":
+    sys.exit("the standard input has not arrived whole")
 with open(output.parent / "starts", "a") as starts:
     print(os.getpid(), file=starts)
 torch.manual_seed(0)
@@ -54,6 +57,13 @@ for step in range(6):
     if habit == "loses a stage" and step == 2:
         (other,) = {process.pid for process in psutil.Process().parent().children()} - {os.getpid()}
         os.kill(other, signal.SIGKILL)
+if habit == "asks and waits":
+    try:
+        print("waiting", flush=True)
+        time.sleep(200)
+        sys.exit("no Ctrl-C has arrived")
+    except KeyboardInterrupt:
+        pass
 torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}, output)
 seen = [name for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR") if name in os.environ]
 print("sees", json.dumps([seen, torch.distributed.is_initialized(), sys.argv[3:]]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 
@@ -14,7 +15,7 @@ from heturun.worker.program import find_program
 from pipeline.core.python_command import SPLIT_ENTRY
 from pipeline.errors import UserError
 from tests.conftest import thorough
-from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, ROOT, clean_environment, heturun
+from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, ROOT, RunningJob, clean_environment, end, heturun
 from tests.helpers.netns import two_hosts
 from tests.split_programs.habits import HABITS
 
@@ -25,6 +26,7 @@ QUICK = [
     *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state", "recomputes_under_autocast"),
     *("surroundings", "adapters_are_kept_outside_a_frozen_model", "a_larger_frozen_model_is_called_later"),
     *("batches_that_fail_on_another_stage_are_skipped", "validation_takes_another_path_midway"),
+    *("errors_keep_a_local_class_and_a_file_name", "the_start_patches_what_a_backward_finds_by_its_name"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
 ]
 LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
@@ -120,6 +122,34 @@ def test_a_module_on_two_hosts_saves_the_stock_checkpoint_on_the_first(tmp_path,
         torch.testing.assert_close(torch.load(net.private("w0") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
         assert "repeat the program's start" not in output
         assert not (net.private("w1") / "split.pt").exists()
+        assert net.wait_until_empty(within_s=10.0) == {}
+
+
+@thorough
+def test_a_program_behind_ssh_reads_the_launchers_input_and_saves_on_ctrl_c(tmp_path, stock_checkpoint):
+    (tmp_path / "two.yml").write_text("nodes:\n  - {host: w1, workers: 1}\n  - {host: w0, workers: 1, chief: true}\n")
+    (tmp_path / "input").write_text("first\nsecond\n")
+    with two_hosts(private=True) as net, open(tmp_path / "input") as stdin:
+        launcher = [sys.executable, "-m", "heturun", "-c", "two.yml", "-i", str(net.key), "--split"]
+        checkpoint = str(net.local / "split.pt")
+        process = subprocess.Popen(
+            net.command("w0", [*launcher, sys.executable, PROGRAM, checkpoint, "asks and waits"]),
+            cwd=tmp_path,
+            env=clean_environment(),
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+        try:
+            job = RunningJob(process, checkpoint)
+            job.wait_for_lines("] waiting", 1)
+            process.send_signal(signal.SIGINT)
+            assert job.finish(within_s=LIMIT_S) == 0, job.lines
+        finally:
+            end(process, checkpoint)
+        torch.testing.assert_close(torch.load(net.private("w1") / "split.pt"), stock_checkpoint, rtol=0, atol=0)
         assert net.wait_until_empty(within_s=10.0) == {}
 
 

@@ -6,6 +6,7 @@ One that leaves something behind in its processes, such as a changed class, must
 from __future__ import annotations
 
 import argparse
+import collections
 import contextlib
 import copy
 import functools
@@ -691,6 +692,83 @@ def batches_that_fail_on_another_stage_are_skipped(folder):
     return train(model, between=skip_two), errors, model.calls
 
 
+@habit()
+def errors_keep_a_local_class_and_a_file_name(folder):
+    class Skipped(Exception):
+        pass
+
+    class Picky(Layer):
+        def forward(self, x):
+            if len(x) == 5:
+                raise Skipped("odd")
+            if len(x) == 6:
+                raise FileNotFoundError(2, "missing", "table.pt")
+            return super().forward(x)
+
+    model = Net()
+    model.layers[0] = Picky()
+    errors = []
+
+    def skip_two():
+        for rows in (5, 6):
+            try:
+                model(torch.randint(CLASSES, (rows,)), torch.randn(rows, WIDTH))
+            except (Skipped, FileNotFoundError) as error:
+                errors.append(str(error))
+
+    return train(model, between=skip_two), errors
+
+
+@habit()
+def a_batch_that_fails_on_the_last_stage_is_skipped(folder):
+    model = Warming(batch_norm=True, dropout=0.2)
+    model.layers[2] = Limited()
+
+    def skip():
+        with contextlib.suppress(torch.OutOfMemoryError):
+            model(torch.randint(CLASSES, (5,)), torch.randn(5, WIDTH))
+
+    return train(model, between=skip), model.calls
+
+
+class Registering(Layer):
+    """Grows a table with its inputs, as rotary embeddings do, and keeps a statistic from its first evaluation on."""
+
+    def forward(self, x):
+        if len(getattr(self, "table", ())) < len(x):
+            self.register_buffer("table", torch.linspace(1, 2, len(x))[:, None], persistent=len(x) < 5)
+        if not self.training and not hasattr(self, "seen"):
+            self.register_buffer("seen", x.mean(0))
+            self.register_buffer("spare", x.sum(0), persistent=False)
+        return super().forward(x) * self.table[: len(x)]
+
+
+@habit()
+def buffers_are_registered_later_and_change_their_persistence(folder):
+    model = Net()
+    model.layers = nn.ModuleList(Registering() for _ in model.layers)
+    first = copy.deepcopy(train(model))
+    with torch.no_grad():
+        model.eval()(torch.randint(CLASSES, (6,)), torch.randn(6, WIDTH))
+    return first, list(model.state_dict()), train(model.train())
+
+
+@habit()
+def a_local_subclass_of_tensor_passes_through(folder):
+    class Image(torch.Tensor):
+        pass
+
+    kinds = []
+
+    def loss_of(model):
+        tokens, features = batch()
+        logits = model(tokens, features.as_subclass(Image))
+        kinds.append(type(logits) is Image)
+        return logits.square().mean()
+
+    return train(Net(), loss_of), kinds
+
+
 def gpu_loss(model):
     return model(*(tensor.cuda() for tensor in batch())).square().mean()
 
@@ -724,6 +802,29 @@ def the_trained_model_predicts_on_the_cpu(folder):
     return devices, predictions, train(model.cuda(), gpu_loss)
 
 
+@habit(gpu=True)
+def the_model_is_converted_loaded_and_evaluated_before_the_cut(folder):
+    model = Net(batch_norm=True).cuda().double().float()
+    model.load_state_dict(Net(batch_norm=True).state_dict())
+    weight = model.embedding.weight
+    made = [weight.new_zeros(2), torch.ones(2).to(weight), torch.ones(2).type_as(weight), weight.data, weight.cpu()]
+    devices = [str(tensor.device) for tensor in (*made, *model.buffers())]
+    with torch.no_grad():
+        before = gpu_loss(model.eval()).item()
+    result = train(model.train(), gpu_loss, optimizer=torch.optim.Adagrad(model.parameters(), eps=1e-3))
+    made = [weight.new_zeros(2), torch.ones(2).to(weight), torch.ones(2).type_as(weight), weight.data, weight.cpu()]
+    return devices, before, result, [str(tensor.device) for tensor in (*made, *model.buffers())]
+
+
+@habit(gpu=True, calls_locally=True)
+def a_weight_on_the_cpu_is_copied_there(folder):
+    model = Net().cuda()
+    train(model, gpu_loss)
+    weight = model.cpu().embedding.weight.detach()
+    made = [weight * 2, weight.double(), torch.zeros_like(weight), weight.new_ones(2), weight.cuda()]
+    return [(str(tensor.device), tensor.cpu()) for tensor in made], model(*batch()).detach()
+
+
 def assert_state_is_with_its_weights(optimizer):
     for weight, state in optimizer.state.items():
         for key, value in state.items():
@@ -753,6 +854,30 @@ def adam_in_8_bits(folder):
     result = train(model, optimizer=optimizer, steps=4)
     assert_state_is_with_its_weights(optimizer)
     return result, optimizer.state_dict()["state"]
+
+
+@habit(tolerance=0, alone=True)
+def the_optimisers_state_is_paged(folder):
+    import bitsandbytes
+
+    def get_paged(*shape, dtype, device):
+        pages = torch.empty(shape, dtype=dtype)
+        pages.is_paged = True
+        return pages
+
+    # Host memory stands for CUDA's managed pages, which only weights of 100,000 elements get.
+    bitsandbytes.optim.optimizer._PAGED_DEVICE_TYPES = ("cpu",)
+    vars(bitsandbytes.functional).update(get_paged=get_paged, fill=torch.fill_, prefetch_tensor=lambda pages: None)
+    model = Net()
+    model.embedding = nn.Embedding(12_500, WIDTH)
+    model.head = nn.Linear(WIDTH, 12_500)
+    results = []
+    for kind in (bitsandbytes.optim.PagedAdamW32bit, bitsandbytes.optim.PagedLion8bit):
+        optimizer = kind(model.parameters(), lr=0.01)
+        results.append(copy.deepcopy(train(model, optimizer=optimizer, steps=3)))
+        assert optimizer.state[model.head.weight]["state1"].is_paged
+        assert_state_is_with_its_weights(optimizer)
+    return results
 
 
 @habit(alone=True)
@@ -789,6 +914,62 @@ def adapters_are_kept_outside_a_frozen_model(folder):
     result = train(model, optimizer=optimizer, between=lambda: setattr(adapters[0], "multiplier", 0.5))
     assert hasattr(adapters[0].narrow.weight, "_handle") == hasattr(model.embedding.weight, "_handle")
     return result, adapters.state_dict()
+
+
+def frozen_with_adapters(attach):
+    """Train adapters that begin at zero, as LoRA's do; `attach` joins each to its layer."""
+    model = Net().requires_grad_(False)
+    adapters = nn.ModuleList(nn.Sequential(nn.Linear(WIDTH, 2), nn.Linear(2, WIDTH, bias=False)) for _ in model.layers)
+    for layer, adapter in zip(model.layers, adapters, strict=True):
+        nn.init.zeros_(adapter[1].weight)
+        attach(layer, adapter)
+    optimizer = torch.optim.SGD(adapters.parameters(), lr=0.1)
+    return train(model, optimizer=optimizer), adapters.state_dict()
+
+
+@habit()
+def adapters_are_attached_by_hooks(folder):
+    def attach(layer, adapter):
+        layer.register_forward_hook(lambda layer, args, output: output + adapter(args[0]))
+
+    return frozen_with_adapters(attach)
+
+
+@habit()
+def adapters_are_hidden_in_lists(folder):
+    def forward(layer, x):
+        return Layer.forward(layer, x) + layer.hidden[0](x)
+
+    def attach(layer, adapter):
+        layer.hidden = [adapter]
+        layer.forward = functools.partial(forward, layer)
+
+    return frozen_with_adapters(attach)
+
+
+@habit()
+def adapters_are_found_by_their_layers(folder):
+    table = {}
+
+    def attach(layer, adapter):
+        table[layer] = adapter
+        layer.register_forward_hook(lambda layer, args, output: output + table[layer](args[0]))
+
+    return frozen_with_adapters(attach)
+
+
+@habit(repeats=True)
+def adapters_are_found_by_the_ids_of_their_layers(folder):
+    table = {}
+
+    def adapt(layer, args, output):
+        return output + table[id(layer)](args[0]) if id(layer) in table else output
+
+    def attach(layer, adapter):
+        table[id(layer)] = adapter
+        layer.register_forward_hook(adapt)
+
+    return frozen_with_adapters(attach)
 
 
 @habit()
@@ -828,15 +1009,51 @@ def a_partition_leaves_the_larger_model_whole(folder):
 # --- calls that the stages cannot follow
 
 
-@habit(None, calls_locally=True, needs="transformers.models.t5.modeling_t5")
-def an_encoder_decoder_generates(folder):
+def t5():
     import transformers
 
     sizes = {"vocab_size": 32, "d_model": 16, "d_kv": 8, "d_ff": 16, "num_layers": 2, "num_heads": 2}
-    model = transformers.T5ForConditionalGeneration(transformers.T5Config(**sizes, decoder_start_token_id=0))
+    return transformers.T5ForConditionalGeneration(transformers.T5Config(**sizes, decoder_start_token_id=0))
+
+
+@habit(None, calls_locally=True, needs="transformers.models.t5.modeling_t5")
+def an_encoder_decoder_generates(folder):
+    model = t5()
     train(model, language_loss, steps=1)
     tokens = model.eval().generate(torch.tensor([[3, 5, 7]]), max_new_tokens=3, do_sample=True)
     return tokens, train(model.train(), language_loss, steps=1)
+
+
+@habit(None, calls_locally=True, needs="transformers.models.t5.modeling_t5")
+def an_encoder_decoder_generates_before_it_trains(folder):
+    model = t5()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    tokens = model.eval().generate(torch.tensor([[3, 5, 7]]), max_new_tokens=3, num_beams=2)
+    return tokens, train(model.train(), language_loss, optimizer=optimizer, steps=1)
+
+
+def decode_with_a_cache(model):
+    import transformers
+
+    cache = transformers.DynamicCache()
+    with torch.inference_mode():
+        return [model(torch.tensor([[token]]), past_key_values=cache).logits for token in (3, 5)]
+
+
+@habit(calls_locally=True)
+def a_cache_is_given_before_and_after_training(folder):
+    model = llama()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    return decode_with_a_cache(model), train(model, language_loss, optimizer=optimizer), decode_with_a_cache(model)
+
+
+class Memory(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("total", torch.zeros(WIDTH), persistent=False)
+
+    def forward(self, x):
+        return x + self.total.add_(x.mean(0))
 
 
 class Extensible(Layer):
@@ -856,8 +1073,8 @@ def validation_adds_a_module_for_a_while(folder):
 
     @torch.inference_mode()
     def validate():
-        model.layers[0].cache = nn.Tanh()
-        outputs.append(model(*batch()))
+        model.layers[0].cache = Memory()
+        outputs.extend(model(*batch()) for _ in range(2))
         model.layers[0].cache = None
 
     return train(model, between=validate), outputs
@@ -901,6 +1118,72 @@ def the_start_patches_what_no_forward_names(folder):
     stock_add = torch.Tensor.__add__
     torch.Tensor.__add__ = lambda one, other: stock_add(one, other if one.shape != (4, WIDTH) else other / 2)
     return train(Net())
+
+
+class Squashing(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, name):
+        ctx.save_for_backward(x)
+        ctx.function_name = name
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient * getattr(F, ctx.function_name)(*ctx.saved_tensors), None
+
+
+class Squashed(Layer):
+    function_name = "softsign"
+
+    def forward(self, x):
+        return Squashing.apply(super().forward(x), self.function_name)
+
+
+@habit(alone=True, repeats=True)
+def the_start_patches_what_a_backward_finds_by_its_name(folder):
+    F.softsign = torch.cos
+    model = Net()
+    model.layers[0] = Squashed()
+    return train(model)
+
+
+@habit()
+def a_backward_of_its_own_is_checkpointed(folder):
+    model = Net(checkpointing="plain")
+    model.layers[0] = Squashed(dropout=0.2)
+    return train(model)
+
+
+@habit(repeats=True)
+def activations_are_saved_in_16_bits(folder):
+    def pack(tensor):
+        return tensor.detach().bfloat16() if tensor.is_floating_point() else tensor, tensor.dtype
+
+    def loss_of(model):
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda packed: packed[0].to(packed[1])):
+            return plain_loss(model)
+
+    return train(Net(), loss_of)
+
+
+class Assorted(Layer):
+    def __init__(self):
+        super().__init__()
+        self.up = nn.utils.weight_norm(self.up)
+        self.down = nn.utils.parametrizations.spectral_norm(self.down)
+        self.memory = nn.LSTM(WIDTH, WIDTH)
+        self.slots = Slots(0.5)
+        self.by_mode = collections.defaultdict(lambda: 0.5, {True: 0.9})
+
+    def forward(self, x):
+        return super().forward(self.memory(x)[0]) * self.slots.gain * self.by_mode[True]
+
+
+@habit("5,3")
+def parametrised_and_recurrent_layers_are_sent(folder):
+    model = Net()
+    model.layers[0] = Assorted()
+    return train(model)
 
 
 class Unsendable(Layer):

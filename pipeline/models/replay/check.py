@@ -226,9 +226,11 @@ def _result_errors(expected: Outcome, actual: Outcome) -> Iterator[tuple[str, fl
 
 
 def _error(expected: Tensor, actual: Tensor) -> float:
+    expected = expected.cpu()
+    actual = actual.cpu()
     if expected.shape != actual.shape or bool(expected.isnan().any() != actual.isnan().any()):
         return float("inf")
-    expected, actual = (tensor.cpu().double().nan_to_num(0.0, 1e30, -1e30) for tensor in (expected, actual))
+    expected, actual = (tensor.double().nan_to_num(0.0, 1e30, -1e30) for tensor in (expected, actual))
     return float((actual - expected).norm() / expected.norm().clamp(min=1e-12))
 
 

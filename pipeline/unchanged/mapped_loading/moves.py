@@ -394,6 +394,8 @@ def _defer_module_moves() -> None:
 
     @wraps(stock_cuda)
     def cuda(module: nn.Module, /, device: Any = None) -> Any:
+        if device is not None:
+            _check_is_visible(torch.device("cuda", device) if isinstance(device, int) else torch.device(device))
         if not should_wait(module):
             return stock_cuda(module, device)
         if device is None or isinstance(device, int):
