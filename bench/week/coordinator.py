@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from bench.week.events import TIMEOUT_S
 from pipeline.coordination.rpc.messages import BeginSegment, Hello, JobRules
@@ -27,6 +27,8 @@ def survives_silence(pipelines: int, seconds: float) -> bool:
 class Batches:
     """One attempt's work queue, with a short segment around each change of its pipelines.
 
+    The changes come at a segment's start, and in turn at its end, when the survivors' shares have ended.
+
     Attributes:
         wrong: the batches of finished segments that were not trained exactly once.
         reassigned: those that a lost pipeline has held.
@@ -47,7 +49,10 @@ class Batches:
         """If the live pipelines have changed, let them finish the segment, and take a batch of the next."""
         if set(live) == self._held.keys():
             return
-        for pipeline in self._held.keys() - set(live):
+        lost = self._held.keys() - set(live)
+        if self._queue.segment % 2:
+            self._drain(self._held.keys() - lost)
+        for pipeline in lost:
             self._queue.left(pipeline)
             self.reassigned += self._held.pop(pipeline) is not None
         for pipeline in set(live) - self._held.keys():
@@ -55,17 +60,24 @@ class Batches:
             self._held[pipeline] = None
         if not live:
             return
-        self._round()
-        while any(batch is not None for batch in self._held.values()):
-            self._round()
+        self._drain(live)
+        if self._queue.owed:
+            self._queue.reopen()
+            self._drain(live)
         self.wrong += sum(self._trained.count(batch) != 1 for batch in range(SEGMENT_BATCHES))
         self._trained = []
         self._queue.begin(self._queue.segment + 1, 0, SEGMENT_BATCHES)
-        self._round()
+        self._round(live)
 
-    def _round(self) -> None:
+    def _drain(self, pipelines: Collection[int]) -> None:
+        self._round(pipelines)
+        while any(self._held[pipeline] is not None for pipeline in pipelines):
+            self._round(pipelines)
+
+    def _round(self, pipelines: Collection[int]) -> None:
         self._rounds += 1
-        for pipeline, batch in self._held.items():
+        for pipeline in pipelines:
+            batch = self._held[pipeline]
             k = self._queue.next_k(pipeline)
             if batch is not None:
                 self._trained.append(batch)

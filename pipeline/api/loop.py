@@ -410,7 +410,7 @@ class Pipeline:
         """Wait for the other ranks and leave the job. The end of the script, or of a `with` block, does this, too."""
         if self._job.is_running:
             with self._job.call():
-                self._passes.end(finished=False)
+                self._passes.end()
         self._job.close()
 
     def __enter__(self) -> Pipeline:

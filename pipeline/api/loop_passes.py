@@ -10,6 +10,7 @@ from pipeline.api.loop_data import Collated, LoopData, collated
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.frontend.sampling import stored_order, with_sampler
+from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.user_data import Loaded
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.calls import JobCall
@@ -112,10 +113,18 @@ class Passes:
             order = data.split.order
             if order is not None:
                 order.restore(*self._stored_order)
-            assignment = passes.begin(plan, order)
+            assignment: SegmentBatches | None = passes.begin(plan, order)
             self._has_passes = True
         current = _Pass(plan, self._job.steps)
+        while assignment is not None:
+            yield from self._read(data, assignment, current)
+            with self._job.call():
+                self._pass = None
+                assignment = passes.end(plan, finished=True)
+
+    def _read(self, data: LoopData, assignment: SegmentBatches, current: _Pass) -> Iterator[Any]:
         self._pass = current
+        current.is_left = False
         layout = self._job.data.batches
         workers = self._job.settings.workers or 0
         constants = Rows(layout.unflatten(layout.example)).numbers()
@@ -123,26 +132,24 @@ class Passes:
             batches = data.read(assignment, layout, self._job.world, workers=workers)
             for k, (batch, samples) in enumerate(batches, assignment.first):
                 current.batch = collated(batch, samples, constants)
-                before, current.after_step = plan.steps_around(assignment.batch_index(k))
+                before, current.after_step = current.plan.steps_around(assignment.batch_index(k))
                 current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch
-                passes.end_batch()
+                self._job.data_passes.end_batch()
         finally:
             current.is_left = True  # the next call ends the pass: an exception may be on its way, and must not wait
-        with self._job.call():
-            self.end(finished=True)
 
-    def end(self, *, finished: bool) -> None:
-        """End the pass that has begun, if any."""
+    def end(self) -> None:
+        """End the pass that has begun, if any, without its remaining batches."""
         ended = self._pass
         self._pass = None
         if ended is not None:
-            self._job.data_passes.end(ended.plan, finished=finished)
+            self._job.data_passes.end(ended.plan, finished=False)
 
     def end_if_left(self) -> None:
         """End a pass that the user's loop has left."""
         if self._pass is not None and self._pass.is_left:
-            self.end(finished=False)
+            self.end()
 
     def check_allows(self, action: str) -> None:
         """Raise `UserError` if a pass is under way, and the action must wait for its end."""
@@ -171,7 +178,7 @@ class Passes:
                     f"--sync {self._job.settings.synchroniser} hands out the batches itself; call pipe.step inside "
                     "`for batch in pipe.batches(data)`"
                 )
-            self.end(finished=False)
+            self.end()
         self.has_own_batches = self._pass is None
 
     @property

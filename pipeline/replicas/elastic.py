@@ -7,6 +7,7 @@
 
 A pipeline's segment ends when the coordinator has no batch left for it, at the same batch on all its stages. All live
 replicas of each section then average their weights and norm statistics, and copy the first one's other buffers.
+If a lost pipeline has left batches untrained, they reopen the segment for those, and average again.
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ class _FinalAverage(NamedTuple):
 
     conditions: Annotated[tuple[int | None, list[int]] | None, Fold.SAME]  # None if the attempt has failed
     hands_back: Annotated[bool, Fold.ANY]
+    owes_batches: Annotated[bool, Fold.ANY]
 
 
 class ElasticReplicas:
@@ -135,6 +137,8 @@ class ElasticReplicas:
         self.segment = 0
         self.k = 0
         self.handed_back: frozenset[int] = frozenset()
+        self.owes_batches = False
+        self._reopenings = 0  # of the current segment
         self.writer_pipeline = 0
         self.reducer = reducer
         self.mixer = mixer
@@ -286,6 +290,7 @@ class ElasticReplicas:
         The copy is repeated if the job has passed a sync point since it was made.
         """
         self._common_frozen = {}
+        self.owes_batches = False
         self.segment = copied = -1  # a replica that copies this one now has to retry
         if not self._follows_team_leader:
             copied = self._copy_live_replica()
@@ -388,9 +393,15 @@ class ElasticReplicas:
         return self._segments
 
     def open_segment(self) -> tuple[int, BatchIndexSource]:
-        """Begin the current segment; return this pipeline's first batch in it, and its batches' global indices."""
-        self._group.begin_segment(self.segment)
-        self._group.client.begin(self.segment, *self._segments.batch_indices(self.segment))
+        """Begin or reopen the current segment; return this pipeline's next batch, and its batches' global indices."""
+        if self.owes_batches:
+            self._reopenings += 1
+            self._continue_with_local_weights()
+            self._group.client.reopen(self.segment, self._reopenings)
+        else:
+            self._reopenings = 0
+            self._group.begin_segment(self.segment)
+            self._group.client.begin(self.segment, *self._segments.batch_indices(self.segment))
         self._dispatcher.begin(self.segment, self.k)
         self._first_unlogged = self.k
         return self.k, self._dispatcher
@@ -477,11 +488,12 @@ class ElasticReplicas:
         self.mixer.step = self._segments.updates_before(self.segment + 1)
         if self.sync.at_sync_point == "keep":
             self._local_weights = local
+        event = "reopened" if self.owes_batches else "averaged"
         for section, mean in zip(sections, means, strict=True):
             if self.sync.at_sync_point != "keep":
                 section.health.after_round(mean)
             notes = {"section": section.endpoint.section, **section.sync.notes()}
-            self._group.event_log.note_state("averaged", {"x": mean}, segment=self.segment, members=members, **notes)
+            self._group.event_log.note_state(event, {"x": mean}, segment=self.segment, members=members, **notes)
         try:
             self._live = self._group.live_pipelines()
         except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
@@ -501,10 +513,11 @@ class ElasticReplicas:
             # spans all stages: none begins the next segment while another still averages.
             complete = len(means) == len(tried) and all(result.lost_servers == lost for result in tried)
             conditions = (stop, sorted(lost)) if complete else None
-            outcome = _FinalAverage(conditions, hands_back=self._dispatcher.is_stopped)
-            common = self._group.agree(outcome, key=f"final/{segment}/{attempt}")
+            outcome = _FinalAverage(conditions, hands_back=self._dispatcher.is_stopped, owes_batches=self._finds_owed())
+            common = self._group.agree(outcome, key=f"final/{segment}/{self._reopenings}/{attempt}")
             if complete and common.conditions is not None:
                 members = tried[0].group.members
+                self.owes_batches = common.owes_batches and not common.hands_back
                 self.handed_back = frozenset()
                 if common.hands_back:
                     self.handed_back = frozenset(client.owed_batches().result().batch_indices)
@@ -514,6 +527,17 @@ class ElasticReplicas:
                     self._restore_servers(members)
                 return means, members
         raise AssertionError("count() has no end")
+
+    def _finds_owed(self) -> bool:
+        """Return whether this worker finds batches that a lost pipeline has left untrained.
+
+        Only a first stage can: its final group forms once all live pipelines have reported their last batches as done.
+        """
+        client = self._group.client
+        has_lost_any = any(client.generations.values())
+        if self._group.stage > 0 or not has_lost_any:
+            return False
+        return bool(client.owed_batches().result().batch_indices)
 
     def _try_average(self, local: Sequence[Tensor], attempt: int, position: int) -> _AverageResult:
         """Average a section. A plain mean takes the memory of its vector, unless this replica continues with that."""
@@ -545,18 +569,23 @@ class ElasticReplicas:
         if min(members) == self._group.pipeline:
             for section in self._sections:
                 self._group.restore_servers(section.endpoint, section.sync.slices)
-        self._group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
+        self._group.client.gather(f"servers/{self.segment}/{self._reopenings}", None, "all", "nothing").result()
 
     def next_segment(self) -> None:
-        local = self._local_weights
-        self._local_weights = None
         if self._segments.has(self.segment + 1):
-            if local is not None:
-                self._write(local)
-                self._state.weights_replaced(self.k * self._microbatches)
+            self._continue_with_local_weights()
             if self._segments.checkpoints(self.segment):
                 self._reset_sync()  # as a run that resumes from this checkpoint will
+        self._local_weights = None
+        self.owes_batches = False
         self.segment += 1
+
+    def _continue_with_local_weights(self) -> None:
+        local = self._local_weights
+        self._local_weights = None
+        if local is not None:
+            self._write(local)
+            self._state.weights_replaced(self.k * self._microbatches)
 
     def close(self) -> None:
         self.mixer.close()

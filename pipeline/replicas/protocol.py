@@ -65,6 +65,8 @@ class Replicas(Protocol):
 
     Attributes:
         segment: the index of the current or next segment, from 0.
+        owes_batches: whether `final_sync` has found batches that a lost pipeline has left untrained. The sync point
+            then has to wait, and `begin_segment` reopens the segment for them.
         writer_pipeline: the pipeline that writes the shared checkpoints.
         per_replica_kinds: prefixes of the tensor kinds (`stateful.kind_of`) that each replica saves.
         lost: the pipelines that were lost, in order.
@@ -72,6 +74,7 @@ class Replicas(Protocol):
     """
 
     segment: int
+    owes_batches: bool
     writer_pipeline: int
 
     @property

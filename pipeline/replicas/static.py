@@ -49,6 +49,7 @@ class StaticReplicas:
     """
 
     segment = 0
+    owes_batches = False
     writer_pipeline = 0
     lost: tuple[int, ...] = ()
 

@@ -69,8 +69,9 @@ class DataPasses:
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
         self._worker.end_batch()
 
-    def end(self, plan: PassPlan, *, finished: bool) -> None:
-        self._worker.end_pass(plan, finished=finished)
+    def end(self, plan: PassPlan, *, finished: bool) -> SegmentBatches | None:
+        """End a pass, or return further batches of it; see `SteppedWorker.end_pass`."""
+        return self._worker.end_pass(plan, finished=finished)
 
     # --- evaluation
 

@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from itertools import islice
+from pathlib import Path
 
 import torch
 import torch.nn.functional as F
@@ -18,6 +19,7 @@ from torch import nn
 
 import heturun
 from pipeline.errors import UserError
+from pipeline.replicas.elastic import ElasticReplicas
 
 VOCABULARY = 23
 WIDTH = 16
@@ -170,17 +172,37 @@ def elastic():
 
 
 def lost():
-    """Pipeline 0 is killed at its first step."""
+    """Pipeline 0 is killed at its first step, but only once the other has no batch left."""
+    rows = []
+    final_sync = ElasticReplicas.final_sync
+
+    def noting_final_sync(replicas):
+        Path("drained").touch()
+        final_sync(replicas)
+
+    ElasticReplicas.final_sync = noting_final_sync
     model = make_model()
     pipe = make_pipeline(model, torch.optim.AdamW(model.parameters(), lr=0.02), batch_size=4)
     for _ in range(2):
         for batch in pipe.batches(ROWS):
             if RANK == 0:
+                Path("has a batch").touch()
+                wait_for_file("drained")
                 os.kill(os.getpid(), signal.SIGKILL)
+            wait_for_file("has a batch")
             pipe.step(batch)
+            kept = batch["labels"] != IGNORED
+            rows += [tokens[mask].tolist() for tokens, mask in zip(batch["tokens"], kept, strict=True)]
         pipe.save("checkpoints")
     pipe.export("model.safetensors")
-    return {"val_loss": pipe.evaluate(HELD_OUT), "is_main": pipe.is_main}
+    return {"val_loss": pipe.evaluate(HELD_OUT), "is_main": pipe.is_main, "rows": rows}
+
+
+def wait_for_file(name):
+    deadline = time.monotonic() + 60
+    while not Path(name).exists():
+        assert time.monotonic() < deadline, name
+        time.sleep(0.01)
 
 
 def failing():

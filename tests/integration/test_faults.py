@@ -45,6 +45,21 @@ def test_killed_stage_drops_its_pipeline_and_the_others_finish(tmp_path: Path) -
 
 
 @thorough
+@pytest.mark.parametrize(("sync", "epochs"), [("preduce", 1), ("hetpipe", 2)])
+def test_the_batches_of_a_pipeline_that_is_lost_at_an_epochs_end_are_trained(tmp_path: Path, sync, epochs) -> None:
+    options = {"sync": sync, "epochs": epochs, "checkpoint": str(tmp_path / "ck"), "workers": 1}
+    options |= {"hetero": "random:pipeline=1,probability=1,seconds=600", "overlap_sync": True}
+    with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=0.06, **options) as job:
+        job.wait_for("update", pipeline=0, stage=0, within_s=TIMEOUT_S)
+        job.freeze(1)  # the other drains before that is noticed
+        job.wait_until(lambda: "pipeline 1 was declared lost" in job.text(), what="the loss")
+        job.kill(1)
+        assert job.finish(within_s=TIMEOUT_S) == 0, job.text()
+        assert sorted(entry.values["ticket"] for entry in job.entries("update", stage=0)) == list(range(6 * epochs))
+        assert dcp.read_values(dcp.latest(tmp_path / "ck"))["updates"] == 3 * epochs
+
+
+@thorough
 def test_job_starts_without_a_pipeline_that_dies_before_registering(tmp_path: Path) -> None:
     faults = {0: "hello"}  # the pipeline of rank 0, which normally profiles the blocks for all ranks
     with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=0.5, faults=faults, preduce=True, partition=None) as job:

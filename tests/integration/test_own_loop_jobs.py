@@ -82,6 +82,7 @@ def test_elastic_pipelines_share_each_pass_and_agree_between_passes(tmp_path, fl
 def test_the_others_continue_when_a_pipeline_is_lost(tmp_path, restarts):
     first, last = results(tmp_path, "lost", "--preduce", "--max-restarts", restarts, ranks=(2, 3))
     assert (first["is_main"], last["is_main"]) == (True, False)
+    assert sorted(first["rows"]) == sorted(2 * [row.tolist() for row in own_loop.ROWS])
     assert first["val_loss"] == pytest.approx(loss_of_export(tmp_path), abs=1e-5)
     assert len(list(tmp_path.glob("checkpoints/step-*"))) == 2
 

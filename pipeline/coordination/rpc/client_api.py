@@ -28,6 +28,7 @@ from pipeline.coordination.rpc.messages import (
     ListOwedBatches,
     NextBatch,
     ProposeFirst,
+    ReopenSegment,
     SegmentRange,
     SendToLogger,
     ServerFilled,
@@ -113,6 +114,10 @@ class ClientApi(ABC):
     def begin(self, segment: int, first: int, stop: int) -> None:
         """Start a segment with the global batches [first, stop). Every worker calls it; the first call counts."""
         self.ask(BeginSegment(segment, first, stop))
+
+    def reopen(self, segment: int, reopenings: int) -> None:
+        """Have the segment's untrained batches handed out again. Every worker calls it; the first call counts."""
+        self.ask(ReopenSegment(segment, reopenings))
 
     def batch_index(self, segment: int, k: int) -> Future[int | None]:
         """Request the global index of this pipeline's k-th batch, or None if its share of the segment ends at k."""

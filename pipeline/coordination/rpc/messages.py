@@ -152,6 +152,13 @@ class BeginSegment(NamedTuple):
     stop: int
 
 
+class ReopenSegment(NamedTuple):
+    """After a final average, hand out the segment's untrained batches; `reopenings` counts how often, from 1."""
+
+    segment: int
+    reopenings: int
+
+
 class CutSegment(NamedTuple):
     """End the segment after the fewest multiples of `stride` batches that cover those granted; 0 only asks."""
 
@@ -363,6 +370,7 @@ REQUESTS: dict[str, RequestKind] = {
     "hello": RequestKind(Hello, WelcomeReply, survives_fence=True),
     "sections": RequestKind(HoldSections, Peers, survives_fence=True),
     "begin": RequestKind(BeginSegment, Ack, waited_for=False),
+    "reopen": RequestKind(ReopenSegment, Ack, waited_for=False),
     "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
     "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # likewise
     "forecast": RequestKind(ForecastBatches, BatchList, survives_fence=True),

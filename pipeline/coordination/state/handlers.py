@@ -33,6 +33,7 @@ from pipeline.coordination.rpc.messages import (
     Peers,
     ProposeFirst,
     Refusal,
+    ReopenSegment,
     SegmentRange,
     SendToLogger,
     ServerFilled,
@@ -158,6 +159,13 @@ def begin(job: JobState, requester: Requester, request: BeginSegment, now: float
     requester.member.segment = request.segment
     requester.member.behind = False
     job.admit(now)
+    return Ack()
+
+
+def reopen(job: JobState, requester: Requester, request: ReopenSegment, now: float) -> Message:
+    is_due = request.segment == job.segment.segment and job.closing and request.reopenings > job.reopenings
+    if is_due and job.is_live(requester.member):
+        job.reopen()
     return Ack()
 
 
@@ -298,6 +306,7 @@ HANDLERS: dict[type[Message], Handler] = {
     ListOwedBatches: owed,
     NextBatch: batch_index,
     ProposeFirst: first,
+    ReopenSegment: reopen,
     StateCopied: refreshed,
     ServerFilled: server_filled,
     Suspect: suspect,

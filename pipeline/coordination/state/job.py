@@ -81,6 +81,7 @@ class JobState:
         self.notes: list[str] = []
         self.stopped: str | None = None  # why the job stopped, if too few pipelines are left
         self.segment = BeginSegment(segment=-1, first=0, stop=0)  # the newest segment that any worker has begun
+        self.reopenings = 0  # of that segment
         self._closing = -1  # the segment whose final averages have begun
         self._scheduler: GroupScheduler | None = None  # None until the job starts
         self._rounds: dict[tuple[int, int], Requester] = {}  # (section, pipeline) -> its request for a group
@@ -454,7 +455,7 @@ class JobState:
             if len(team) < self.rules.pipelines:
                 self.notes.append(f"pipeline {pipeline.index} has diverged, and no healthy replica is left")
         else:
-            self.work_queue.done(pipeline.index, k, now)  # one of its batches may be the cause, so nobody gets them
+            self.work_queue.skip(pipeline.index)  # one of its batches may be the cause, so nobody gets them
             why = f"stage {member.stage} has values that are not finite, so it copies a healthy replica"
             self.lose(pipeline, why, now, recovers=True)
 
@@ -548,7 +549,17 @@ class JobState:
         begun = (member.segment for member in self.membership.members.values())
         self.first_values.keep({segment.segment, self.segment.segment, *begun})
         self.segment = segment
+        self.reopenings = 0
         self.work_queue.begin(*segment)
+        self._leave_sync_point()
+
+    def reopen(self) -> None:
+        """Hand out the segment's untrained batches. It stays `closing`, so it is not cut, and no pipeline joins it."""
+        self.reopenings += 1
+        self.work_queue.reopen()
+        self._leave_sync_point()
+
+    def _leave_sync_point(self) -> None:
         self.clock.begin(self.membership.live)
         self.membership.servers.begin()
         self._synced_step = 0

@@ -131,6 +131,11 @@ class CoordinatorStateMachine:
         return None if self._job is None else self._job.stopped
 
     @property
+    def skipped_batches(self) -> frozenset[int]:
+        """The batches that nobody trains, since a pipeline held them when it diverged."""
+        return frozenset() if self._job is None else frozenset(self._job.work_queue.skipped)
+
+    @property
     def lost_servers(self) -> frozenset[int]:
         """The parameter servers that were declared lost and are not back."""
         return frozenset() if self._job is None else self._job.membership.servers.ring.lost

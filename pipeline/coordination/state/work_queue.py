@@ -7,6 +7,8 @@ pipeline 2            3              8           so its share ends here
 
 A pipeline that reads ahead gets a forecast of its next batches. That binds nobody: a cut ignores it, and a faster
 pipeline may take those batches over.
+
+A pipeline may be lost after the others' shares have ended. They then reopen the segment, and train what it held.
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ class WorkQueue:
 
     def __init__(self, pipelines: int, *, even: bool, fixed: bool = False, team: int = 1) -> None:
         self.segment = -1
+        self.skipped: list[int] = []  # in the whole job
         self._even = even
         self._fixed = even and fixed
         self._team = team
@@ -116,6 +119,22 @@ class WorkQueue:
         self._first = first
         self._granted = first
         self.end = stop
+        self._open_shares()
+        takers = [share for share in self._shares if share.live or self._fixed]
+        if self._even and takers:
+            for turn, share in enumerate(takers):
+                share.reserved.extend(range(first + turn, stop, len(takers)))
+            self._next = stop
+
+    def reopen(self) -> None:
+        """Give the live pipelines, which have all drained, new shares of the batches that are `owed`."""
+        self._returned = list(self.owed)
+        self._next = self._stop
+        self._open_shares()
+        if self._even:
+            self._deal_anew()
+
+    def _open_shares(self) -> None:
         for share in self._shares:
             share.first_k = share.next_k
             share.last_done = None
@@ -126,11 +145,6 @@ class WorkQueue:
             share.prefetched = deque()
         self._prefetched = 0
         self._open = {share for share in self._shares if share.live}
-        takers = [share for share in self._shares if share.live or self._fixed]
-        if self._even and takers:
-            for turn, share in enumerate(takers):
-                share.reserved.extend(range(first + turn, stop, len(takers)))
-            self._next = stop
 
     def cut(self, stride: int) -> None:
         """End the segment after the fewest multiples of `stride` batches, at least one, that cover those granted.
@@ -290,6 +304,12 @@ class WorkQueue:
         if finished:
             share.learn(len(finished), now)
             self._least_s = min(self._least_s, share.batch_s or inf)
+
+    def skip(self, pipeline: int) -> None:
+        """Give up the batches that a pipeline holds, and add them to `skipped`."""
+        share = self._of(pipeline)
+        self.skipped += share.in_flight.values()
+        share.in_flight = {}
 
     def left(self, pipeline: int) -> None:
         """Requeue a pipeline's unfinished batches, and end its share unless it rejoins."""

@@ -140,6 +140,7 @@ class JobRun:
 
     Attributes:
         done: how often each global batch was trained.
+        discarded: how often that was by a pipeline that had been declared lost, and was only draining.
         means: (segment, section) -> each replica's weights after the final average.
         sync_points: segment -> the batches after which the workers have ended it.
         written: the batches after which a pipeline has written a checkpoint.
@@ -207,6 +208,7 @@ class JobRun:
         self._restarting = 0  # pipelines that will restart
         self.timeouts: list[tuple[VirtualWorker, tuple[int, ...]]] = []
         self.done: Counter[int] = Counter()
+        self.discarded: Counter[int] = Counter()
         self.sync_points: defaultdict[int, set[int]] = defaultdict(set)
         self.written: set[int] = set()
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)

@@ -74,6 +74,7 @@ class Simulation(Protocol):
     servers: VirtualServers
     nccl: VirtualNccl
     done: Counter[int]
+    discarded: Counter[int]
     written: set[int]
     watched: Watched
 
@@ -449,6 +450,8 @@ class VirtualWorker:
             with replicas.rejoin_if_fenced():
                 self.train_segment(replicas.begin_segment())
                 replicas.final_sync()
+                if replicas.owes_batches:
+                    continue
                 self.on_sync_point(replicas.segment)
                 replicas.next_segment()
 
@@ -471,7 +474,10 @@ class VirtualWorker:
         self.replicas.after_update(self.work, microbatch)
         k = microbatch // self.job.microbatches
         if self.place.stage == 0:
-            self.run.done.update(self.work.batch_index(batch) for batch in range(self.counted, k + 1))
+            batch_indices = [self.work.batch_index(batch) for batch in range(self.counted, k + 1)]
+            self.run.done.update(batch_indices)
+            if self._elastic is not None and self.client.fenced:
+                self.run.discarded.update(batch_indices)
         self.counted = k + 1
 
     def on_sync_point(self, segment: int) -> None:

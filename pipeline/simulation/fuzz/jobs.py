@@ -6,7 +6,7 @@
 
 The invariants:
 - Every live worker finishes.
-- Every batch is trained, and only once unless a pipeline was lost.
+- A live pipeline trains every batch, but for those that a diverged one held; only once, unless a pipeline was lost.
 - The stages of a pipeline end each segment at the same batch.
 - All workers agree on where a segment has ended early, and the last checkpoint is written.
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
@@ -390,8 +390,9 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
         if worker.machine.alive and worker.ended not in ("finished", "the job was over"):
             yield f"{worker.machine.name} ended with {worker.ended}"
     batch_indices = run.segments.batch_indices(len(run.segments.sync_points) - 1)[1]
-    missing = [batch_index for batch_index in range(batch_indices) if not run.done[batch_index]]
-    if missing and not losses:
+    trained = run.done - run.discarded
+    missing = sorted(set(range(batch_indices)) - trained.keys() - run.coordinator.state_machine.skipped_batches)
+    if missing and any(worker.ended for worker in workers):  # else all were killed for good
         yield f"batches were not trained: {missing}"
     twice = [batch_index for batch_index, times in run.done.items() if times > case.job.team]
     if twice and not losses:

@@ -177,6 +177,8 @@ class FitLoop(Worker):
                 with replicas.rejoin_if_fenced():
                     self.train_segment(replicas.begin_segment())
                     replicas.final_sync()
+                    if replicas.owes_batches:
+                        continue
                     self.on_sync_point(replicas.segment)
                     replicas.next_segment()
             self._finish()
@@ -192,7 +194,8 @@ class FitLoop(Worker):
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
         started = perf_counter()
-        self._segment_start = started
+        if not self.replicas.owes_batches:
+            self._segment_start = started
         self._stop_position = None
         self.assignment = assignment
         self._counted = assignment.first

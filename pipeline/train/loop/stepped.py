@@ -225,6 +225,9 @@ class SteppedWorker(Worker):
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
         self.replicas.mixer.step = self.steps
         self._steps_before_pass = self.steps
+        return self._assign_batches(planned)
+
+    def _assign_batches(self, planned: PassPlan) -> SegmentBatches:
         first, batch_indices = self.replicas.open_segment()
         self.assignment = SegmentBatches(plan=planned.sampler, batch_indices=batch_indices, first=first)
         self._counted = self.assignment.first
@@ -239,10 +242,14 @@ class SteppedWorker(Worker):
         self._counted += 1
         self._trained = self._counted
 
-    def end_pass(self, planned: PassPlan, *, finished: bool) -> None:
+    def end_pass(self, planned: PassPlan, *, finished: bool) -> SegmentBatches | None:
         """End the segment. Elastic replicas drop the batches that are left, and average their weights.
 
         Static replicas need no other rank here.
+
+        Returns:
+            This pipeline's further batches, if all loops have `finished` but a lost pipeline has left some untrained.
+            The pass then goes on.
         """
         if self.collectives.is_elastic:
             while self.assignment.batch_indices.batch_index(self._counted) is not None:
@@ -252,6 +259,8 @@ class SteppedWorker(Worker):
             local = _PassEnd(ranks=1, steps=self.steps - self._steps_before_pass, finished=finished)
             total = self.collectives.agree(local, if_cut_off=local)
             finished = total.finished
+            if finished and self.replicas.owes_batches:
+                return self._assign_batches(planned)
             mean_steps = math.ceil(total.steps / total.ranks)
             pass_steps = planned.steps if finished else mean_steps
             self.steps = self._steps_before_pass + pass_steps
@@ -261,6 +270,7 @@ class SteppedWorker(Worker):
             self.position = planned.sampler.position(planned.stop)
         else:
             self.position = DataPosition(self.position.epoch + 1)
+        return None
 
     def begin_own_batches(self) -> None:
         """Before a step on the caller's own batch, give elastic replicas a segment, in which none is dispatched."""

@@ -43,9 +43,10 @@ def test_a_host_that_makes_the_job_slower_is_tried_once():
 
 
 @both_jobs
-def test_the_invariants_notice_a_policy_that_gives_up_and_a_queue_that_drops_batches(job, monkeypatch):
+@pytest.mark.parametrize("method", ["_return", "reopen"])
+def test_the_invariants_notice_a_policy_that_gives_up_and_a_queue_that_drops_batches(job, method, monkeypatch):
     for name in ("LEFT_OUT", "DEVICES"):
         monkeypatch.setattr(recovery, name, recovery.Backoff(WEEK_S, WEEK_S))
-    monkeypatch.setattr(WorkQueue, "_return", lambda *_: None)
+    monkeypatch.setattr(WorkQueue, method, lambda *_: None)
     violations = " ".join(job([Event(5000.0, "GPU away", GPUS[3], 9000.0)], RULES).run().violations)
     assert "were idle" in violations and "not trained exactly once" in violations

@@ -413,3 +413,12 @@ def test_a_checkpoint_does_not_wait_for_the_batches_that_a_straggler_has_prefetc
     # Under local SGD, the straggler must also catch up with the local steps of the other pipeline.
     without_prefetching = JobRun(case.but(prefetch=0).job).run().workers[1, 0].ends[0]
     assert run.workers[1, 0].ends[0] <= without_prefetching + 8 < case.job.prefetch
+
+
+@pytest.mark.parametrize("sync", ["preduce", "local-sgd", "hetpipe", "adpsgd", "streaming diloco"])
+@pytest.mark.parametrize("epochs", [1, 2])
+def test_the_batches_of_a_pipeline_that_is_lost_after_the_others_have_drained_are_trained(sync, epochs) -> None:
+    faults = (Fault(0.0, "stuck", 1, 0, 5.0), Fault(1.0, "killed", 1, 0, float("inf")))
+    case = Case.of(sync=sync, stages=2, pipelines=2, samples=16, epochs=epochs, faults=faults)
+    assert JobRun(case.job).run(LONGEST_S).done == dict.fromkeys(range(4 * epochs), 1)
+    assert not first_violation(case)

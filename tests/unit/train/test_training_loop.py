@@ -23,6 +23,7 @@ class RecordingReplicas:
 
     def __init__(self, fenced_at: int) -> None:
         self.segment = 0
+        self.owes_batches = False
         self.fenced_at = fenced_at
         self.calls: list[str] = []
         self.sync_points: list[int] = []  # the segments whose sync point has been completed
