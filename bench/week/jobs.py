@@ -80,7 +80,8 @@ class Outcome:
     Attributes:
         possible: the work that the healthy GPUs could have done.
         kept, repeated, unaveraged: the work that is in the weights, was undone by a resume, or lost with a pipeline.
-        longest_idle_s: for which GPUs were healthy and of use, but idle although restarts remained.
+        longest_idle_s: for which GPUs were healthy and of use, but idle although restarts remained. The time after a
+            job has waited in vain for all of --wait-for-hosts does not count.
         ended: why the job has ended early, if it has.
         violations: the broken invariants.
     """
@@ -132,6 +133,7 @@ class SimulatedJob:
         self.saved_work = 0.0
         self.has_saved = False  # in this attempt
         self.idle_since: dict[object, float] = {}
+        self.outage_s = 0.0  # for which too few GPUs have been healthy, up to now or to the job's end
 
     def run(self) -> Outcome:
         while self.now < WEEK_S:
@@ -303,7 +305,11 @@ class SimulatedJob:
             self.has_saved = True
         outcome.kept += rate * (until - self.now)
         outcome.possible += sum(map(self.is_healthy, GPUS)) * (until - self.now)
-        outcome.longest_idle_s = max(outcome.longest_idle_s, until - min(self.idle_since.values(), default=until))
+        if outcome.ended is None:
+            self.outage_s = 0.0 if self.has_enough_gpus() else self.outage_s + until - self.now
+        has_waited_in_vain = outcome.ended is not None and self.outage_s >= self.rules.wait_s
+        if not has_waited_in_vain:
+            outcome.longest_idle_s = max(outcome.longest_idle_s, until - min(self.idle_since.values(), default=until))
         self.now = until
 
     def count_batches(self) -> None:
@@ -314,6 +320,10 @@ class SimulatedJob:
     # --- the launcher
 
     def start_attempt(self) -> None:
+        raise NotImplementedError
+
+    def has_enough_gpus(self) -> bool:
+        """Return whether the healthy GPUs could run the job."""
         raise NotImplementedError
 
     def review(self) -> None:
@@ -340,6 +350,9 @@ class RestartedJob(SimulatedJob):
         if self.previous is not None:
             supervisor = supervisor.following(self.previous, self.now)
         self.begin(supervisor)
+
+    def has_enough_gpus(self) -> bool:
+        return any(all(map(self.is_healthy, devices)) for devices in self.launch.placement.pipelines)
 
     def follow_up(self, end: RootCause | TooFewPipelines) -> None:
         worked_s = None if self.began_at is None else self.now - self.began_at
@@ -396,6 +409,9 @@ class ReplannedJob(SimulatedJob):
         left_out = {part.name for part in self.policy.recovery.left_out(self.now)}
         devices = [rgpu(host, index) for host in sorted(self.hosts()) for index in range(8)]
         return [device for device in devices if device not in left_out]
+
+    def has_enough_gpus(self) -> bool:
+        return sum(map(self.is_healthy, GPUS)) >= len(FIRST_LAYOUT.partitions[0])
 
     def can_run(self, launch: Launch | None) -> bool:
         return launch is not None and set(launch.devices) <= set(self.offered())

@@ -608,9 +608,11 @@ def _check_listen(options: argparse.Namespace) -> None:
 def _check_replan(options: argparse.Namespace) -> None:
     """Raise `UserError` for what --replan does not support, and for its options without it."""
     for name, seconds in (("--replan-after", options.replan_after), ("--wait-for-hosts", options.wait_for_hosts)):
-        waits_to_restart = name == "--wait-for-hosts" and options.max_restarts
-        if seconds is not None and not options.replan and not waits_to_restart:
-            raise UserError(f"{name} has an effect only with --replan; add that, or leave it out")
+        if seconds is not None and not options.replan:
+            if name == "--replan-after":
+                raise UserError(f"{name} has an effect only with --replan; add that, or leave it out")
+            if not options.max_restarts:
+                raise UserError(f"{name} has an effect only with --replan or --max-restarts; add one, or leave it out")
         if seconds is not None and not 0 <= seconds < float("inf"):
             raise UserError(f"{name} {seconds:g}: expected 0 or more seconds")
         check_limit(name, seconds or 0, MAX_TIMEOUT_S)

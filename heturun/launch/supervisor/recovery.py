@@ -6,7 +6,9 @@ a pipeline, the job  a worker was killed, or timed out     at once              
                      its start has not reached a host      by `UNREACHABLE`               no
 a pipeline           its start finds a device unusable,    by `LEFT_OUT`                  no
                      or another program than the job's
-the job              a usage error, another program, or    never
+the job              its start finds a device unusable,    by `LEFT_OUT`                  no
+                     and it has trained before
+                     a usage error, another program, or    never
                      an error that recurs
 a joined host        alone, under --replan                 by `LEFT_OUT`                  no
 a device             under --replan                        at once, then by `DEVICES`     no
@@ -90,6 +92,7 @@ class Record(NamedTuple):
         retry_at: inf if it is not tried again. `why_not` then has the reason, unless the failure says it all.
         same_errors: how often in a row it has failed with this error, without a save.
         blocked_since: since when its hosts or devices have kept it from starting.
+        has_worked: whether any of its starts has got as far as training.
     """
 
     fault: Fault | None = None
@@ -100,6 +103,7 @@ class Record(NamedTuple):
     why_not: str = ""
     same_errors: int = 0
     blocked_since: float = inf
+    has_worked: bool = False
 
     @property
     def is_final(self) -> bool:
@@ -132,17 +136,26 @@ class Recovery:
         before = self.of(part)
         has_begun = worked_s is not None
         is_blocked = not has_begun and fault.cause in OBSTACLES
-        is_free = fault.cause is Cause.UNREACHABLE or (is_blocked and part.kind is Kind.PIPELINE)
+        # A job that has never trained may have been given devices that cannot work.
+        may_wait = part.kind is Kind.PIPELINE or (part.kind is Kind.JOB and before.has_worked)
+        is_free = fault.cause is Cause.UNREACHABLE or (is_blocked and may_wait)
         recurs = bool(fault.error) and fault == before.fault and not saved
-        delay_s = _delay_s(part.kind, fault.cause, before, worked_s, is_blocked=is_blocked)
+        delay_s = _delay_s(part.kind, fault.cause, before, worked_s, is_blocked=is_blocked, is_free=is_free)
+        blocked_since = min(before.blocked_since, now) if is_blocked else inf
+        retry_at = now + delay_s
+        last_try_at = blocked_since + self.wait_s
+        if part.kind is Kind.JOB and now < last_try_at < retry_at:
+            retry_at = last_try_at
+            delay_s = last_try_at - now
         record = Record(
             fault=fault,
             restarts=before.restarts if is_free else before.restarts + 1,
             is_free=is_free,
             delay_s=delay_s,
-            retry_at=now + delay_s,
+            retry_at=retry_at,
             same_errors=before.same_errors + 1 if recurs else 1,
-            blocked_since=min(before.blocked_since, now) if is_blocked else inf,
+            blocked_since=blocked_since,
+            has_worked=before.has_worked or has_begun,
         )
         why_not = self._why_not(part.kind, fault, record)
         if why_not is not None:
@@ -180,7 +193,9 @@ class Recovery:
         return bool(error) and any(record.fault is not None and record.fault.error == error for record in others)
 
 
-def _delay_s(kind: Kind, cause: Cause, before: Record, worked_s: float | None, *, is_blocked: bool) -> float:
+def _delay_s(
+    kind: Kind, cause: Cause, before: Record, worked_s: float | None, *, is_blocked: bool, is_free: bool
+) -> float:
     """Return the delay before the next try; see the module's table."""
     healthy_s = HEALTHY_DEVICE_S if kind is Kind.DEVICE else HEALTHY_S
     is_first = before.fault is None or (worked_s or 0.0) > healthy_s
@@ -191,7 +206,7 @@ def _delay_s(kind: Kind, cause: Cause, before: Record, worked_s: float | None, *
         return 0.0 if is_first and cause is Cause.WORKER_LOST else LEFT_OUT.after(last_s)
     if kind is Kind.DEVICE:
         return 0.0 if is_first and not is_blocked else DEVICES.after(last_s)
-    if kind is Kind.PIPELINE and is_blocked:
+    if is_free:
         return LEFT_OUT.after(last_s)
     if is_first or cause is Cause.WORKER_LOST:
         return 0.0

@@ -115,7 +115,7 @@ def test_a_resumed_elastic_job_starts_without_a_pipeline_whose_gpu_is_gone():
         (BUG, 1.0, False, [0, 5]),
         (BUG, 1.0, True, [0, 5, 10, 20]),
         (BUG, 1000.0, True, [0, 0, 0, 0]),
-        (Fault(Cause.UNREACHABLE), None, False, [1, 2, 4, 8, 16, 30, 30]),
+        (Fault(Cause.UNREACHABLE), None, False, [1, 2, 4, 8, 16, 30, 30, 9]),
         (Fault(Cause.HOST_DIFFERS), None, False, []),
     ],
 )

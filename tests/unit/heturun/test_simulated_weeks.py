@@ -11,6 +11,7 @@ from bench.week.jobs import ReplannedJob, RestartedJob
 from heturun.launch.supervisor import recovery
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from pipeline.coordination.state.work_queue import WorkQueue
+from tests.conftest import thorough
 
 RULES = FaultPolicy(max_restarts=20)
 both_jobs = pytest.mark.parametrize("job", [RestartedJob, ReplannedJob])
@@ -22,6 +23,25 @@ def test_no_stall_ends_a_job_no_healthy_gpu_stays_idle_and_no_batch_is_lost(job,
     outcomes = [job(events, RULES).run() for events in {draw_week(seed, rates) for seed in range(weeks)}]
     assert [outcome for outcome in outcomes if outcome.violations or outcome.ended is not None] == []
     assert any(outcome.reassigned for outcome in outcomes)
+
+
+@thorough
+@both_jobs
+def test_at_300_times_the_rates_a_job_ends_only_if_an_outage_outlasts_its_wait_for_hosts(job):
+    for seed in range(6):
+        outcome = job(draw_week(seed, 300), RULES).run()
+        assert not outcome.violations
+        if outcome.ended is not None:
+            assert "--wait-for-hosts" in outcome.ended
+            patient = job(draw_week(seed, 300), RULES._replace(wait_s=WEEK_S)).run()
+            assert not patient.violations and patient.ended is None
+
+
+@pytest.mark.parametrize(("outage_s", "ends"), [(3590.0, False), (4000.0, True)])
+def test_a_job_without_a_whole_pipeline_waits_for_all_of_its_hour_on_one_restart(outage_s, ends):
+    events = [Event(5000.0, "GPU away", gpu, 5000.0 + outage_s) for gpu in GPUS[::4]]
+    outcome = RestartedJob(events, FaultPolicy(max_restarts=1)).run()
+    assert not outcome.violations and (outcome.ended is not None) == ends
 
 
 @both_jobs
