@@ -2,8 +2,9 @@
 
     python bench/all_faults.py
 
-Two hosts are network namespaces with ssh, each with one pipeline of two stages. The job has the README's flags for
-synchronisation and restarts, and a perceptron on handwritten digits. It saves every 10 s, and its delays are shortened.
+Two hosts are network namespaces with ssh, each with one pipeline of two stages. The job is the README's command
+for ResNet-50, with its preset. `SMALL` gives it a perceptron on handwritten digits, and a sixteenth of the batch and of
+the learning rate. The launcher's delays are shortened.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from bench.fault_injection import ROOT, FaultyJob
 from tests.helpers.netns import TwoHosts, start_sshd, two_hosts, why_not
 
-FLAGS = "--pipeline pipedream --preduce --overlap-sync --no-plots"
-FLAGS += " --checkpoint checkpoints --checkpoint-every 10s --resume"
+FLAGS = "--pipeline pipedream --preduce --checkpoint checkpoints --resume --export weights.safetensors --no-plots"
+SMALL = "--model train.py:perceptron --dataset train.py:digits --device cpu --workers 1"
+SMALL += " --global-batch 128 --batch-size 16 --learning-rate 0.128"
 DEADLINES = {"left_out_s": 2, "host_retry_s": 2}
 TEST_SAMPLES = 517
 STALL_S = 35.0
@@ -41,9 +43,9 @@ TOLERANCE = 0.015  # of the accuracy; two standard errors of a test set of this 
 
 
 class DigitsJob(FaultyJob):
-    """Two pipelines that run a copy of tests/helpers/faulty_digits.py, on two hosts or without `net` on this one."""
+    """Two pipelines, on two hosts or without `net` on this one. Their train.py is tests/helpers/faulty_digits.py."""
 
-    def __init__(self, folder: Path, *, stages: int, flags: Sequence[str], net: TwoHosts | None = None) -> None:
+    def __init__(self, folder: Path, *, stages: int, script: Sequence[str], net: TwoHosts | None = None) -> None:
         pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
         torch.save((pixels[order].float() / 16, labels[order]), folder / "digits.pt")
@@ -54,7 +56,7 @@ class DigitsJob(FaultyJob):
             (folder / "hosts.yml").write_text(json.dumps({"nodes": nodes}))
             more = ["-c", "hosts.yml", "-i", str(net.key)]
             on_hosts = {"launcher": "auto", "more": more, "hosts": ("w0", "w1"), "prefix": net.command("w0", [])}
-        command = [str(self.script), *FLAGS.split(), *flags]
+        command = [*script, *FLAGS.split()]
         environment = {"HETURUN_DEADLINES": json.dumps(DEADLINES)}
         super().__init__(
             folder, stages=stages, pipelines=2, command=command, restarts=20, environment=environment, **on_hosts
@@ -137,8 +139,8 @@ FAULTS = (
 def run(folder: Path, *, disturbed: bool) -> float:
     """Return the test accuracy of one job."""
     folder.mkdir(parents=True)
-    flags = ["--epochs", "30", "--global-batch", "64", "--extra-in-flight", "2", "--workers", "1"]
-    with two_hosts() as net, DigitsJob(folder, stages=2, flags=flags, net=net) as job:
+    script = [str(ROOT / "train_resnet.py"), "--preset", "resnet50-imagenet", *SMALL.split()]
+    with two_hosts() as net, DigitsJob(folder, stages=2, script=script, net=net) as job:
         job.trains_on(0, 1)
         for fault in FAULTS if disturbed else ():
             began = time.monotonic()

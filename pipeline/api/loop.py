@@ -148,6 +148,7 @@ class Pipeline:
             check=check,
             close=self.close,
             wording=_WORDING,
+            compares_restarts=True,
         )
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world))

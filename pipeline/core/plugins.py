@@ -28,6 +28,7 @@ T = TypeVar("T")
 PLUGIN_SYNTAX = "FILE.py:NAME"
 _RUN_LOCK = threading.RLock()  # running a file changes sys.path, and workers may be threads
 _PARSE_LOCK = threading.Lock()
+_loaded_files: set[str] = set()
 
 
 def is_plugin(given: str) -> bool:
@@ -48,12 +49,18 @@ def load_object(given: str, *, option: str) -> Any:
     file, _, name = given.rpartition(":")
     path = find(file, search_directories(), given=f"{option} {given}", option=option)
     defined = run(path)
+    _loaded_files.add(str(path.absolute()))
     if name not in defined:
         available = [key for key, value in defined.items() if getattr(value, "__module__", None) == defined["__name__"]]
         raise UserError(
             f"{option} {given}: {path} has no {name}; it has {', '.join(available) or 'no function or class'}"
         )
     return defined[name]
+
+
+def plugin_files() -> list[str]:
+    """Return the files that `load_object` has run. They are no modules, so `sys.modules` does not list them."""
+    return sorted(_loaded_files)
 
 
 def search_directories(script: Path | None = None) -> tuple[Path, ...]:

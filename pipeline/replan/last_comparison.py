@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline.core.plugins import plugin_files
 from pipeline.replan.program_digest import NoDigest, program_digest, users_files
 
 FILE = "compared.json"
@@ -19,7 +20,7 @@ class Program(NamedTuple):
 
     Attributes:
         digest: of all that decides what its model and loss compute; None if that cannot be told.
-        sources: the hash of each of the user's modules, by its path.
+        sources: the hash of each of the user's modules and plug-ins, by its path.
     """
 
     digest: str | None
@@ -29,7 +30,7 @@ class Program(NamedTuple):
     def of(objects: Any) -> Program:
         """Describe this process, whose computation depends on these objects."""
         sources = {}
-        for file in users_files():
+        for file in (*users_files(), *plugin_files()):
             with suppress(OSError):  # such as "<string>"
                 sources[os.path.abspath(file)] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
         try:
@@ -39,7 +40,7 @@ class Program(NamedTuple):
 
     def computes_as(self, earlier: Program) -> bool:
         """Return whether it is certain to compute the same."""
-        return self.digest is not None and self.digest == earlier.digest
+        return self.digest is not None and self.digest == earlier.digest and not self.edited_since(earlier)
 
     def edited_since(self, earlier: Program) -> list[str]:
         """Return the names of the files that have changed."""

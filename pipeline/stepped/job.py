@@ -67,6 +67,7 @@ class SteppedJob:
         check: whether to compare the cut model with the whole one.
         close: the caller's way to `close`, for the end of the script.
         wording: the caller's words for the calls.
+        compares_restarts: whether to compare a restarted worker with its first start; a Trainer does that itself.
 
     Attributes:
         given: the options of the user and the launcher.
@@ -90,6 +91,7 @@ class SteppedJob:
         check: bool,
         close: Callable[[], None],
         wording: Wording,
+        compares_restarts: bool = False,
     ) -> None:
         check_loop_launcher(world)
         check_start(model, given.settings, world)
@@ -106,6 +108,7 @@ class SteppedJob:
         self._check = check
         self._close_caller = close
         self._wording = wording
+        self._compares_restarts = compares_restarts
         self.peers: Peers
         self.data_passes: DataPasses
         self._started: SteppedRank | None = None
@@ -262,6 +265,7 @@ class SteppedJob:
             decisions=decisions,
             world=self.world,
             wording=self._wording,
+            compares_restarts=self._compares_restarts,
         )
         self.peers = Peers(self._worker.collectives, is_main=lambda: self.is_main, on_failure=self._note_failure)
         self.data_passes = DataPasses(self._rank, self._checkpoints, is_main=lambda: self.is_main)

@@ -33,6 +33,7 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.stepped.calls import JobCall, Wording
+from pipeline.train.attempts.job_identity import identify_loop
 from pipeline.train.decisions import Decisions
 from pipeline.train.loop.session import Vote
 from pipeline.train.loop.stepped import SteppedWorker
@@ -79,6 +80,7 @@ class SteppedRank:
         decisions: Decisions,
         world: World,
         wording: Wording,
+        compares_restarts: bool,
     ) -> None:
         settings = decisions.settings
         self.data = data
@@ -105,6 +107,8 @@ class SteppedRank:
             raise SystemExit(0)
         if world.incarnation:
             raise _cannot_rejoin(world)
+        if compares_restarts:
+            identify_loop(settings, self.cut, optimizer.optimizer, world)
         decisions = decisions.add(snapshot_every=None)  # the caller says when
         decisions, task = prepare_run(decisions, task, world)
         decisions, collectives = join_replicas(decisions, world)

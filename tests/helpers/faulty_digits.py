@@ -4,6 +4,7 @@
     disk-hangs    no directory can be made among the checkpoints
     hurry         updates no longer sleep
 
+It is a script for `fit`, and has the plug-ins `perceptron` and `digits` for train_resnet.py.
 Copy it to edit `ACTIVATION`. Each update appends its pipeline and activation to the file "updates".
 """
 
@@ -12,6 +13,7 @@ import time
 
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import heturun
 
@@ -52,12 +54,21 @@ def hanging_mkdir(path, *args, mkdir=os.mkdir, **kwargs):
     mkdir(path, *args, **kwargs)
 
 
-if __name__ == "__main__":
-    os.mkdir = hanging_mkdir
-    pixels, labels = torch.load("digits.pt")
+def perceptron():
     torch.manual_seed(0)
-    model = nn.Sequential(Layer(64, 64), Layer(64, 32), nn.Linear(32, 10))
+    return nn.Sequential(Layer(64, 64), Layer(64, 32), nn.Linear(32, 10))
+
+
+def digits():
+    pixels, labels = torch.load("digits.pt")
+    return Digits(pixels[:TRAINING_SAMPLES], labels[:TRAINING_SAMPLES])
+
+
+if os.mkdir.__name__ != hanging_mkdir.__name__:  # this file runs once for each plug-in
+    os.mkdir = hanging_mkdir
+    register_optimizer_step_post_hook(after_update)
+
+if __name__ == "__main__":
+    model = perceptron()
     optimizer = torch.optim.SGD(model.parameters(), 0.15, momentum=0.5)
-    optimizer.register_step_post_hook(after_update)
-    data = Digits(pixels[:TRAINING_SAMPLES], labels[:TRAINING_SAMPLES])
-    heturun.fit(model, data, optimizer=optimizer, batch_size=16, export="weights.safetensors")
+    heturun.fit(model, digits(), optimizer=optimizer, batch_size=16, overlap_sync=True)

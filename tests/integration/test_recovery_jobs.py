@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 from pathlib import Path
 
 import pytest
 
 from bench import all_faults
 from tests.conftest import thorough
+from tests.helpers.heturun_jobs import ROOT, heturun, program
 from tests.helpers.local_hosts import local_hosts
 
 pytestmark = pytest.mark.timeout(900)
@@ -15,8 +18,8 @@ pytestmark = pytest.mark.timeout(900)
 
 @pytest.mark.forkable
 def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path: Path) -> None:
-    flags = ["--epochs", "8", "--workers", "0", "--checkpoint-every", "3s"]
-    with all_faults.DigitsJob(tmp_path, stages=1, flags=flags) as job:
+    script = ["train.py", "--epochs", "8", "--workers", "0", "--checkpoint-every", "3s"]
+    with all_faults.DigitsJob(tmp_path, stages=1, script=script) as job:
         job.wait_until(lambda: list(tmp_path.glob("checkpoints/step-*[0-9]")), within_s=all_faults.LIMIT_S)
         job.kill(0)
         job.kill(1)
@@ -33,6 +36,28 @@ def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path
 def test_two_hosts_reach_the_accuracy_of_an_undisturbed_job_through_all_faults(tmp_path: Path) -> None:
     undisturbed = all_faults.run(tmp_path / "undisturbed", disturbed=False)
     assert all_faults.run(tmp_path / "disturbed", disturbed=True) >= undisturbed - all_faults.TOLERANCE > 0.9
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+@pytest.mark.parametrize("front_end", ["loop", "trainer"])
+def test_a_restarted_loop_or_trainer_resumes_until_its_script_is_edited(tmp_path: Path, front_end: str) -> None:
+    shutil.copy(ROOT / "tests/helpers/edited_loop.py", tmp_path / "train.py")
+    script = [sys.executable, "train.py", front_end, "--placement", "2x1"]
+    done = heturun("-w", "2", "--launcher", "local", "--max-restarts", "3", *script, cwd=tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode == 2, output
+    assert "train.py changed since the job's start, and what the model computes differs" in output
+    assert (tmp_path / "epochs").read_text().split() == ["1", "2"], output
+    assert ("(frozen) where the job has" in output) == (front_end == "loop")
+
+
+@thorough
+def test_a_job_whose_gpu_stays_broken_is_tried_for_as_long_as_it_waits_for_hosts(tmp_path: Path) -> None:
+    script = [*program("sys.exit('CUDA error: uncorrectable ECC error encountered')"), "--checkpoint", "ck"]
+    done = heturun("-w", "1", "--max-restarts", "9", "--wait-for-hosts", "2", *script, cwd=tmp_path)
+    assert done.returncode == 1 and "(1 of 9 restarts)" in done.stderr, done.stderr
+    assert "have not come back within --wait-for-hosts 2" in done.stderr
 
 
 THREE_GPUS = """

@@ -57,8 +57,14 @@ class _Comparison(NamedTuple):
     warning: str | None = None
 
 
-def compare_with_first_start(identity: Identity, program: Program, describe: Describe, world: World) -> None:
+def compare_with_first_start(
+    identity: Identity, program: Program, describe: Describe, world: World, *, is_users_loop: bool = False
+) -> None:
     """Record this training, or compare it with its record if this worker has been restarted.
+
+    Args:
+        is_users_loop: such a loop may set up its model by the epoch that it resumes. So a difference causes only a
+            warning, unless a file was edited.
 
     Raises:
         UserError: the model or the options have changed, or the worker has lost its GPU.
@@ -82,7 +88,9 @@ def compare_with_first_start(identity: Identity, program: Program, describe: Des
         problem, warning = _compare(record, identity, program, describe, rejoins=world.incarnation > 0)
         edited = program.edited_since(Program(*record.program))
         change = f"{', '.join(edited)} changed since the job's start, and " if edited else ""
-        if problem is not None:
+        if problem is not None and is_users_loop and not edited:
+            warning, _, _ = problem.partition("; ")  # without the remedy
+        elif problem is not None:
             problems.append(f"{change}{problem}")
             continue
         if warning or edited:

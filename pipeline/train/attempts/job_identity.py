@@ -99,7 +99,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     if PROBE not in os.environ and HOST_DIRECTORY not in os.environ and not may_restart:
         return
     task = task_of()
-    if task.train is None:  # a Trainer has `identify_trainer`
+    if task.train is None:  # see `identify_trainer` and `identify_loop`
         return
     if isinstance(task.model, CutModel) and settings.init is None:  # else the weights are yet to be built or read
         _note_frozen_weights(task.model.recipe.template)
@@ -154,6 +154,24 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         compare_with_first_start(identity, Program.of(code), describe, world)
         return
     _identify(identity, world, code, add_computation, partial(measure_newcomer, settings, task.model.skeletons))
+
+
+def identify_loop(settings: Settings, model: CutModel, optimizer: torch.optim.Optimizer, world: World) -> None:
+    """Under --max-restarts, compare a `heturun.Pipeline` with its first start.
+
+    Its data and its optimiser's numbers are left out: the loop changes them, and its checkpoint has them.
+    """
+    if COMPARES not in os.environ or world.control is None:
+        return
+    recipe = model.recipe
+    options = {"the optimiser": type(optimizer).__name__}
+    identity = _identity(settings, world, model=_model([("", recipe.template)]), data={}, values={}, options=options)
+    forward = ModuleForward(recipe.template, recipe.loss, recipe.batches, recipe.batches.example)
+
+    def describe(adapt: Callable[[Forward], Forward]) -> Computation:
+        return describe_computation(lambda: adapt(forward), _conditions(settings, world))
+
+    compare_with_first_start(identity, Program.of([recipe.template, recipe.loss]), describe, world, is_users_loop=True)
 
 
 def identify_trainer(
