@@ -1,6 +1,7 @@
 """A stop hands back the updates that cannot finish within --grace, and a resumed run trains exactly their samples."""
 
 import copy
+import os
 import signal
 import time
 from pathlib import Path
@@ -17,7 +18,9 @@ from pipeline.cluster import signals
 from pipeline.errors import Preempted
 from pipeline.replicas.early_stop import BatchGate
 from pipeline.stage.stage import Stage
+from tests import simulated_gpu
 from tests.conftest import thorough
+from tests.helpers.local_hosts import local_hosts
 from tests.helpers.scenarios import is_first_rank, scenario
 
 
@@ -67,12 +70,13 @@ ELASTIC = {
     "pipedream": {"preduce": True, "overlap_sync": True, "pipeline": "pipedream", "clip_grad_norm": 1.0, "workers": 2},
     "local-sgd": {"local_sgd": True, "local_steps": 2, "pipeline": "zb-v", "microbatches": 2, "clip_grad_norm": 1.0},
     "gossip": {"sync": "d_psgd", "pipeline": "2bw", "microbatches": 2},
+    "predicted": {"preduce": True, "pipeline": "pipedream", "extra_in_flight": 2, "predict_weights": True},
     "hetpipe": {"pipeline": "hetpipe"},
 }
 
 
 @scenario("2x2")
-@thorough(except_cases=["pipedream", "local-sgd"])
+@thorough(except_cases=["pipedream", "local-sgd", "predicted"])
 @pytest.mark.parametrize("name", ELASTIC)
 def test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample_once(name):
     forward = Stage.forward
@@ -108,3 +112,87 @@ def test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample
     assert position["samples"] == len(log.read_text().split()) < 48
     fit(**ELASTIC[name])
     assert sorted(map(int, log.read_text().split())) == list(range(SAMPLES))
+
+
+def run_in(directory, test, parameter):
+    os.chdir(directory)
+    test(parameter)
+
+
+@thorough
+@pytest.mark.xdist_group("simulated_gpu")
+@pytest.mark.parametrize(
+    ("test", "parameter", "flags"),
+    [
+        (test_a_run_that_is_stopped_within_an_update_resumes_to_a_plain_loops_weights, 1, ""),
+        (
+            test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample_once,
+            "predicted",
+            "--overlap-sync",
+        ),
+        (
+            test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample_once,
+            "local-sgd",
+            "--replica-transport nccl",
+        ),
+    ],
+    ids=["allreduce", "predicted", "local-sgd"],
+)
+def test_the_same_holds_over_nccl(tmp_path, test, parameter, flags):
+    outcomes = simulated_gpu.launch(
+        4,
+        run_in,
+        tmp_path,
+        test,
+        parameter,
+        machine=simulated_gpu.Machine(serial_nccl=True),
+        env={"HETURUN_ARGS": f"--placement 2x2 --device cuda --backend nccl --tf32 off {flags}"},
+        stop_on_failure=True,
+        preload=("pipeline.api.fit",),
+    )
+    printed = "".join(f"{outcome.output}{outcome.error or ''}" for outcome in outcomes)
+    assert [outcome.status for outcome in outcomes] == [0] * 4 and "falling back" not in printed, printed
+    assert "cannot finish within --grace" in printed
+    assert not any(outcome.counters.faults for outcome in outcomes)
+
+
+STALLS_UNTIL_SIGNALLED = f"""
+import os, time, heturun, torch
+from torch import nn
+from pipeline.cluster import signals
+from pipeline.stage.stage import Stage
+
+def forward(stage, microbatch, *args, forward=Stage.forward, **kwargs):
+    if microbatch == 8 and not os.path.exists("resumes"):
+        print("stalls", flush=True)
+        while not signals.current_watch().number:
+            time.sleep(0.01)
+    return forward(stage, microbatch, *args, **kwargs)
+
+def update(stage, rate, update=Stage.update):
+    with open("applied", "a") as file:
+        print(*stage.weights.gradients[0].any(1).nonzero().flatten().tolist(), file=file)
+    update(stage, rate)
+
+Stage.forward, Stage.update, signals.TRAINING_SHARE = forward, update, 0.0
+torch.manual_seed(0)
+data = torch.arange({SAMPLES}), torch.arange({SAMPLES}) % 3
+model = nn.Sequential(nn.Embedding({SAMPLES}, 4), nn.Linear(4, 3))
+heturun.fit(model, data, batch_size=2, microbatches=1, accumulate=6, epochs=1)
+"""
+
+
+@thorough
+@pytest.mark.forkable
+def test_under_replan_another_layout_trains_the_samples_that_a_snapshot_has_handed_back(tmp_path):
+    (tmp_path / "train.py").write_text(STALLS_UNTIL_SIGNALLED)
+    with local_hosts(tmp_path, ["train.py", "--placement", "1x2", "--preduce"]) as hosts:
+        first = hosts.launcher("home", "-w", "2")
+        first.wait_for("(?s)stalls.*stalls")
+        first.process.terminate()
+        first.ends_with(128 + signal.SIGTERM)
+        assert "cannot finish within --grace" in first.text()
+        assert len((tmp_path / "applied").read_text().split()) == 24
+        (tmp_path / "resumes").touch()
+        hosts.launcher("home").ends_with(0)
+    assert sorted(map(int, (tmp_path / "applied").read_text().split())) == list(range(SAMPLES))

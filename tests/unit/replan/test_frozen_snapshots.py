@@ -166,6 +166,22 @@ def test_a_host_with_the_same_base_gets_none_of_it_and_outlives_the_writer(job):
     assert job.fetched == []
 
 
+@only_fit
+def test_a_second_copy_has_the_trained_state_although_the_frozen_weights_never_arrive(job, monkeypatch):
+    job.stop("a", lora())
+    asked = []
+
+    def break_off(self_store, file, peer):
+        asked.append(file)
+        peer.close()
+
+    monkeypatch.setattr(store.SnapshotStore, "send_frozen", break_off)
+    job.hosts.keeper.tend()
+    assert asked and not job.frozen_files("b")
+    job.hosts.lost.add("a")
+    assert_close(job.finish("b", lora()), plain_loop(lora()))
+
+
 def test_an_unseeded_base_travels_once_and_outlives_the_writer(job):
     note_built_weights(job.hosts["b"].store, lora(seed=1))
     job.stop("a", lora())
