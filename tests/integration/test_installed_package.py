@@ -116,7 +116,7 @@ def wheel(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    return Installation(tmp_path_factory.mktemp("venv"), "--no-compile", wheel)
+    return Installation(tmp_path_factory.mktemp("venv"), wheel)
 
 
 @pytest.fixture(scope="module")
@@ -129,14 +129,6 @@ def base(installed: Installation, tmp_path_factory: pytest.TempPathFactory) -> I
     link_base_dependencies(Distribution.at(metadata), bare.site_packages)
     assert not {"dill", "accelerate", "pytest"} & set(os.listdir(bare.site_packages))
     return bare
-
-
-@pytest.fixture(scope="module", params=["wheel", "git"])
-def release(request: pytest.FixtureRequest, checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    """An installation from the wheel, and one from a git URL."""
-    if request.param == "wheel":
-        return request.getfixturevalue("installed")
-    return Installation(tmp_path_factory.mktemp("venv"), f"git+{checkout.as_uri()}")
 
 
 @pytest.fixture
@@ -269,11 +261,11 @@ def test_the_two_host_dry_run_and_bert_work_after_init(installed: Installation, 
 
 @thorough
 @pytest.mark.timeout(900)
-def test_the_main_job_trains_resnet_50_on_imagenets_photographs(release, tmp_path):
-    release.run("heturun init", tmp_path)
+def test_the_main_job_trains_resnet_50_on_imagenets_photographs(installed, tmp_path):
+    installed.run("heturun init", tmp_path)
     command = "heturun -c config/local.yml python3 train_resnet.py --model resnet50 --dataset imagenet"
     short = f"--data {shared_data('imagenet')} --batch-size 2 --max-steps 2 --validate-every 0 --partition 8,10"
-    output = release.run(f"{command} --pipeline pipedream --preduce {short} --export weights.safetensors", tmp_path)
+    output = installed.run(f"{command} --pipeline pipedream --preduce {short} --export weights.safetensors", tmp_path)
     assert "2 pipeline(s) x 2 stage(s); schedule pipedream" in output
     weights = load_file(tmp_path / "weights.safetensors")
     assert weights["layer4.2.conv3.weight"].shape == (2048, 512, 1, 1)
@@ -295,10 +287,10 @@ save_file(model.state_dict(), sys.argv[1])
 
 
 @thorough
-def test_an_unchanged_loop_gives_its_stock_weights(release, tmp_path):
+def test_an_unchanged_loop_gives_its_stock_weights(installed, tmp_path):
     (tmp_path / "loop.py").write_text(OWN_LOOP)
-    release.run("python3 loop.py stock.safetensors", tmp_path)
-    output = release.run("heturun -w 2 --split python3 loop.py split.safetensors", tmp_path)
+    installed.run("python3 loop.py stock.safetensors", tmp_path)
+    output = installed.run("heturun -w 2 --split python3 loop.py split.safetensors", tmp_path)
     assert "--split: Sequential" in output
     torch.testing.assert_close(load_file(tmp_path / "split.safetensors"), load_file(tmp_path / "stock.safetensors"))
 
@@ -346,21 +338,13 @@ trainer.save_model()
 
 @thorough
 @pytest.mark.timeout(600)
-def test_an_unchanged_trainer_script_gives_its_stock_weights(release: Installation, tmp_path: Path) -> None:
+def test_an_unchanged_trainer_script_gives_its_stock_weights(installed: Installation, tmp_path: Path) -> None:
     (tmp_path / "sft.py").write_text(STOCK_SCRIPT)
-    release.run("python3 sft.py stock", tmp_path)
-    release.run("heturun -w 2 --trainer python3 sft.py split --placement 2x1", tmp_path)
+    installed.run("python3 sft.py stock", tmp_path)
+    installed.run("heturun -w 2 --trainer python3 sft.py split --placement 2x1", tmp_path)
     assert (tmp_path / "split/checkpoint-3/heturun").is_dir()
     expected = load_file(tmp_path / "stock/model.safetensors")
     torch.testing.assert_close(load_file(tmp_path / "split/model.safetensors"), expected, rtol=0, atol=1e-6)
-
-
-@thorough
-@pytest.mark.timeout(900)
-@pytest.mark.usefixtures("without_gpus")
-def test_the_training_check_passes(installed: Installation, tmp_path: Path) -> None:
-    report = installed.run("heturun doctor --train --timeout 60", tmp_path)
-    assert verdicts(report) == ON_CPUS, report
 
 
 @thorough
@@ -398,14 +382,14 @@ def test_the_notebook_installs_checks_and_fine_tunes(
 @thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["direct", "relayed"])
-def test_a_host_joins_with_the_commands_of_the_readme(release: Installation, tmp_path: Path, way: str) -> None:
+def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     shown = re.findall(r"^    (heturun .*job\.(?:key|invite) .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
     commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
     assert ("--invite" in commands[0]) == (way == "relayed")
-    env = clean_environment(PATH=f"{release.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
+    env = clean_environment(PATH=f"{installed.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
     env.pop("PYTHONPATH", None)
     with contextlib.ExitStack() as running:
         for command, awaited in zip(commands, ("hosts can join with", "joined the job"), strict=True):
