@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,16 +18,26 @@ from tests.helpers import evaluation_script
 from tests.helpers.evaluation_script import HELD_OUT, OTHER, T5_INPUTS, assert_predicts, make_t5, plain_metrics
 from tests.helpers.heturun_jobs import heturun
 from tests.helpers.own_loop import Tagger, count_tokens, make_model, pad, token_loss
+from tests.helpers.replayed_jobs import from_all_ranks
+from tests.helpers.scenarios import scenario
 
 pytestmark = pytest.mark.forkable
 
 
-def results(folder, scenario, flags="", *launcher_flags, layout="2x2", ranks=None):
+def results(folder, function, flags="", *launcher_flags, layout="2x2", ranks=None):
     size = int(layout[0]) * int(layout[2])
-    script = (sys.executable, evaluation_script.__file__, scenario, "--placement", layout, "--device", "cpu")
+    script = (sys.executable, evaluation_script.__file__, function, "--placement", layout, "--device", "cpu")
     done = heturun("-w", str(size), *launcher_flags, *script, *flags.split(), cwd=folder)
     assert done.returncode == 0, done.stdout + done.stderr
     return [torch.load(folder / f"rank-{rank}.pt", weights_only=False) for rank in ranks or range(size)]
+
+
+def results_in_scenario(function, flags):
+    """Call a function of the script on this rank of a shared job, and return the results of all ranks."""
+    name = f"rank-{os.environ['RANK']}.pt"
+    with mock.patch.object(sys, "argv", [sys.argv[0], "--device", "cpu", *flags.split()]):
+        torch.save(function(), name)
+    return [torch.load(file, weights_only=False) for file in from_all_ranks("saved", name)]
 
 
 def exported(folder):
@@ -68,9 +81,10 @@ def assert_ends_with_the_best(folder, ranks):
 
 @thorough
 @pytest.mark.parametrize("flags", ["--preduce", "--pipeline 1f1b-v", "--sync d_psgd"])
-def test_fit_stops_early_and_predicts_with_the_best_weights(tmp_path, flags):
-    ranks = results(tmp_path, "best", flags)
-    assert_ends_with_the_best(tmp_path, ranks)
+@scenario("2x2")
+def test_fit_stops_early_and_predicts_with_the_best_weights(flags):
+    ranks = results_in_scenario(evaluation_script.best, flags)
+    assert_ends_with_the_best(Path(), ranks)
     shared = [[event for event in rank["events"] if event[0] != "log"] for rank in ranks]
     assert shared == [shared[0]] * 4
     assert [step for event, step, _ in shared[0] if event == "save"] == [2, 5, 6]
@@ -102,9 +116,10 @@ def test_a_stop_on_the_logging_rank_ends_all_ranks_at_one_step(tmp_path, launche
 
 @thorough
 @pytest.mark.parametrize("flags", ["--pipeline pipedream", "--pipeline 1f1b --preduce"])
-def test_the_best_weights_in_memory_reach_the_stage_that_borrows_a_tied_one(tmp_path, flags):
-    ranks = results(tmp_path, "best_in_memory", flags)
-    model = exported(tmp_path)
+@scenario("2x2")
+def test_the_best_weights_in_memory_reach_the_stage_that_borrows_a_tied_one(flags):
+    ranks = results_in_scenario(evaluation_script.best_in_memory, flags)
+    model = exported(Path())
     expected = plain_metrics(model, HELD_OUT, "eval_") | plain_metrics(model, HELD_OUT, "test_")
     for rank in ranks:
         assert rank["best_global_step"] == 2 < rank["steps"]
@@ -113,6 +128,7 @@ def test_the_best_weights_in_memory_reach_the_stage_that_borrows_a_tied_one(tmp_
 
 @thorough
 @pytest.mark.parametrize("flags", ["", "--checkpoint checkpoints"])
+@pytest.mark.forkable(transformers=True)
 def test_the_best_adapter_is_loaded_beside_frozen_weights_that_are_not_stored(tmp_path, flags):
     ranks = results(tmp_path, "best_adapter", f"--pipeline 1f1b {flags}", layout="2x1")
     for rank in ranks:
@@ -122,6 +138,7 @@ def test_the_best_adapter_is_loaded_beside_frozen_weights_that_are_not_stored(tm
 
 
 @thorough
+@pytest.mark.forkable(transformers=True)
 def test_outputs_of_early_stages_are_predicted_too(tmp_path):
     with torch.no_grad():
         expected = {
