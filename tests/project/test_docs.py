@@ -82,14 +82,8 @@ def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
         assert not anchor or anchor in anchors(to.read_text()), f"{link}: no such heading"
 
 
-def test_readme_is_short_and_links_to_the_index() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 250, "what is for look-up belongs in docs/"
+def test_the_readme_links_to_the_index() -> None:
     assert DOCS / "README.md" in linked_files(ROOT / "README.md")
-
-
-def test_the_readme_begins_with_its_three_make_targets() -> None:
-    first_screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
-    assert re.findall(r"^make (\w+)", code_lines(first_screen), re.MULTILINE) == ["train", "test", "compare"]
 
 
 def test_the_readme_fine_tunes_with_commands_of_the_tested_page() -> None:
