@@ -4,10 +4,10 @@
 #                   PipeDream and partial reduce
 # make test         run the fast unit tests and a real job of each main feature; needs no root
 # make test-ci      also run the other unit tests, and a real job for every feature of the README
-# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser.
+# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under four synchronisers.
 #                   After a failure or an interruption, it leaves out the tests that have passed on the same code
 # make test-unit    run only the tests of test-ci that start no Python process
-# make costs        run test-ci, and record what its tests cost in tests/costs.tsv
+# make costs        run test-all, and record what its tests cost in tests/costs.tsv
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
 #                   unit tests and a job of each kind there
 # make test-latest  install the newest release of every dependency in .venv-latest (LATEST_VENV), and run test-ci there
@@ -17,7 +17,8 @@
 # make docs         build the manual as a searchable site, out/docs/index.html; fails on a broken link
 # make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
 #                   100,000 interleavings of HetPipe against its staleness bound; then compare 200 random training
-#                   jobs with plain PyTorch or the stock Trainer (over an hour in all). SEEDS=200-999 draws others
+#                   jobs with plain PyTorch or the stock Trainer (SEEDS=200-999 draws others); then run real jobs under
+#                   random faults with the other synchronisers, and one with 20 relaunches (over an hour in all)
 # make compare      compare pipelines, data parallelism and synchronisers on 16 simulated GPUs
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
@@ -31,7 +32,6 @@
 # TEST_ARGS='-k mpi'  further arguments for pytest
 # TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci and test-all 3)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
-# SHARDS='1 2'        runs only these of the four shards of test-all
 # PASSED=FILE         the list of passed tests from which test-all resumes, also after an edit of the code
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
 
@@ -40,13 +40,13 @@ VENV ?= .venv
 TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement local_2x2 \
     --pipeline pipedream --preduce --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
+RECORD =
 SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
 CI_TIERS ?= quick,ci
-SHARDS ?= 1 2 3 4
 # The tests that have passed in an unfinished test-all, under a checksum of the code.
 PASSED = out/test-all/$(firstword $(shell find *.py bench config docs examples heturun pipeline tests -type f \
-    ! -name '*.pyc' ! -name '*.nb[ci]' | sort | xargs cat | cksum))
+    ! -name costs.tsv ! -name '*.pyc' ! -name '*.nb[ci]' | sort | xargs cat | cksum))
 FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
 LATEST_VENV ?= .venv-latest
@@ -84,18 +84,13 @@ test-ci: bytecode host
 	$(PYTEST_JOBS) --tiers $(CI_TIERS) $(TEST_ARGS)
 
 test-all: bytecode host
-	@passed=$(PASSED); failed=; \
-	for shard in $(SHARDS); do \
-	    $(PYTEST_JOBS) --tiers quick,ci,long --shard $$shard/4 --resume=$$passed $(TEST_ARGS) || failed="$$failed $$shard"; \
-	done; \
-	test -z "$$failed" || { echo "make: tests failed in shards$$failed; the same command resumes" >&2; exit 1; }; \
-	rm -f $$passed
+	passed=$(PASSED); $(PYTEST_JOBS) --tiers quick,ci,long --resume=$$passed $(RECORD) $(TEST_ARGS) && rm -f $$passed
 
 test-unit: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 
-costs: bytecode host
-	$(PYTEST_JOBS) --record-costs=tests/costs.tsv $(TEST_ARGS)
+costs: RECORD = --record-costs=tests/costs.tsv
+costs: test-all
 
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.
 test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
@@ -139,10 +134,11 @@ docs: env
 	python3 -m sphinx --quiet --fresh-env --fail-on-warning --conf-dir docs . out/docs
 	@echo "open out/docs/index.html"
 
-search: env
+search: bytecode host
 	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
+	$(PYTEST_JOBS) --tiers search tests/integration $(TEST_ARGS)
 
 compare: env
 	python3 bench/comparison.py

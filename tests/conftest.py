@@ -19,6 +19,7 @@ pytest_plugins = (
     "tests.helpers.integration_marker",
     "tests.helpers.costs",
     "tests.helpers.tiers",
+    "tests.helpers.skips",
     "tests.helpers.forking.plugin",
     "tests.helpers.scenarios",
 )
@@ -31,6 +32,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # See tests/helpers/tiers.py.
 quick = pytest.mark.quick
 thorough = pytest.mark.thorough
+search = pytest.mark.search
 
 ROOT = Path(__file__).resolve().parent.parent
 

@@ -32,8 +32,8 @@ jobs:
         if: github.event.schedule == '17 2 * * *' || github.event_name == 'workflow_dispatch'
         run: |
           sudo .ci/install-slurm
-          sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_REQUIRE_SIMULATED_GPU=1 HETURUN_CHAOS_S=60 \
-              make test-all docs
+          sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_CHAOS_S=60 \
+              make test-all docs TEST_ARGS=--machine=without-data
       - name: Tests with the newest releases
         if: github.event.schedule == '43 5 * * 1'
         run: |

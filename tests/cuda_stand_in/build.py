@@ -11,6 +11,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import pytest
 import torch
 
 from tests.simulated_gpu import support
@@ -38,7 +39,8 @@ def why_unsupported() -> str | None:
 @functools.cache
 def library_directory() -> Path:
     """Return the directory of the compiled library; skip the calling test where it cannot be built."""
-    support.skip_or_fail(why_unsupported())
+    if reason := why_unsupported():
+        pytest.skip(reason)
     sources = sorted(SOURCES.glob("*.cpp"))
     digest = hashlib.sha256(f"{torch.__version__} {platform.libc_ver()}".encode())
     for path in (*sources, SOURCES / "streams.h", Path(__file__)):

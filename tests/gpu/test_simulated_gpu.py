@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from tests import simulated_gpu
 from tests.conftest import ROOT
+from tests.helpers.skips import LISTED_SKIPS, is_listed
 from tests.simulated_gpu import Fault, Machine, RankFailed, counters, launch, run, run_ranks, support
 from tests.simulated_gpu.faults import WATCHDOG_STATUS
 
@@ -262,18 +263,15 @@ def test_a_rank_that_hangs_is_killed():
 
 def test_unsupported_torch_version_skips_these_tests_but_fails_them_in_ci(monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.99.0")
-    monkeypatch.delenv(support.REQUIRED, raising=False)
-    with pytest.raises(pytest.skip.Exception, match="the simulated GPU"):
+    with pytest.raises(pytest.skip.Exception, match="the simulated GPU") as skipped:
         run(os.getpid)
-    monkeypatch.setenv(support.REQUIRED, "1")
-    with pytest.raises(pytest.fail.Exception, match="may not be skipped"):
-        run(os.getpid)
+    assert not any(is_listed(skipped.value.msg, machine) for machine in LISTED_SKIPS)
 
 
 def test_ci_pins_the_supported_torch_and_requires_the_simulated_gpu():
     assert f"\ntorch=={support.TORCH_RELEASES[0]}." in (ROOT / ".ci/constraints.txt").read_text()
     script = (ROOT / ".ci/run").read_text()
-    assert f"export {support.REQUIRED}=1" in script and re.search(r"export PIP_CONSTRAINT=.*constraints\.txt", script)
+    assert "export TEST_ARGS=--machine=" in script and re.search(r"export PIP_CONSTRAINT=.*constraints\.txt", script)
 
 
 def test_the_product_does_not_import_the_simulated_gpu():

@@ -10,6 +10,8 @@ Processes report their imports of torch, and the fork server its scripts, throug
 from __future__ import annotations
 
 import os
+import re
+import signal
 import sys
 import tempfile
 import time
@@ -60,6 +62,12 @@ def read_recorded_costs(path: Path) -> dict[str, float]:
     return {function: float(seconds) for seconds, function in rows}
 
 
+def _is_defined(row: str) -> bool:
+    """Return whether the test function of a recorded row still exists."""
+    file, *_, name = row.split()[0].split("::")
+    return Path(file).exists() and re.search(rf"\b{name}\b", Path(file).read_text()) is not None
+
+
 class Costs:
     """Collects the costs of a run, in the process that reports it."""
 
@@ -68,6 +76,9 @@ class Costs:
         self.wall_s: dict[str, float] = defaultdict(float)
         self.launches: Counter[str] = Counter()
         self._events = events
+        self._outcomes: dict[str, str] = {}  # of the tests that have failed or skipped
+        self._finished: dict[str, list[str]] = defaultdict(list)  # the tests of each row; see `tiers._cost_row`
+        self._num_cases: dict[str, int] = {}  # of each row
         self._workers_cpu_s = 0.0
         self._num_workers = 0
 
@@ -76,6 +87,11 @@ class Costs:
         self.wall_s[test] += report.duration
         self.cpu_s[test] += getattr(report, "cpu_s", 0.0)
         self.launches[test] += getattr(report, "launches", 0)
+        if not report.passed:
+            self._outcomes[test] = report.outcome
+        if hasattr(report, "cost_row"):
+            self._finished[report.cost_row].append(test)
+            self._num_cases[report.cost_row] = report.cases_in_row
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node) -> None:
@@ -109,15 +125,16 @@ class Costs:
             self._record(Path(path))
 
     def _record(self, path: Path) -> None:
-        """Write the costs of the functions that have run, and keep those of the others while their files exist."""
-        measured: dict[str, float] = defaultdict(float)
-        for test, seconds in self.cpu_s.items():
-            measured[function_id(test)] += seconds
-        recorded = read_recorded_costs(path) if path.exists() else {}
-        lines = ["# CPU seconds of all cases of a test function. Written by `make costs`."]
-        for function, seconds in sorted({**recorded, **measured}.items()):
-            if seconds >= MIN_RECORDED_S and Path(function.partition("::")[0]).exists():
-                lines.append(f"{seconds:.1f}\t{function}")
+        """Update the rows of which every case has run and none has failed. Keep the others while their tests exist."""
+        rows = read_recorded_costs(path) if path.exists() else {}
+        for row, tests in self._finished.items():
+            outcomes = {self._outcomes.get(test, "passed") for test in tests}
+            if len(tests) == self._num_cases[row] and outcomes - {"skipped"} == {"passed"}:
+                rows[row] = sum(self.cpu_s[test] for test in tests)
+        lines = ["# CPU seconds of a test function; its long cases have a row of their own. Written by `make costs`."]
+        for row, seconds in sorted(rows.items()):
+            if seconds >= MIN_RECORDED_S and _is_defined(row):
+                lines.append(f"{seconds:.1f}\t{row}")
         path.write_text("\n".join(lines) + "\n")
 
 
@@ -136,6 +153,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(events.close)
     os.environ[cost_events.EVENTS_FILE] = events.name
     config.pluginmanager.register(Costs(Path(events.name)))
+    if config.getoption("record_costs"):
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that times out still records
 
 
 def _cpu_seconds_during(item: pytest.Item) -> float:

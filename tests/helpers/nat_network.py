@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.forking.plugin import ENABLED
 from tests.helpers.heturun_jobs import ROOT
 from tests.helpers.netns import TwoHosts, find, shell, two_hosts
 
@@ -65,7 +66,8 @@ class NatHosts(TwoHosts):
 
     def command(self, host: str, argv: list[str]) -> list[str]:
         unprivileged = f'exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups --no-new-privs "$@"'
-        script = " && ".join([*_mounts_of_programs(self.folder / "disks"), unprivileged])
+        scratch = self.folder / "disks"
+        script = " && ".join([*_mount_of_fork_servers(scratch), *_mounts_of_programs(scratch), unprivileged])
         return super().command(host, ["sh", "-c", script, host, *argv])
 
     def limit(self, host: str, rate: str) -> None:
@@ -137,6 +139,22 @@ def _set_up_router(net: NatHosts, host: str) -> None:
     router = net.routers.namespace(host)
     _output(router, str(find("nft")), RULES.format(allowed=allowed, mapping=mapping))
     _output(router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+
+
+def _mount_of_fork_servers(scratch: Path) -> list[str]:
+    """Return the commands that show the fork servers to a host's user. Elsewhere, root's own directory hides them."""
+    if ENABLED not in os.environ:
+        return []
+    servers = Path(os.environ[ENABLED])
+    shown = str(scratch / "fork")
+    commands = [
+        ["chmod", "o+x", str(servers)],
+        *(["chmod", "o+w", str(address)] for address in servers.glob("*.socket")),
+        ["mkdir", shown],
+        ["mount", "--bind", str(servers), shown],
+        ["export", f"{ENABLED}={shown}"],
+    ]
+    return [shlex.join(command) for command in commands]
 
 
 def _mounts_of_programs(scratch: Path) -> list[str]:

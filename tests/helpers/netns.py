@@ -205,8 +205,12 @@ def two_hosts(*more: str, ssh: bool = True, private: bool = False) -> Iterator[T
     remove_leftovers()
     tag = f"{RANDOM.getrandbits(24):06x}"
     folder = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{tag}-"))
+    # With -I it is not forked. A fork would be killed together with the test process.
     watcher = subprocess.Popen(
-        [sys.executable, __file__, tag, str(folder)], stdin=subprocess.PIPE, start_new_session=True, close_fds=True
+        [sys.executable, "-I", __file__, tag, str(folder)],
+        stdin=subprocess.PIPE,
+        start_new_session=True,
+        close_fds=True,
     )
     assert watcher.stdin is not None
     os.set_inheritable(watcher.stdin.fileno(), False)

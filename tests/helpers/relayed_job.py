@@ -17,6 +17,7 @@ from torch import Tensor
 from pipeline.cluster.snapshots.plan import safe
 from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.helpers import fixed_layout, relay_script
+from tests.helpers.forking.proxy import script_pid
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.nat_network import HOSTS, INNER_PORT, OUTER_PORT, NatHosts, nat_hosts
@@ -113,16 +114,20 @@ class Job:
 
     def workers(self, host: str) -> list[int]:
         """Return the process ids of a host's workers."""
-        workers = []
+        return sorted(set(self._workers_and_proxies(host).values()))
+
+    def _workers_and_proxies(self, host: str) -> dict[int, int]:
+        """Map each of these processes to the one that runs its script."""
+        workers = {}
         for pid in self.net.processes_in(host):
             with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
                 if b"HETURUN_STAGE=" in Path(f"/proc/{pid}/environ").read_bytes():
-                    workers.append(pid)
+                    workers[pid] = script_pid(pid)
         return workers
 
     def services(self) -> list[int]:
         """Return the ids of all other processes: the launcher, the relay, the hosts' services and their agents."""
-        return [pid for host in HOSTS for pid in self.net.processes_in(host).keys() - self.workers(host)]
+        return [pid for host in HOSTS for pid in self.net.processes_in(host).keys() - self._workers_and_proxies(host)]
 
     def _start(self, host: str, command: list[str]) -> Command:
         home = str(self.net.local)

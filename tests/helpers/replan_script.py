@@ -18,8 +18,8 @@ from torch.utils.data import SequentialSampler, TensorDataset
 import heturun
 
 GLOBAL_BATCH = 24
-STEPS = 300  # time for hosts to join
-FEWER_STEPS = "REPLAN_STEPS"  # a variable that replaces that number
+STEPS = 300  # a host that joins gets work only if the remaining steps repay a relaunch, also on a busy machine
+FEWER_STEPS = "REPLAN_STEPS"  # a variable that replaces that number in other jobs
 WIDTH = 12
 BLOCKS = 6
 SLEEP_S = 0.004  # per block and sample, until the file `FAST` exists

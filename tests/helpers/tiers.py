@@ -1,21 +1,22 @@
-"""The pytest plugin that puts every test into one of three tiers, and runs those that `--tiers` names.
+"""The pytest plugin that puts every test into one of four tiers, and runs those that `--tiers` names.
 
     tier    has                                                                          run by
     quick   the cheap tests that start no process, and the tests marked `@quick`         make test
-    ci      all other tests that are not marked `@thorough`                              also make test-ci
+    ci      all other tests that are not marked for a later tier                         also make test-ci
     long    the tests marked `@thorough`                                                 also make test-all
+    search  the tests marked `@search`                                                   make search
 
 `tests/costs.tsv` says which tests are cheap; one that it does not list counts as cheap. On a parametrised test,
 `@quick(cases=["gpt2", "3-*"])` marks only the cases with these ids, and `@thorough(except_cases=[...])` all others.
+`@search` also takes `except_cases`.
 
-A run fails if a tier makes more launches than its budget. `--shard` and `--resume` divide a long run.
+A run fails if a tier makes more launches than its budget. `--resume` continues an interrupted run.
 """
 
 from __future__ import annotations
 
 import argparse
 import functools
-import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
@@ -25,12 +26,14 @@ import pytest
 
 from tests.helpers.costs import function_id, plain_id, read_recorded_costs
 
-TIERS = ("quick", "ci", "long")
-LAUNCH_BUDGETS = {"quick": 30, "ci": 450}
-CHEAP_S = 0.5  # CPU seconds of all cases of a test function
+TIERS = ("quick", "ci", "long", "search")
+LAUNCH_BUDGETS = {"quick": 30, "ci": 450, "long": 2000}
+CHEAP_S = 0.5  # CPU seconds of the cases of a test function in the first two tiers
 RECORDED_COSTS = Path(__file__).resolve().parents[1] / "costs.tsv"
-CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases"}
+CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases", "search": "except_cases"}
+LATE_TIERS = {"search": "search", "thorough": "long"}  # by marker
 ALL_TESTS = pytest.StashKey[list[pytest.Item]]()  # as collected, before any is deselected
+_CASES = pytest.StashKey[list[pytest.Item]]()  # of a test's function, whether selected or not
 
 
 @functools.cache
@@ -39,30 +42,37 @@ def _recorded_costs() -> dict[str, float]:
 
 
 def _recorded_seconds(test: pytest.Item) -> float:
-    return _recorded_costs().get(function_id(test.nodeid), 0.0)
+    return _recorded_costs().get(_cost_row(test), 0.0)
 
 
 def _matches(test: pytest.Item, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(test.callspec.id, pattern) for pattern in patterns)
 
 
+def _late_tier_of(test: pytest.Item) -> str | None:
+    for marker_name, tier in LATE_TIERS.items():
+        for marker in test.iter_markers(marker_name):
+            if not _matches(test, marker.kwargs.get("except_cases", ())):
+                return tier
+    return None
+
+
+def _cost_row(test: pytest.Item) -> str:
+    """Return a test's row in `costs.tsv`. Long cases have their own, so that they make no cheap case dear."""
+    if tier := _late_tier_of(test):
+        return f"{function_id(test.nodeid)} {tier}"
+    return function_id(test.nodeid)
+
+
 def tier_of(test: pytest.Item) -> str:
-    for marker in test.iter_markers("thorough"):
-        if not _matches(test, marker.kwargs.get("except_cases", ())):
-            return "long"
+    if tier := _late_tier_of(test):
+        return tier
     for marker in test.iter_markers("quick"):
         if "cases" not in marker.kwargs or _matches(test, marker.kwargs["cases"]):
             return "quick"
     if test.get_closest_marker("integration") or _recorded_seconds(test) > CHEAP_S:
         return "ci"
     return "quick"
-
-
-def _shard_of(test: pytest.Item, num_shards: int) -> int:
-    """Return a test's shard, counted from 1. Tests that share a launch or a module are in the same one."""
-    group = test.get_closest_marker("xdist_group")
-    name = group.args[0] if group else test.nodeid.partition("::")[0]
-    return zlib.crc32(name.encode()) % num_shards + 1
 
 
 class LaunchBudget:
@@ -84,10 +94,12 @@ class LaunchBudget:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if counts := [f"{tier} {self._launches[tier]}" for tier in TIERS if self._launches[tier]]:
+            terminalreporter.line(f"launches by tier: {', '.join(counts)}")
         for tier in self._exceeded():
             terminalreporter.line(
                 f"FAILED: tier {tier} made {self._launches[tier]} launches, and its budget is {self._budgets[tier]}; "
-                "add scenarios to a shared launch, or move tests to a later tier",
+                "turn tests into scenarios of a shared launch",
                 red=True,
             )
 
@@ -118,22 +130,15 @@ def _parse_tiers(text: str) -> list[str]:
     return tiers
 
 
-def _parse_shard(text: str) -> tuple[int, int]:
-    shard, num_shards = map(int, text.split("/"))
-    if not 1 <= shard <= num_shards:
-        raise argparse.ArgumentTypeError(f"{text!r}; expected K/N with K from 1 to N")
-    return shard, num_shards
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tiers", type=_parse_tiers, default="quick,ci", help="which of quick,ci,long to run (quick,ci)")
-    parser.addoption("--shard", type=_parse_shard, default="1/1", metavar="K/N", help="run the K-th of N parts")
+    parser.addoption("--tiers", type=_parse_tiers, default="quick,ci", help="of quick,ci,long,search (quick,ci)")
     parser.addoption("--resume", type=Path, metavar="FILE", help="list passed tests in FILE, and leave out those in it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "quick(cases=None): `make test` runs it, although it starts processes")
     config.addinivalue_line("markers", "thorough(except_cases=()): long; only `make test-all` runs it")
+    config.addinivalue_line("markers", "search(except_cases=()): only `make search` runs it")
     if hasattr(config, "workerinput"):
         return
     config.pluginmanager.register(LaunchBudget(LAUNCH_BUDGETS))
@@ -148,6 +153,8 @@ def pytest_pycollect_makeitem(name: str) -> Iterator[None]:
     cases = yield
     if not isinstance(cases, list) or not cases:
         return cases
+    for case in cases:
+        case.stash[_CASES] = cases
     for marker_name, keyword in CASE_KEYWORDS.items():
         for marker in cases[0].iter_markers(marker_name):
             for pattern in marker.kwargs.get(keyword, ()):
@@ -159,14 +166,12 @@ def pytest_pycollect_makeitem(name: str) -> Iterator[None]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.stash[ALL_TESTS] = list(items)
-    shard, num_shards = config.getoption("shard")
     resumed = config.getoption("resume")
     passed = set(resumed.read_text().splitlines()) if resumed and resumed.exists() else set()
     selected = []
     deselected = []
     for test in items:
-        is_wanted = tier_of(test) in config.getoption("tiers") and _shard_of(test, num_shards) == shard
-        if is_wanted and plain_id(test.nodeid) not in passed:
+        if tier_of(test) in config.getoption("tiers") and plain_id(test.nodeid) not in passed:
             selected.append(test)
         else:
             deselected.append(test)
@@ -180,4 +185,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[pytest.TestReport]:
     report = yield
     report.tier = tier_of(item)
+    if report.when == "teardown" and item.config.getoption("record_costs"):
+        report.cost_row = _cost_row(item)
+        report.cases_in_row = [_late_tier_of(case) for case in item.stash[_CASES]].count(_late_tier_of(item))
     return report

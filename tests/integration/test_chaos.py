@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, check_final_average, check_state_transfers, tiny_job
 
 pytestmark = pytest.mark.forkable
@@ -97,6 +97,7 @@ class Chaos:
 
 
 @thorough
+@search(except_cases=["preduce", "adpsgd", "local_sgd"])
 @pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
 @pytest.mark.parametrize("name", [UNFORKED, *[*SYNCHRONISERS][1:]])
 def test_job_survives_random_kills_and_freezes(tmp_path: Path, name: str) -> None:

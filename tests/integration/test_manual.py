@@ -77,7 +77,7 @@ def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path, monkeypat
 
 
 @thorough
-@pytest.mark.parametrize("hosts", [1, pytest.param(2, marks=pytest.mark.forkable(enabled=False))])
+@pytest.mark.parametrize("hosts", [1, 2])
 def test_the_tutorial_runs(tmp_path, hosts):
     page = "docs/getting-started/tutorial.md"
     for name, text in zip(

@@ -99,7 +99,6 @@ def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: 
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)  # its hosts are network namespaces
 def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,7 +119,6 @@ def test_a_host_is_switched_off_and_another_joins_and_the_weights_equal_a_plain_
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)  # its hosts are network namespaces
 def test_an_elastic_job_waits_for_hosts_after_losing_its_coordinator_and_gives_up_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, check_final_average, check_state_transfers, tiny_job
 from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 
@@ -94,6 +94,7 @@ def ledgers(job: FaultyJob) -> dict[int, dict[int, dict[tuple[int, int], int]]]:
 
 
 @thorough
+@search(except_cases=["hetpipe"])
 @pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
 @pytest.mark.parametrize("name", ["hetpipe", "dist_async", "dist_sync"])
 def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name: str) -> None:

@@ -23,7 +23,7 @@ from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
 from tests.helpers import replan_script, without_unpickling
 from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
-from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
+from tests.helpers.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 from tests.releases.stopped_jobs import copy_part, stopped_job
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
@@ -37,6 +37,12 @@ def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
     script += ["--export", "weights.safetensors"]
     with local_hosts(tmp_path, script, TERM="xterm", **{FAST: str(tmp_path / "fast")}) as hosts:
         yield hosts
+
+
+@pytest.fixture
+def short_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten a job that needs no relaunch to repay. Its sleep alone lasts for 40 s on one worker."""
+    monkeypatch.setenv(FEWER_STEPS, "70")
 
 
 def stop(launcher: Command) -> int:
@@ -92,6 +98,7 @@ def test_two_hosts_with_one_home_directory_continue_after_a_closed_pipe_and_end_
 
 
 @thorough
+@pytest.mark.usefixtures("short_job")
 def test_the_remedy_of_a_refused_host_continues_its_job(hosts: LocalHosts) -> None:
     first = hosts.launcher("guest")
     first.wait_for(TRAINS)
@@ -134,6 +141,7 @@ def test_a_job_that_has_resumed_an_old_snapshot_moves_on_to_that_of_a_late_host(
 
 
 @thorough
+@pytest.mark.usefixtures("short_job")
 def test_a_requeue_on_an_empty_machine_resumes_the_shared_checkpoint_without_waiting(hosts: LocalHosts) -> None:
     hosts.script += ["--checkpoint", "saved", "--resume"]
     first = hosts.launcher("first")

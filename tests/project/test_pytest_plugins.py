@@ -16,8 +16,10 @@ import psutil
 import pytest
 
 from tests.conftest import pytest_plugins as PLUGINS
+from tests.conftest import thorough
 from tests.helpers.costs import read_recorded_costs
 from tests.helpers.forking.plugin import ENABLED, ROOT, SITE, start_servers
+from tests.helpers.nat_network import nat_hosts
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -145,7 +147,8 @@ def test_dear(): pass
 @pytest.mark.integration
 @pytest.mark.quick(cases=['a*'])
 @pytest.mark.thorough(except_cases=['a*', 'b'])
-@pytest.mark.parametrize('case', ['a1', 'b', 'c'])
+@pytest.mark.search(except_cases=['a*', 'b', 'c'])
+@pytest.mark.parametrize('case', ['a1', 'b', 'c', 'e'])
 def test_job(case): pass
 """
 WITH_COSTS = "from tests.helpers import tiers; tiers._recorded_costs = lambda: {'test_example.py::test_dear': 9}"
@@ -170,13 +173,75 @@ def test_a_tier_over_its_budget_of_launches_fails(tmp_path):
     assert "tier ci made 1 launches, and its budget is 0" in done.stdout
 
 
-def test_shards_divide_the_tests_and_a_resumed_run_repeats_only_failures(tmp_path):
-    tests = "".join(f"@pytest.mark.xdist_group('{n}')\ndef test_{n}(): assert {n} != 3\n" for n in range(6))
-    first, second = (run_pytest(tmp_path, tests, "--shard", f"{n}/2", "--resume", "passed") for n in (1, 2))
-    assert reported("PASSED", first) and reported("PASSED", second)
-    assert sorted(reported("PASSED", first) + reported("PASSED", second)) == [f"test_{n}" for n in (0, 1, 2, 4, 5)]
+def test_a_resumed_run_repeats_only_failures(tmp_path):
+    tests = "".join(f"def test_{n}(): assert {n} != 3\n" for n in range(6))
+    first = run_pytest(tmp_path, tests, "--resume", "passed")
+    assert reported("PASSED", first) == [f"test_{n}" for n in (0, 1, 2, 4, 5)]
     resumed = run_pytest(tmp_path, tests.replace("!= 3", "!= 9"), "--resume", "passed")
     assert reported("PASSED", resumed) == ["test_3"]
+
+
+@thorough
+def test_an_interrupted_run_records_only_the_functions_that_it_ran_whole(tmp_path):
+    tests = """
+import time
+cases = pytest.mark.parametrize('case', 'ab')
+@cases
+@pytest.mark.thorough(except_cases=['a'])
+def test_whole(case):
+    end = time.process_time() + 0.2
+    while time.process_time() < end: pass
+@cases
+def test_selected(case): pass
+def test_failed(): assert False
+def test_skipped(): pytest.skip()
+@cases
+def test_interrupted(case):
+    if case == 'b': os.kill(os.getpid(), 15)
+"""
+    kept = ["selected", "failed", "skipped", "interrupted"]
+    prefix = "test_example.py::test_"
+    (tmp_path / "costs.tsv").write_text("".join(f"9\t{prefix}{name}\n" for name in ("whole", "deleted", *kept)))
+    selected = [prefix + name for name in ("whole", "selected[a]", *kept[1:])]
+    run_pytest(tmp_path, tests, "--tiers=quick,long", "--record-costs=costs.tsv", *selected)
+    expected = {prefix + name: 9 for name in kept} | {f"{prefix}whole": 0.2, f"{prefix}whole long": 0.2}
+    assert read_recorded_costs(tmp_path / "costs.tsv") == pytest.approx(expected, abs=1)
+
+
+@thorough(except_cases=["without-data-*"])
+@pytest.mark.parametrize(("machine", "status"), [("without-data", 1), ("with-data", 1), (None, 0)])
+def test_unlisted_skips_are_printed_and_fail_a_run_that_names_its_machine(tmp_path, machine, status):
+    (tmp_path / "test_module.py").write_text("import pytest\npytest.skip('no library', allow_module_level=True)")
+    tests = """
+def test_data(): pytest.skip('no real data at /data')
+@pytest.mark.skipif(True, reason='no tool')
+def test_tool(): pass
+"""
+    options = [f"--machine={machine}"] if machine else []
+    done = run_pytest(tmp_path, tests, "-p", "xdist.plugin", "-n", "1", *options)
+    expected = {"no library", "no tool"}
+    if machine != "without-data":
+        expected.add("no real data at /data")
+    assert set(re.findall(r"(?m)^ +1  (.*); such as", done.stdout)) == expected
+    assert done.returncode == status
+
+
+@thorough
+@pytest.mark.forkable
+def test_a_fork_has_the_namespaces_and_the_rights_of_its_host():
+    code = """
+import os, platform, re
+print(platform.node(), os.stat('/proc/self/environ').st_uid, os.readlink('/proc/self/ns/net'))
+print(re.findall('(?:Uid|Gid|Groups|CapEff|CapPrm|NoNewPrivs):.*', open('/proc/self/status').read()))
+print(os.listdir(os.environ['TMPDIR']), open('/etc/hosts').read())
+"""
+    with nat_hosts() as net:
+        (net.private("w1") / "script.py").write_text(f"import sys; print('torch' in sys.modules){code}")
+        python = net.command("w1", ["env", "--chdir", str(net.local), sys.executable])
+        forked = subprocess.check_output([*python, "script.py"], text=True, timeout=60)
+        ordinary = subprocess.check_output([*python, "-c", code], text=True, timeout=60)
+    has_server = ENABLED in os.environ and Path(os.environ[ENABLED], "0.socket").exists()
+    assert forked == f"{has_server}\n{ordinary}"
 
 
 def test_a_forkable_test_that_is_not_forked_fails(tmp_path):

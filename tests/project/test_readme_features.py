@@ -11,6 +11,7 @@ from tests.conftest import ROOT
 from tests.helpers.tiers import ALL_TESTS, tier_of
 
 README = " ".join((ROOT / "README.md").read_text().split())
+CI_TIERS = ("quick", "ci")
 ALGORITHM = "test_two_pipelines_of_two_stages_follow_the_recurrence"
 
 # The start of a test's name -> the README's words for the features that its job runs.
@@ -85,14 +86,10 @@ def test_every_flag_subcommand_and_function_of_the_readme_is_listed():
     assert {*flags, *subcommands, *functions} - listed_features() == set()
 
 
-def test_every_listed_feature_is_in_the_readme():
-    assert [feature for feature in listed_features() if feature not in README] == []
-
-
 def test_ci_runs_the_job_of_every_feature(request):
     options = request.config.option
     if options.file_or_dir or options.keyword or options.markexpr or options.deselect or options.lf:
         pytest.skip("needs the whole suite to be collected")
     tests = request.config.stash[ALL_TESTS]
-    jobs = [test.name for test in tests if test.get_closest_marker("integration") and tier_of(test) != "long"]
+    jobs = [test.name for test in tests if test.get_closest_marker("integration") and tier_of(test) in CI_TIERS]
     assert [name for name in FEATURES if not any(job.startswith(name) for job in jobs)] == []

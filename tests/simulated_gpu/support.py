@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import platform
 
 import pytest
 import torch
 
 TORCH_RELEASES = ("2.14", "2.16")  # that of .ci/constraints.txt, and the newest that `make test-latest` has passed on
-REQUIRED = "HETURUN_REQUIRE_SIMULATED_GPU"
 
 
 def why_unsupported() -> str | None:
@@ -24,12 +22,5 @@ def why_unsupported() -> str | None:
 
 
 def require_support() -> None:
-    skip_or_fail(why_unsupported())
-
-
-def skip_or_fail(reason: str | None) -> None:
-    """Given a reason, skip the calling test, or fail it if the environment requires that it runs."""
-    if reason:
-        if os.environ.get(REQUIRED):
-            pytest.fail(f"{reason}; {REQUIRED} is set, so this test may not be skipped", pytrace=False)
+    if reason := why_unsupported():
         pytest.skip(reason)

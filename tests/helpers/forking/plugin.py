@@ -117,7 +117,7 @@ def _servers_of(item: pytest.Item) -> tuple[Path, Sequence[str]]:
     _, directory = _session()
     if any(marker.kwargs.get("transformers") for marker in item.iter_markers("forkable")):
         return directory / "transformers", (*PRELOAD, *PRELOAD_TRANSFORMERS)
-    return directory, PRELOAD
+    return directory / "torch", PRELOAD
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -15,6 +15,7 @@ protocol = types.SimpleNamespace(**runpy.run_path(_PROTOCOL))
 
 # Forks share their server's hash seed. With two servers, ranks that depend on the order of a set still disagree.
 SERVERS = 2
+NAME_PREFIX = "proxy-"  # of a proxy's process name; the pid of its script follows
 # Prefixes of the variables that the interpreter or a preloaded library reads once, when it is loaded.
 READ_AT_IMPORT = (
     "PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
@@ -65,9 +66,18 @@ def hand_over(directory: str) -> None:
             return
         for number in files[3:]:
             os.close(number)
+        with open("/proc/self/comm", "w") as name:
+            name.write(f"{NAME_PREFIX}{pid}")
         _forward_signals(-pid if whole_group else pid)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         _exit_with(protocol.receive_status(connection))
+
+
+def script_pid(pid: int) -> int:
+    """Return the process that runs the script of process `pid`, which may be a proxy."""
+    with open(f"/proc/{pid}/comm") as file:
+        name = file.read()
+    return int(name.removeprefix(NAME_PREFIX)) if name.startswith(NAME_PREFIX) else pid
 
 
 def _open_files() -> list[int]:

@@ -21,7 +21,7 @@ from pathlib import Path
 from pipeline.cluster.standby.server import Call, ForkServer, Request, become, run_program
 from pipeline.core.script_exit import finalise_script
 from tests.helpers.fast_exit import skip_collection_at_exit
-from tests.helpers.forking import proxy
+from tests.helpers.forking import hosts, proxy
 from tests.helpers.forking.site import cost_events
 
 
@@ -30,15 +30,24 @@ def serve(address: Path, owner: int) -> Call:
     expected = proxy.fingerprint()
     server = ForkServer(address, os.pidfd_open(owner), on_exit=_report_cost)
     while (call := server.next_call()) is not None:
-        differences = call.request["fingerprint"] ^ expected
+        differences = _differences(call.request["fingerprint"], expected)
+        caller = hosts.caller_of(call.connection)
         if differences:
             cost_events.append(cost_events.DECLINED, ascii(differences), test=_test_of(call.request))
             server.decline(call, ascii(differences))
         elif server.fork(call):
+            if hosts.is_on_another_host(call.request["fingerprint"]):
+                hosts.enter(caller)
             return call
     server.kill_forks()
     shutil.rmtree(address.parent, ignore_errors=True)  # a killed owner cannot
     os._exit(0)
+
+
+def _differences(fingerprint: set, expected: set) -> set:
+    """Return the properties that keep this server from forking for a proxy."""
+    harmless = hosts.HOST_PROPERTIES if hosts.is_on_another_host(fingerprint) else ()
+    return {entry for entry in fingerprint ^ expected if not str(entry).startswith(harmless)}
 
 
 def _test_of(request: Request) -> str:
@@ -79,8 +88,12 @@ def main() -> None:
     set_by_imports = dict(os.environ.items() - environment.items())
     os.environ.clear()
     os.environ.update(environment)
+    own_network = os.readlink("/proc/self/ns/net")
     call = serve(Path(address), int(owner))
     become(call.request, call.files)
+    hub_settings = sys.modules.get("huggingface_hub.constants")
+    if hub_settings and own_network not in call.request["fingerprint"]:
+        importlib.reload(hub_settings)  # another host has another home directory, and may be offline
     if torch := sys.modules.get("torch"):
         ctypes.CDLL(f"{torch.__path__[0]}/lib/libc10.so")._ZN3c1011initLoggingEv()  # reads TORCH_CPP_LOG_LEVEL again
     for name, value in set_by_imports.items():

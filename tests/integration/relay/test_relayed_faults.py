@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from torch.testing import assert_close
 
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.link_delay import delayed
@@ -18,7 +18,7 @@ from tests.helpers.nat_network import HOSTS
 from tests.helpers.relay_script import plain_training
 from tests.helpers.relayed_job import script_of, three_hosts
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.forkable, pytest.mark.timeout(1800)]
 
 NOTICE_S = 30  # a silent host is lost after 5 s; the workers would wait for 300
 
@@ -109,7 +109,7 @@ def test_a_snapshot_and_a_paused_reader_on_a_slow_link_lose_no_host(tmp_path):
             assert not re.search("relaunch 2|is lost", job.launcher.text()), job.launcher.text()
 
 
-@thorough
+@search
 def test_threads_and_descriptors_stay_level_over_20_relaunches(tmp_path):
     script = script_of("marked", "--snapshot-every", "0.001s", "--epochs", "100")
     threads = []

@@ -14,7 +14,7 @@ from tests.helpers.netns import PacketCapture
 from tests.helpers.relay_script import ACTIVATION_MARKER, PROMPT, TOKENS, WEIGHT_MARKER, make_model, plain_training
 from tests.helpers.relayed_job import script_of, three_hosts
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
 shares_the_pipeline = pytest.mark.xdist_group("relayed_pipeline")
 
 
@@ -80,6 +80,7 @@ def test_without_the_relay_gloo_shows_the_activations(tmp_path):
 @thorough
 @pytest.mark.parametrize("shape", ["stages", "replicas"])
 @pytest.mark.parametrize(("kind", "options"), [("llama", []), ("trainer", ["--trainer"])], ids=["fit", "trainer"])
+@pytest.mark.forkable(transformers=True)
 def test_a_language_model_trains_exports_and_generates_as_in_a_plain_loop(tmp_path, kind, options, shape):
     with three_hosts(tmp_path, script_of(kind)) as job:
         weights, _ = captured(job, shape, *options)

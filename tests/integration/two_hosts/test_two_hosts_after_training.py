@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment
+from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.netns import two_hosts
 from tests.integration.test_after_training import after_training, assert_as_stock, read_ranks, stock_results
 from tests.integration.two_hosts.test_two_hosts import LAYOUT
@@ -15,13 +15,14 @@ SCENARIOS = ("lora", "full", "sft_then_dpo")
 
 
 @thorough
+@pytest.mark.forkable(transformers=True)
 @pytest.mark.timeout(600)
 def test_both_hosts_get_the_whole_model_and_load_what_they_save(tmp_path):
     """The chief holds the second stage, so the main rank is not the one on which transformers saves."""
     (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1}, {host: w1, workers: 1, chief: true}]")
     (tmp_path / "layouts.py").write_text(LAYOUT)
     with two_hosts(private=True) as net:
-        variables = [f"PYTHONPATH={ROOT}", f"HETURUN_MAPPED_DIR={net.local / 'mapped'}"]
+        variables = [f"HETURUN_MAPPED_DIR={net.local / 'mapped'}"]
         script = ["env", *variables, sys.executable, after_training.__file__, str(net.local), *SCENARIOS]
         job = net.run_in(
             "w1",

@@ -21,6 +21,8 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
 
+pytestmark = pytest.mark.forkable
+
 LAYOUT = """
 from pipeline.placement import rcpu
 pair = [[rcpu("w0", 0), rcpu("w1", 0)]]  # a host is a pipeline of one stage
@@ -146,6 +148,7 @@ def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_pat
 
 @thorough
 @both_launchers
+@pytest.mark.forkable(enabled=False)
 def test_a_restarted_remote_pipeline_is_forked_from_its_hosts_standby(hosts, tmp_path, launcher):
     with job(hosts, tmp_path, launcher, "--max-restarts", "1", "--env", "HETURUN_NO_STANDBY=0") as running:
         commands = " ".join(hosts.processes_in("w1").values())

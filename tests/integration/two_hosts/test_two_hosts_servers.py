@@ -13,8 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import thorough
+from tests.helpers.forking.proxy import script_pid
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
 from tests.integration.two_hosts.test_two_hosts_elastic import END_S, LAYOUT, OUTAGE_S, job, worker_on
+
+pytestmark = pytest.mark.forkable
 
 SERVER = "-m pipeline.replicas.parameter_server.main"
 WEIGHTS_MB = 2  # of a stage
@@ -68,7 +71,7 @@ def test_mixed_servers_carry_byteps_shares(tmp_path: Path, alone: int) -> None:
     ):
         running.until(AFTER_60_BATCHES)
         for host in NAMES:
-            os.kill(worker_on(net, host), signal.SIGSTOP)  # otherwise the hosts measured last would count more
+            os.kill(script_pid(worker_on(net, host)), signal.SIGSTOP)  # or the hosts measured last would count more
         bytes_of = {host: carried(net, host).total() for host in net.addresses}
         running.process.terminate()
         running.process.communicate(timeout=END_S)

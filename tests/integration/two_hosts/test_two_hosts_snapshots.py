@@ -19,16 +19,18 @@ from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.conftest import thorough
 from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
+from tests.helpers.forking.proxy import script_pid
 from tests.helpers.netns import TwoHosts, two_hosts
-from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
+from tests.helpers.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 
-pytestmark = [thorough, pytest.mark.timeout(900)]
+pytestmark = [thorough, pytest.mark.forkable, pytest.mark.timeout(900)]
 RESUMED = r"resumed from a snapshot after (\d+) updates"
 
 
 @pytest.fixture(autouse=True)
 def switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FAST, str(tmp_path / FAST))
+    monkeypatch.setenv(FEWER_STEPS, "120")
 
 
 def stores(net: TwoHosts, *hosts: str) -> dict[str, SnapshotStore]:
@@ -44,7 +46,7 @@ def freeze_with_two_snapshots(job: ReplanJob, net: TwoHosts, *hosts: str) -> lis
     before = max(plan.complete(inventories(net, *hosts)), default=SnapshotId(0, 0, 1))
     job.wait_until(lambda: sum(each > before for each in plan.safe(inventories(net, *hosts))) > 1, within_s=LIMIT_S)
     for pid in job.ranks().values():
-        os.kill(pid, signal.SIGSTOP)
+        os.kill(script_pid(pid), signal.SIGSTOP)
 
     def settled() -> list[SnapshotId]:
         held = inventories(net, *hosts)
@@ -67,7 +69,7 @@ def test_a_pipeline_survives_a_lost_host_truncated_snapshots_and_a_leaving_host(
     with two_hosts("w2", private=True) as net:
         command = [replan_script.__file__, "--batch-size", str(GLOBAL_BATCH), "--microbatches", "12"]
         command += ["--pipeline", "1f1b", "--snapshot-every", "0.5s", "--out", str(net.local / "out")]
-        with ReplanJob(tmp_path, command, [["w0"], ["w1"], ["w2"]], net=net) as job:
+        with ReplanJob(tmp_path, command, [["w0"], ["w1"], ["w2"]], net=net, more=["--env", FEWER_STEPS]) as job:
             job.wait_for_training(0)
             newest, previous = freeze_with_two_snapshots(job, net, "w0", "w1", "w2")
             truncate(net, newest, "w0")  # w1 has the other copy of this part
@@ -113,6 +115,7 @@ def test_a_script_collects_its_checkpoint_and_export_on_the_chief_and_resumes_fr
         torch.testing.assert_close(load_file(net.private("w1") / "weights.safetensors"), dcp.read_weights(last))
 
 
+@pytest.mark.forkable(transformers=True)
 def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from tests.conftest import shared_data, thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import TwoHosts, two_hosts
 
+pytestmark = pytest.mark.forkable
+
 SDPIPE_COMMAND = [
     "-c",
     "config/w0_w1.yml",
@@ -158,6 +160,7 @@ def run_job(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
 
 @thorough
 @pytest.mark.timeout(400)
+@pytest.mark.forkable(transformers=True)
 def test_sdpipe_bert_command_logs_in_the_sdpipe_format(hosts: TwoHosts, tmp_path: Path) -> None:
     """Trains on Wikipedia shards, with a narrower model of the same depth."""
     text = tmp_path / "wiki.txt"
