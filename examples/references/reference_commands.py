@@ -20,7 +20,7 @@ class Reference(NamedTuple):
         name: SYSTEM/CASE.
         short: the flags that replace $SHORT.
         says: regular expressions that must all match the output.
-        always: whether `make test` runs it; true for one command per system.
+        always: whether `make test-ci` runs it; true for one command per system.
     """
 
     name: str

@@ -21,6 +21,13 @@ from run_references import Outcome, complaint
 pytestmark = pytest.mark.forkable
 
 SYSTEMS = {reference.system for reference in REFERENCES}
+# Settings do not show what these do. For the others, test_reference_settings.py checks the translation.
+BEYOND_SETTINGS = (
+    "local-sgd/loop-of-ones-own",
+    "zoo/horovod",
+    *(f"mxnet/{name}" for name in ("launch", "measure", "im2rec", "top-k", "index", "benchmark")),
+)
+RUN_BY_TESTS = [reference for reference in REFERENCES if reference.always or reference.name in BEYOND_SETTINGS]
 
 
 def fake_reference(command: str, *patterns: str) -> Reference:
@@ -105,7 +112,7 @@ def as_case(reference: Reference):
 
 @pytest.mark.integration
 @thorough(except_cases=[reference.name for reference in REFERENCES if reference.always])
-@pytest.mark.parametrize("reference", list(map(as_case, REFERENCES)))
+@pytest.mark.parametrize("reference", list(map(as_case, RUN_BY_TESTS)))
 def test_readme_command_of_another_system_runs(reference: Reference, data: Path, tmp_path: Path) -> None:
     outcome = run_references.run(reference, data, tmp_path, 280)
     assert complaint(reference, outcome) is None, outcome.output[-5000:]
