@@ -88,6 +88,12 @@ def set_log_level(level: str | None) -> None:
         logging.getLogger("pipeline").setLevel(level.upper())
 
 
+def ignore_root_logger() -> None:
+    """Print all lines, whatever a program that knows nothing of heturun does with its own log."""
+    logger = logging.getLogger("pipeline")
+    logger.propagate = False
+
+
 @contextmanager
 def logging_rank(rank: int) -> Iterator[None]:
     """Tell the `rank_zero_only` loggers which rank the current thread works for."""
@@ -106,9 +112,11 @@ def muted() -> AbstractContextManager[None]:
 def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:
     """Return `logger` and its ancestors, nearest first; the root logger only if its level has been changed."""
     chain = [logger]
-    while (parent := chain[-1].parent) is not None:
+    while chain[-1].propagate and (parent := chain[-1].parent) is not None:
         chain.append(parent)
-    return chain[:-1] if chain[-1].level == logging.WARNING else chain
+    if chain[-1] is logging.root and logging.root.level == logging.WARNING:
+        chain.pop()
+    return chain
 
 
 def _print(record: logging.LogRecord) -> None:

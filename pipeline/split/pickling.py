@@ -201,7 +201,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(kind, CONSTANTS):  # an Enum
             return reduced
         make, (*arguments, namespace, _, extra), (members, slots), *rest = reduced
-        if "__slots__" in vars(kind):  # cloudpickle would give its objects a `__dict__` instead
+        if "__slots__" in vars(kind) and not issubclass(kind, tuple):  # cloudpickle would give it a `__dict__` instead
             namespace = {**namespace, "__slots__": kind.__slots__}
         in_order = {name: members[name] for name in vars(kind) if name in members}  # holders are named in this order
         in_order["__qualname__"] = kind.__qualname__  # errors and tensors travel under it

@@ -30,7 +30,7 @@ from pipeline.core import patches
 from pipeline.core.extra_arguments import SPLIT_SEED, USER_ARGS, arguments_in
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.limits import MAX_TIMEOUT_S
-from pipeline.core.log import get_logger
+from pipeline.core.log import get_logger, ignore_root_logger
 from pipeline.errors import PeerLost, UserError
 from pipeline.split import serving_process
 from pipeline.split.gpu_choice import keep_to_own_gpu
@@ -58,6 +58,7 @@ _FOR_REPLICAS = "for replicas, use --trainer or heturun.fit"
 
 def run_split(name: str, arguments: Sequence[str], run: Callable[[], None], follower: Follower) -> None:
     """Run the program `name` as this worker's stage."""
+    ignore_root_logger()
     try:
         _Worker(name, follower).run(run, shows_help=bool({"-h", "--help"} & set(arguments)))
     except PeerLost as error:

@@ -1,6 +1,7 @@
 """A training program that knows nothing of heturun: python own_loop_program.py OUTPUT [HABIT]"""
 
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -20,6 +21,7 @@ import torch  # noqa: E402
 from torch import nn  # noqa: E402
 
 print("starting")
+logging.basicConfig(filename=output.parent / "log", level=logging.INFO)
 if habit == "ddp":
     torch.distributed.init_process_group("gloo")
 if habit == "cannot be sent":

@@ -75,6 +75,7 @@ def test_an_unchanged_loop_saves_the_stock_checkpoint(tmp_path, stock_checkpoint
     assert len((tmp_path / "starts").read_text().split()) == 1
     assert "repeat the program's start" not in output
     assert "--split: Sequential is cut before" in output
+    assert "--split" not in (tmp_path / "log").read_text()
     assert f"sees {json.dumps([[], False, ['--device', 'x'] if habit == 'itself' else []])}" in output
 
 
