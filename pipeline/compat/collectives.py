@@ -13,6 +13,7 @@ from torch import Tensor
 
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
+from pipeline.models.tensor_access import flat_bytes
 
 
 class AveragingGroup:
@@ -64,7 +65,7 @@ class AveragingGroup:
         for tensor in tensors:
             buckets.setdefault(tensor.device, []).append(tensor.detach())
         for bucket in buckets.values():
-            flat = torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in bucket])
+            flat = torch.cat([flat_bytes(tensor) for tensor in bucket])
             with self._reporting_lost_peers(what):
                 dist.broadcast(flat, src=self.ranks[0], group=self.handle)
             if self.rank != self.ranks[0]:

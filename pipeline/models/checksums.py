@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from pipeline.models.tensor_access import flat_bytes
+
 SLICE = 1 << 24  # bytes that are copied from a device at a time
 _WORD_BYTES = 8
 _ROW_WORDS = 1024
@@ -18,7 +20,7 @@ def checksum(entries: Mapping[str, Tensor]) -> int:
     crc = 0
     for _, tensor in sorted(entries.items()):
         crc = zlib.crc32(f"{tensor.dtype}{tuple(tensor.shape)}".encode(), crc)
-        for part in torch.split(tensor.detach().contiguous().reshape(-1).view(torch.uint8), SLICE):
+        for part in torch.split(flat_bytes(tensor), SLICE):
             crc = zlib.crc32(part.to("cpu", copy=True).numpy().data, crc)  # after `numpy`, memory cannot be resized
     return crc
 
@@ -28,7 +30,7 @@ def fast_checksum(tensor: Tensor) -> int:
 
     The bits are summed where they lie, as the rows and the columns of a table of integers. Only the sums reach the CRC.
     """
-    data = tensor.detach().to_dense().contiguous().reshape(-1).view(torch.uint8)
+    data = flat_bytes(tensor.detach().to_dense())
     table_bytes = len(data) - len(data) % (_ROW_WORDS * _WORD_BYTES)
     parts = {"rest": data[table_bytes:], "form": tensor.new_empty((0, *tensor.shape), layout=torch.strided)}
     if table_bytes:
@@ -43,7 +45,7 @@ def fast_checksum(tensor: Tensor) -> int:
 def checksum_of_inputs(tensors: Sequence[Tensor], *, limit: int | None = None) -> int:
     """Return the `checksum` of a call's tensors; with a `limit`, of floating and larger ones only the shapes count."""
     compared = {
-        str(position): tensor.clone(memory_format=torch.contiguous_format)  # a single element may have any stride
+        str(position): tensor
         for position, tensor in enumerate(tensors)
         if limit is None or not (tensor.is_floating_point() or tensor.numel() > limit)
     }

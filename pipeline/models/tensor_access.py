@@ -70,9 +70,17 @@ def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device |
     return torch.full((), value, dtype=dtype, device=device).expand(shape)
 
 
+def flat_bytes(tensor: Tensor) -> Tensor:
+    """Return a tensor's elements as a flat uint8 tensor on its device: a view if it is contiguous."""
+    flat = tensor.detach().contiguous().reshape(-1)
+    if flat.numel() <= 1:  # it counts as contiguous with any stride, but `view` wants 1
+        flat = flat.as_strided(flat.shape, (1,))
+    return flat.view(torch.uint8)
+
+
 def as_bytes(tensor: Tensor) -> Tensor:
     """Return a tensor's elements as a flat uint8 tensor on the CPU: a view if it is contiguous and there already."""
-    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+    return flat_bytes(tensor.detach().cpu())
 
 
 def set_value(tensor: Tensor, value: Tensor) -> None:

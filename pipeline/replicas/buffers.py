@@ -21,6 +21,7 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.peers import Group
 from pipeline.models.checksums import checksum, fast_checksum
 from pipeline.models.dtypes import dtype_name, dtype_named
+from pipeline.models.tensor_access import flat_bytes
 from pipeline.replicas.sync_driver import CommContext, drive_generator
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
@@ -123,7 +124,7 @@ class SharedBuffers:
 
     def _join(self, values: Values, names: Sequence[str]) -> Tensor:
         device = self._stage.device
-        parts = [_bytes(value).to(device) for name in names if (value := values[name]) is not None]
+        parts = [flat_bytes(value).to(device) for name in names if (value := values[name]) is not None]
         padding = torch.zeros(ALIGNMENT, dtype=torch.uint8, device=device)
         pieces = [padding[:0]]
         for part in parts:
@@ -161,10 +162,5 @@ def _describe(values: Values) -> Description:
 def _checksum(tensor: Tensor) -> int | None:
     """Return a checksum of the contents, since a write through `.data` leaves no other trace."""
     if tensor.is_cpu:
-        return checksum({"": _bytes(tensor)})
-    return fast_checksum(_bytes(tensor)) if tensor.nbytes > UNCHECKED_BYTES else None
-
-
-def _bytes(tensor: Tensor) -> Tensor:
-    flat = tensor.detach().reshape(-1)
-    return (flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+        return checksum({"": flat_bytes(tensor)})
+    return fast_checksum(flat_bytes(tensor)) if tensor.nbytes > UNCHECKED_BYTES else None

@@ -22,7 +22,7 @@ from pipeline.models.replay.trial import Conditions
 from pipeline.split.adapters import find_outside_weights, registered
 from pipeline.split.attributes import Attributes
 from pipeline.split.balance import describe_device
-from pipeline.split.bindings import Address, digest
+from pipeline.split.bindings import MISSING, Address, digest
 from pipeline.split.division import Traced, cut_for_call, fingerprint, live_objects, named_tensors, traced_of
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
@@ -130,7 +130,7 @@ class Receiver(ModelSource):
                 fill(address.value(), contents)
             elif way == "update":
                 vars(address.value()).update(contents)
-            else:
+            elif vars(address.owner()).get(address.name, MISSING) is not contents:  # an Enum refuses even that
                 setattr(address.owner(), address.name, contents)
 
     def names_of_state(self, plain_values: Node) -> list[str]:

@@ -9,6 +9,7 @@ import argparse
 import collections
 import contextlib
 import copy
+import enum
 import functools
 import os
 import random
@@ -1183,6 +1184,28 @@ class Assorted(Layer):
 def parametrised_and_recurrent_layers_are_sent(folder):
     model = Net()
     model.layers[0] = Assorted()
+    return train(model)
+
+
+class Sign(str, enum.Enum):
+    PLUS = "plus"
+    MINUS = "minus"
+
+
+class Signed(Layer):
+    sign = Sign.PLUS
+    shift = torch.empty(0)
+
+    def forward(self, x):
+        x = super().forward(x) + self.shift.sum()
+        return -x if self.sign is Sign.MINUS else x
+
+
+@habit()
+def a_layer_has_an_enum_and_an_empty_tensor(folder):
+    model = Net()
+    model.layers[0] = Signed()
+    model.layers[0].sign = Sign.MINUS
     return train(model)
 
 

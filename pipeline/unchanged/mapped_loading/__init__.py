@@ -41,5 +41,6 @@ def _adapt(file: str, function: str, library: ModuleType) -> None:
     adapt = getattr(import_module(f"{__name__}.{file}"), function)
     try:
         adapt(library)
-    except UserError as error:  # these hooks only save memory
-        logger.warning(f"warning: each rank may hold a whole model: {error}")
+    except UserError as error:  # these hooks only save memory, so a program may keep the version that it has pinned
+        reason = str(error).partition(";")[0]
+        logger.warning(f"warning: each rank may hold a whole model: {reason}")

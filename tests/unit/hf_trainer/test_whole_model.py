@@ -37,6 +37,12 @@ def test_a_checksum_does_not_depend_on_where_a_tensor_lies(size):
     assert fast_checksum(unaligned) == fast_checksum(unaligned.clone())
 
 
+@pytest.mark.parametrize("rows", [0, 1, 3])
+def test_a_checksum_does_not_depend_on_strides(rows):
+    column = torch.randn(rows, 5)[:, 2]
+    assert fast_checksum(column) == fast_checksum(torch.tensor(column.tolist()))
+
+
 @pytest.mark.parametrize("index", [0, -1])
 def test_one_written_element_of_a_mapped_weight_changes_its_remembered_checksum(index):
     weights = {"w": host_store().map(torch.randn(50_000))}
