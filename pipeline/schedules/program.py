@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 
 from pipeline.core.actions import Action, Op
 from pipeline.schedules.launch_order import launch_order, most_received_ahead, with_exchanges
@@ -66,6 +66,8 @@ def program(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[
     'RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 U1'
     """
     if spec.ordered and spec.workers > 1 and schedule.order in _PERIODIC_ORDERS:
+        if isinstance(feed, range) and _is_one_step(spec, feed):
+            return _one_step(schedule, spec, worker, feed.start)
         return periodic_order(partial(_all_unordered, schedule, spec), feed, worker, spec)
     return _in_launch_order(lambda other: _unordered(schedule, spec, other, feed), spec, worker)
 
@@ -84,6 +86,24 @@ def programs(schedule: Schedule, spec: PipelineSpec, feed: Sequence[int]) -> lis
 def receive_buffers(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
     """Return the peak number of received but unused messages in an ordered program, per peer and channel."""
     return most_received_ahead(_all_unordered(schedule, spec, feed), worker, spec)
+
+
+def _is_one_step(spec: PipelineSpec, feed: range) -> bool:
+    first = feed.start - feed.start % spec.microbatches
+    return spec.accumulate == 1 and feed == range(first, first + spec.microbatches)
+
+
+def _one_step(schedule: Schedule, spec: PipelineSpec, worker: int, first: int) -> Program:
+    """Yield the ordered program of one step from micro-batch `first`; a caller's loop needs one for each step."""
+    spec = replace(spec, mixed=spec.mixed % max(1, spec.mixing))
+    for action in _first_step(schedule, spec, worker):
+        op, microbatch, stage = action
+        yield action if op.traits.is_exchange else Action(op, first + microbatch, stage)
+
+
+@lru_cache(maxsize=256)
+def _first_step(schedule: Schedule, spec: PipelineSpec, worker: int) -> tuple[Action, ...]:
+    return tuple(with_exchanges(_all_unordered(schedule, spec, range(spec.microbatches)), worker, spec))
 
 
 def _in_launch_order(program_of: Callable[[int], Program], spec: PipelineSpec, worker: int) -> Program:

@@ -69,18 +69,24 @@ class CudaTimer:
         self._busy_s = 0.0
         self._busy_before_step_s = 0.0
         self._step_busy_s = 0.0  # of the last step that was collected
-        self._steps = 0  # of this program
+        self._steps = 0  # since the sampling began
+        self._steps_before_program = 0
         self._untimed_steps = 0  # in a row, including the one being queued
         self._is_recorded = True  # the step being queued
 
     def begin(self) -> None:
-        """Realign the device's clock with the host's, so that idle time is not counted in the next span."""
+        """Realign the device's clock with the host's, so that idle time is not counted in the next span.
+
+        The sampling begins anew, except after a program of one step: a caller's loop runs one for each of its steps.
+        """
         self.settle()
         self._last = self._stamp()
         self._time_s = self._now()
-        self._steps = 0
-        self._untimed_steps = 0
-        self._is_recorded = True
+        if self._steps != self._steps_before_program + 1:
+            self._steps = 0
+            self._untimed_steps = 0
+            self._is_recorded = True
+        self._steps_before_program = self._steps
 
     def timed(self, handlers: Handlers) -> Handlers:
         """Return the handlers, wrapped to record an event after each action of a timed step."""

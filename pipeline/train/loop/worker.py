@@ -157,6 +157,13 @@ class Worker(ABC):
 
     # --- what both loops do
 
+    def _end_step(self) -> None:
+        """End a step of the timeline; a GPU records the next one only for --trace."""
+        if self.cuda_timer is None:
+            self.recorder.end_step()
+        else:
+            self.cuda_timer.end_step(records_next=bool(self.settings.trace))
+
     def _stop_clocks(self, started: float) -> None:
         """Wait until all that was sent has left, and count the training time since `started`."""
         self.transport.flush()
@@ -304,7 +311,6 @@ class Worker(ABC):
         self._health = components.health
         schedule_states = self.build_lr_schedule()
         self.cuda_timer = self._make_cuda_timer()
-        self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
             rate_at=self.rate_at,
             updated=self.after_update,

@@ -97,3 +97,17 @@ def test_every_schedule_with_tied_weights_finishes_when_sends_block(name):
     programs = {(0, worker): program(schedule, spec, worker, feed) for worker in range(spec.workers)}
     spans = simulate(programs, blocking=spec)
     assert sum(span.action.op.traits.begins_graph for span in spans) == len(feed) * spec.stages
+
+
+@pytest.mark.parametrize("name", PIPELINED)
+def test_the_steps_of_a_callers_loop_are_simulated_only_until_they_repeat(name):
+    schedule = SCHEDULES[name]
+    plug_in = replace(schedule, order=partial(schedule.order))
+    drawn = drawn_spec(schedule, random.Random(name))
+    for step in range(6):
+        spec = replace(drawn, accumulate=1, mixing=3, mixed=step, ties=((0, 1),))
+        feed = range(step * spec.microbatches, (step + 1) * spec.microbatches)
+        expected = list(program(plug_in, spec, 1, feed))
+        with patch.object(VirtualPipeline, "_compute", autospec=True, side_effect=VirtualPipeline._compute) as compute:
+            assert list(program(schedule, spec, 1, feed)) == expected
+        assert step < 3 or not compute.called

@@ -151,6 +151,21 @@ def test_sampled_steps_give_the_busy_time_and_the_last_ones_a_timeline(step_s: f
     assert bench.spans()[-1][2] == pytest.approx(100.0 + device.done_s)
 
 
+def test_programs_of_one_step_are_sampled_as_one_series() -> None:
+    device = Device()
+    device.stamp = Mock(wraps=device.stamp)
+    bench = Bench(device)
+    for _ in range(100):
+        bench.clock.begin()
+        for microbatch in range(20):
+            bench.act(f"F{microbatch}", 0.001)
+        bench.clock.end_step(records_next=False)
+        bench.clock.settle()
+        device.launch(5.0)  # the caller's own work
+    assert device.stamp.call_count < 700
+    assert bench.clock.busy_s() == pytest.approx(2.0)
+
+
 def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Executor:
     """Return an executor whose forwards take 1 s, backwards 2 s and updates 0.5 s on `device`."""
     job = Job(model=small_mlp(), counts=cuts(8, 1), schedule="1f1b", batches=9)
