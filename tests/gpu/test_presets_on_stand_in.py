@@ -14,7 +14,7 @@ from tests.simulated_gpu.jobs import read_events
 
 CARD_BYTES = 16 * 10**9
 WORKSPACE_SHARE = 0.15
-BATCHES = 44  # an update has 32, and the pipeline is full again after it
+BATCHES = 76  # an update has 32; weights are predicted only after the first, and the pipeline refills after the second
 
 
 @thorough
@@ -24,11 +24,12 @@ BATCHES = 44  # an update has 32, and the pipeline is full again after it
     ("preset", "script", "model", "batch_size"),
     [("resnet50-imagenet", "resnet", "resnet50", 64), ("bert-wikipedia", "bert", "bert-base", 128)],
 )
-def test_a_preset_fits_a_16_gb_card_as_estimated(tmp_path, preset, script, model, batch_size):
+@pytest.mark.parametrize("amp", ["auto", "fp16"])
+def test_a_preset_fits_a_16_gb_card_as_estimated(tmp_path, preset, script, model, batch_size, amp):
     files = ["--checkpoint", str(tmp_path / "saved"), "--metrics", str(tmp_path / "metrics.jsonl")]
     job = Job(
         script=script,
-        flags=["--preset", preset, "--pipeline", "pipedream", *files],
+        flags=["--preset", preset, "--pipeline", "pipedream", "--amp", amp, *files],
         stages=4,
         samples=BATCHES * batch_size,
         measured=range(8, 24),

@@ -20,6 +20,7 @@ from pipeline.settings import default_settings
 from pipeline.train.choices import speed_advice
 from pipeline.train.profiling import benchmark, link_costs, measure
 from tests import simulated_gpu
+from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 from tests.simulated_gpu import Machine
 
@@ -189,3 +190,39 @@ def test_a_newcomer_reports_its_speed_in_the_jobs_precision_and_its_free_memory(
     assert [speed for speed, _ in devices] == pytest.approx(speeds)
     assert [memory for _, memory in devices] == [16 << 30, 2 << 30]
     assert uses_tf32
+
+
+def layers_and_data():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(8, 8) for _ in range(8))), (torch.randn(32, 8), torch.arange(32) % 8)
+
+
+def train_and_resume_on_mirrored_cards(directory):
+    os.chdir(directory)
+    names = [*FAST_FIRST, *SLOW_FIRST]
+    install_cards(names)
+    flags = "--optimizer sgd --momentum 0 --weight-decay 0 --learning-rate 0.5 --lr-schedule constant"
+    flags += " --checkpoint saved --resume"
+    partitions = []
+    for epochs in (1, 2):
+        with logged_lines() as lines:
+            result = heturun.fit(*layers_and_data(), placement="2x2", epochs=epochs, argv=[*FLAGS, *flags.split()])
+        partitions += re.findall(r"blocks per stage (\S+);", "\n".join(lines))
+        names.sort()  # a new measurement would now cut evenly
+    if not result.is_main:
+        return None
+    return partitions, {name: weight.cpu() for name, weight in result.weights.items()}
+
+
+@thorough
+def test_pipelines_on_different_cards_train_and_resume_with_their_own_cuts(tmp_path):
+    machine = Machine(serial_nccl=True)
+    partitions, weights = simulated_gpu.run_ranks(4, train_and_resume_on_mirrored_cards, tmp_path, machine=machine)[0]
+    model, (inputs, labels) = layers_and_data()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for _ in range(2):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs), labels).backward()
+        optimizer.step()
+    assert partitions == ["6,2/2,6"] * 2
+    torch.testing.assert_close(weights, dict(model.state_dict()))
