@@ -46,16 +46,18 @@ WORKER = ROOT / "bench" / "sixteen_gpus_worker.py"
 PLAIN = "--pipeline pipedream --preduce"
 RING = "--pipeline dp --global-batch 2048 --no-shared-memory"  # as NCCL; CPU workers would first sum within each host
 README = f"{PLAIN} --global-batch 2048 --overlap-sync --extra-in-flight 2 --predict-weights"  # as in the presets
+STALLS = f"{PLAIN} --accumulate 12 --overlap-sync --in-flight 13 --predict-weights"
 
 
 class Case(NamedTuple):
-    """A job; `steps` are the updates per pipeline of its measured run."""
+    """A job; `steps` are the updates per pipeline of its measured run, and `stall_s` is for --hetero."""
 
     name: str
     model: str
     layout: str
     flags: str
     steps: int
+    stall_s: float = 0.0
 
     @property
     def accumulate(self) -> int:
@@ -66,6 +68,7 @@ class Case(NamedTuple):
 CASES = (
     Case("readme", "resnet50", "pipe_4_4", README, 5),
     Case("readme, slow GPU", "resnet50", "pipe_4_4", f"{README} --hetero slow:pipeline=3,stage=1,factor=3", 8),
+    Case("stalls", "resnet50", "pipe_4_4", STALLS, 6, stall_s=0.1),
     Case("plain", "resnet50", "pipe_4_4", PLAIN, 42),
     Case("all-reduce", "resnet50", "pipe_16_1", RING, 3),
     Case("all-reduce, slow GPU", "resnet50", "pipe_16_1", f"{RING} --hetero slow:pipeline=3,factor=3", 3),
@@ -80,8 +83,10 @@ class Speed(NamedTuple):
     updates_per_round: float
 
 
-def arguments(case: Case, profile: Path, steps: int) -> list[str]:
+def arguments(case: Case, profile: Path, steps: int, stretch: float = 1.0) -> list[str]:
     common = f"--batch-size {BATCH} --epochs 1 --max-steps {steps} {case.flags}"
+    if case.stall_s:
+        common += f" --hetero {stretch * case.stall_s:g}"
     return ["--emulate", str(profile), "--placement", f"{ROOT / 'device_list.py'}:{case.layout}", *common.split()]
 
 
@@ -101,7 +106,7 @@ def measured(
     save_profile(path, on_two_hosts(profile, gbit=GOODPUT * gbit, stretch=stretch, shrink=shrink))
     cluster.limit(f"{round(gbit * 1e6 / stretch / shrink)}kbit")
     scale = ["--env", f"BENCH_STRETCH={stretch}", "--env", f"BENCH_SHRINK={shrink}"]
-    command = [*scale, sys.executable, str(WORKER), *arguments(case, path, case.steps)]
+    command = [*scale, sys.executable, str(WORKER), *arguments(case, path, case.steps, stretch)]
     reports = cluster.train(command, directory, timeout_s=2 * stretch * case.steps * case.accumulate)
     samples_per_s = sum(steady_updates_per_s(report) * BATCH for report in reports if report.stage == 0)
     return Speed(stretch * samples_per_s * case.accumulate, max(map(batches_per_round, reports)) / case.accumulate)

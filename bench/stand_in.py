@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import torch
@@ -136,13 +137,21 @@ def print_speeds(job: Job, options: argparse.Namespace, folder: Path) -> None:
         )
 
 
-def print_host_times(job: Job, folder: Path) -> None:
-    for stage, (report, plain_s, per_call_s) in enumerate(train(job, folder, rank_type=HostRank)):
-        calls = ", ".join(f"{name} {1e3 * seconds:.2f}" for name, seconds in sorted(per_call_s.items()))
+def print_host_times(job: Job, folder: Path, *, rounds: int) -> None:
+    """Print each stage's medians over the rounds, and the range of its ratio to the plain loop."""
+    runs = [train(job, folder, rank_type=HostRank) for _ in range(rounds)]
+    for stage, results in enumerate(zip(*runs, strict=True)):
+        reports, plain_s, per_call_s = zip(*results, strict=True)
+        host_s = [report.host_s for report in reports]
+        others_s = [report.other_threads_s for report in reports]
+        ratios = [ours / plain for ours, plain in zip(host_s, plain_s, strict=True)]
+        calls = [f"{name} {1e3 * median(run[name] for run in per_call_s):.2f}" for name in sorted(per_call_s[0])]
+        counts = reports[0].counts
         print(
-            f"stage {stage}: {1e3 * report.host_s:.2f} ms per batch, plain {1e3 * plain_s:.2f}: "
-            f"{report.host_s / plain_s:.2f} times; others {1e3 * report.other_threads_s:.2f}; per call: {calls}; "
-            f"{report.counts.events:.1f} events, {report.counts.synchronisations:.2f} synchronisations"
+            f"stage {stage}: {1e3 * median(host_s):.2f} ms per batch, plain {1e3 * median(plain_s):.2f}: "
+            f"{median(ratios):.2f} times ({min(ratios):.2f} to {max(ratios):.2f}); "
+            f"others {1e3 * median(others_s):.2f}; per call: {', '.join(calls)}; "
+            f"{counts.events:.1f} events, {counts.synchronisations:.2f} synchronisations"
         )
 
 
@@ -159,6 +168,7 @@ def main() -> None:
     parser.add_argument("--stretch", type=float, default=1.0)
     parser.add_argument("--ideal-host", action="store_true")
     parser.add_argument("--host", action="store_true")
+    parser.add_argument("--rounds", type=int, default=3, help="of --host")
     separator = [*sys.argv, "--"].index("--")
     options = parser.parse_args(sys.argv[1:separator])
 
@@ -169,7 +179,7 @@ def main() -> None:
     job = Job(script=SCRIPTS[options.model], flags=flags, stages=options.stages, samples=samples, measured=measured)
     with tempfile.TemporaryDirectory() as folder:
         if options.host:
-            print_host_times(job, Path(folder))
+            print_host_times(job, Path(folder), rounds=options.rounds)
         else:
             print_speeds(job, options, Path(folder))
 
