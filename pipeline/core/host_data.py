@@ -16,4 +16,4 @@ MARK = b"heturun:"
 
 def is_host_data(tensor: Tensor) -> bool:
     """Whether a tensor was made by `models.boundary.to_host_data`."""
-    return str(tensor.dtype) == "torch.uint64" and tensor.dim() == 1 and tensor[:1].cpu().numpy().tobytes() == MARK
+    return tensor.dim() == 1 and str(tensor.dtype) == "torch.uint64" and tensor[:1].cpu().numpy().tobytes() == MARK

@@ -131,6 +131,18 @@ class PipelineSpec:
             return False
         return 0 < self.workers - 1 - worker <= self.early_backwards
 
+    def reserved_transfers(self, worker: int) -> dict[int, int]:
+        """Return, by neighbour, how many NCCL transfers are reserved ahead in each direction (`reservations.py`).
+
+        Only further batches in flight let a worker get ahead of its neighbour. Tied weights would not fit.
+        """
+        further = self.depth - self.stages
+        if not further:
+            return {}
+        tied = {end for link in self.links if worker in link for end in link}
+        neighbours = [peer for peer in (worker - 1, worker + 1) if 0 <= peer < self.workers and peer not in tied]
+        return dict.fromkeys(neighbours, further + 1)
+
     def worker_of(self, stage: int) -> int:
         """Return the worker that holds a stage."""
         return worker_of(stage, self.workers, v_shaped=self.v_shaped)

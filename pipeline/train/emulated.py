@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 
 from pipeline.cluster.world import World
 from pipeline.core.actions import Op
-from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.device import Durations, EmulatedDevice
+from pipeline.hetero.emulator.device import Durations, EmulatedDevice, EmulatedHost
 from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
+from pipeline.hetero.emulator.nccl import EmulatedNccl
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock, SleepClock
 from pipeline.hetero.emulator.profiled_model import profiled_model
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
@@ -33,9 +33,7 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.choices.layout_costs import runs_over_nccl
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import EmulatedTiming, RunPlan, Task, microbatch_size
-from pipeline.transport.protocol import Transport
-
-logger = get_logger(__name__, rank_zero_only=True)
+from pipeline.transport.protocol import Transport, WorkerId
 
 STEPS = 100  # updates per epoch without --max-steps
 SAMPLE_BYTES = 8  # sent between two stages
@@ -163,24 +161,49 @@ def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, wor
     durations = next(iter(by_stage.values()))
     if update_s:  # a worker updates all its stages in one action
         durations[Op.UPDATE] = update_s
-    return EmulatedDevice(durations, timing.clock, by_stage=by_stage)
+    return EmulatedDevice(durations, timing.clock, by_stage=by_stage, host=timing.host)
 
 
 def with_emulated_links(transport: Transport, settings: Settings, world: World) -> Transport:
     """Under --emulate FILE, slow the messages between stages down to the speed of the profile's links."""
     if not settings.emulates_profile or world.num_stages == 1:
         return transport
+    return ThrottledTransport(transport, stage=world.stage, limits=_link_rates(settings, world), device=world.device)
+
+
+def emulates_nccl(plan: RunPlan, world: World) -> bool:
+    """Return whether workers without NCCL stand for GPUs whose hosts stall, and then launch none of its transfers."""
+    settings = plan.settings
+    if not (settings.emulates_profile and settings.hetero) or world.num_stages == 1 or plan.spec.ordered:
+        return False
+    return runs_over_nccl(settings, world.placement, emulated_profile(settings))
+
+
+def with_emulated_nccl(transport: Transport, plan: RunPlan, task: Task, world: World) -> tuple[Transport, Task]:
+    """Return a transport with NCCL's rules and the profile's links, and a task whose device has the same host."""
+    assert task.emulated_timing is not None
+    host = EmulatedHost()
+    rates = _link_rates(plan.settings, world)
+    nccl = EmulatedNccl(
+        transport,
+        host,
+        bytes_per_s={source: rate for (source, to), rate in rates.items() if to == world.stage},
+        reserved=plan.spec.reserved_transfers(world.stage),
+        who=WorkerId(world.stage, world.pipeline, stages_per_worker=plan.spec.stages_per_worker),
+        device=world.device,
+        timeout_s=world.timeout_s,
+    )
+    return nccl, replace(task, emulated_timing=replace(task.emulated_timing, host=host))
+
+
+def _link_rates(settings: Settings, world: World) -> dict[tuple[int, int], float]:
+    """Return the profile's bytes per second from each worker of this pipeline to each other one."""
     profile = emulated_profile(settings)
-    if settings.hetero and runs_over_nccl(settings, world.placement, profile):
-        logger.warning(
-            "warning: emulated stages work on while another stalls, but over NCCL they soon wait for its host; "
-            "heturun simulate predicts the speed of GPUs under --hetero"
-        )
-    limits = {}
+    rates = {}
     for source, to in permutations(world.row, 2):
         _, bytes_per_s = link_between(source.host, to.host, profile=profile, bandwidth=settings.bandwidth)
-        limits[source.stage, to.stage] = bytes_per_s
-    return ThrottledTransport(transport, stage=world.stage, limits=limits, device=world.device)
+        rates[source.stage, to.stage] = bytes_per_s
+    return rates
 
 
 def emulated_block_costs(settings: Settings, names: Sequence[str], *, parts: int) -> tuple[BlockCost, ...]:

@@ -22,6 +22,7 @@ from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
+from pipeline.hetero.emulator.device import EmulatedHost
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.augmented import MicrobatchAugmentation
@@ -98,11 +99,13 @@ class EmulatedTiming:
 
     Attributes:
         by_block: in place of `seconds`, if the blocks differ.
+        host: this rank's, if its transport emulates NCCL.
     """
 
     seconds: Mapping[Op, float]
     clock: DeadlineClock
     by_block: Sequence[Mapping[Op, float]] = ()
+    host: EmulatedHost | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -65,7 +65,7 @@ from pipeline.train.choices.schedule import choose_schedule
 from pipeline.train.choices.speed_advice import log_speed_advice
 from pipeline.train.choices.sync_differences import describe_differences
 from pipeline.train.decisions import Decisions
-from pipeline.train.emulated import with_emulated_links
+from pipeline.train.emulated import emulates_nccl, with_emulated_links, with_emulated_nccl
 from pipeline.train.legacy_arguments import defaults_of_ignored_options, with_log_lines
 from pipeline.train.loop.worker import Worker
 from pipeline.train.lr.large_batch import describe_large_batch
@@ -161,7 +161,12 @@ def open_worker(
     hooks.before_build(collectives)
     world.barrier("preparing the model")
 
-    transport = with_emulated_links(transport or open_transport(plan, world), settings, world)
+    transport = transport or open_transport(plan, world)
+    if emulates_nccl(plan, world):
+        plan = with_launch_order(plan, ordered=True)
+        transport, task = with_emulated_nccl(transport, plan, task, world)
+    else:
+        transport = with_emulated_links(transport, settings, world)
     transport = throttled(
         transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
@@ -186,7 +191,14 @@ def open_transport(plan: RunPlan, world: World) -> Transport:
     edges_of = {pipeline: edges(plan.schedule, plan.spec_of(pipeline)) for pipeline in range(len(plan.unequal))}
     links = edges(plan.schedule, plan.spec)
     per_worker = plan.spec.stages_per_worker
-    return choose_transport(plan.settings.backend, world, links, stages_per_worker=per_worker, edges_of=edges_of)
+    return choose_transport(
+        plan.settings.backend,
+        world,
+        links,
+        stages_per_worker=per_worker,
+        edges_of=edges_of,
+        reserved=plan.spec.reserved_transfers(world.stage),
+    )
 
 
 @with_room_for_callees

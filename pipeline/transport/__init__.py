@@ -37,6 +37,7 @@ def choose_transport(
     *,
     stages_per_worker: int = 1,
     edges_of: Mapping[int, Collection[Edge]] = MappingProxyType({}),
+    reserved: Mapping[int, int] = MappingProxyType({}),
 ) -> Transport:
     """Create the transport between the workers of `world`'s pipeline. All ranks of the job must call it.
 
@@ -45,6 +46,7 @@ def choose_transport(
         edges: (source, destination, channel) of all device messages of the programs that will run.
         stages_per_worker: stages per worker.
         edges_of: the `edges` of each pipeline, if they differ.
+        reserved: this worker's `PipelineSpec.reserved_transfers`, for NCCL.
 
     Raises:
         UserError: the backend cannot work with this layout or launcher.
@@ -67,7 +69,7 @@ def choose_transport(
         assert group is not None
         transport = TorchTransport(group, who=who, timeout_s=world.timeout_s)
     if name == "nccl":
-        return _nccl(transport, world, who, peers)
+        return _nccl(transport, world, who, peers, reserved)
     if world.device.type == "cuda":
         from pipeline.transport.host_staging import StagedTransport
 
@@ -149,10 +151,12 @@ def _nccl_peers(world: World, own: Collection[Edge], edges_of: Mapping[int, Coll
     return peers
 
 
-def _nccl(host: Transport, world: World, who: WorkerId, peers: dict[int, NcclPeer]) -> Transport:
+def _nccl(
+    host: Transport, world: World, who: WorkerId, peers: dict[int, NcclPeer], reserved: Mapping[int, int]
+) -> Transport:
     from pipeline.transport.nccl import NcclTransport
 
-    transport = NcclTransport(host, peers, who=who, device=world.device, timeout_s=world.timeout_s)
+    transport = NcclTransport(host, peers, who=who, device=world.device, timeout_s=world.timeout_s, reserved=reserved)
     with starting_nccl():
         transport.warm_up(duplex=_wants_duplex())
     return transport

@@ -13,6 +13,8 @@ direction first, which is that towards the higher worker. The order then holds e
 time. Under HETURUN_NO_NCCL_DUPLEX=1, both directions share one batch on one communicator.
 
 The host waits for headers only, never for a send. No header can be left out, since any message may have new shapes.
+But that of a reserved transfer (`reservations.py`) is read only in `recv`, so a stalled peer holds up no earlier work.
+The launch order is the same either way.
 """
 
 from __future__ import annotations
@@ -21,8 +23,10 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,7 +36,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.errors import PeerOverdue
-from pipeline.transport.device_wait import DUPLEX_REMEDY
+from pipeline.transport.device_wait import DUPLEX_REMEDY, DeviceWaiter
 from pipeline.transport.protocol import (
     CHANNELS,
     HOST_CHANNELS,
@@ -50,6 +54,7 @@ from pipeline.transport.protocol import (
     split_host_data,
     with_host_data,
 )
+from pipeline.transport.reservations import Reservation, ReservationPolicy, Terms
 
 HEADER_CHANNEL = "A"
 HEADER_UNIT = 64  # headers are padded to a multiple of this many integers, so their layout rarely changes
@@ -78,11 +83,33 @@ class _AnnouncedMessage(NamedTuple):
     host: dict[int, Tensor]
 
 
+class _Header(NamedTuple):
+    """The messages of a transfer; `misfits` are their tensors, if NCCL does not carry them."""
+
+    messages: Sequence[_AnnouncedMessage]
+    misfits: Tensors | None
+
+
+class _LaunchedReceive(NamedTuple):
+    buffers: Tensors
+    works: Sequence[Any]
+
+
 class _ArrivingMessage(NamedTuple):
     microbatch: int
     tensors: Tensors
     host: dict[int, Tensor]
-    works: Sequence[Any]
+    receive: _LaunchedReceive
+
+
+@dataclass
+class _Inbox:
+    """The transfers from one peer that have yet to be divided into messages, and the headers read of them."""
+
+    reservation: Reservation = field(default_factory=Reservation)
+    num_launched: int = 0
+    receives: deque[_LaunchedReceive] = field(default_factory=deque)
+    headers: deque[_Header] = field(default_factory=deque)
 
 
 class _LaunchedBatch(NamedTuple):
@@ -103,10 +130,18 @@ class NcclTransport(BaseTransport):
     Args:
         host: carries headers, norms and batch numbers.
         peers: the workers with which device messages are exchanged, by index.
+        reserved: how many transfers to each of them may be reserved ahead; by default none.
     """
 
     def __init__(
-        self, host: Transport, peers: Mapping[int, NcclPeer], *, who: WorkerId, device: torch.device, timeout_s: float
+        self,
+        host: Transport,
+        peers: Mapping[int, NcclPeer],
+        *,
+        who: WorkerId,
+        device: torch.device,
+        timeout_s: float,
+        reserved: Mapping[int, int] = MappingProxyType({}),
     ) -> None:
         self._host = host
         self._peers = peers
@@ -119,6 +154,9 @@ class NcclTransport(BaseTransport):
         if device.type == "cuda":
             self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
         self._queued = defaultdict[int, list[_QueuedMessage]](list)
+        self._policies = defaultdict[int, ReservationPolicy](ReservationPolicy)
+        self._policies.update({peer: ReservationPolicy(ahead) for peer, ahead in reserved.items()})
+        self._inboxes = defaultdict[int, _Inbox](_Inbox)
         self._arriving = defaultdict[tuple[int, str], deque[_ArrivingMessage]](deque)
         self._headers_sent = defaultdict[int, int](int)
         self._headers_received = defaultdict[int, int](int)
@@ -129,13 +167,15 @@ class NcclTransport(BaseTransport):
         """Connect all communicators, blocking the host. Every worker calls it before the first step.
 
         Args:
-            duplex: use one communicator per direction, with each peer that asks for that too.
+            duplex: use one communicator per direction, and reservations, with each peer that asks for that too.
         """
         for peer in sorted(self._peers):  # all workers visit the pairs in the same order
             self._send_on_host(peer, (torch.tensor([duplex], device="cpu"),))
             (peer_is_duplex,) = self._receive_on_host(peer)
             if duplex and peer_is_duplex:
                 self._duplex_peers.add(peer)
+            else:
+                self._policies[peer] = ReservationPolicy()
             self.send(peer, HEADER_CHANNEL, 0, (torch.zeros(1, device=self._device),))
             self.exchange(peer, sends=True, receives=True)
             self.recv(peer, HEADER_CHANNEL, 0)
@@ -156,41 +196,54 @@ class NcclTransport(BaseTransport):
 
     @override
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
-        sent = self._queued.pop(peer, []) if sends else []
-        if sends:
-            self._send_header(peer, sent)
-        _, forward, backward = self._peers[peer]
+        outgoing = self._announce(peer, self._queued.pop(peer, [])) if sends else ()
         if peer not in self._duplex_peers:
-            self._launch(peer, forward, sent, receives=receives)
+            self._launch(peer, outgoing, receives=receives, is_forward=True)
         elif peer > self._who.stage:
-            self._launch(peer, forward, sent, receives=False)
-            self._launch(peer, backward, (), receives=receives)
+            self._launch(peer, outgoing, receives=False, is_forward=True)
+            self._launch(peer, (), receives=receives, is_forward=False)
         else:
-            self._launch(peer, forward, (), receives=receives)
-            self._launch(peer, backward, sent, receives=False)
+            self._launch(peer, (), receives=receives, is_forward=True)
+            self._launch(peer, outgoing, receives=False, is_forward=False)
         self._forget_finished()
 
-    def _launch(self, peer: int, group: dist.ProcessGroup, sent: Sequence[_QueuedMessage], *, receives: bool) -> None:
-        """Launch one batch: these messages and, if it `receives`, those of the peer's next header."""
-        outgoing = [tensor for message in sent for tensor in message.tensors]
+    def _announce(self, peer: int, messages: Sequence[_QueuedMessage]) -> Sequence[Tensor]:
+        """Send the header of these messages, and return what NCCL is to carry."""
+        tensors = [tensor for message in messages for tensor in message.tensors]
+        policy = self._policies[peer]
+        terms = policy.next_terms(tuple(map(layout_of, tensors)))
+        if terms.fits:
+            self._send_header(peer, messages, terms, ())
+            return tensors
+        if tensors and self._streams:  # the copy's own wait has no deadline
+            waiter = DeviceWaiter(str(self._who), self._timeout_s, is_duplex=True)
+            waiter.wait_stream(torch.cuda.current_stream(self._device), "a message with new shapes")
+        self._send_header(peer, messages, terms, [tensor.cpu() for tensor in tensors])
+        return [self._empty(layout).zero_() for layout in policy.reservation.layouts]
+
+    def _launch(self, peer: int, outgoing: Sequence[Tensor], *, receives: bool, is_forward: bool) -> None:
+        """Launch one batch: these tensors and, if it `receives`, the peer's next transfer."""
         if not receives:
-            self._launch_batch(peer, group, outgoing, ())
+            self._launch_batch(peer, outgoing, (), is_forward=is_forward)
             return
-        expected = self._receive_header(peer)
+        inbox = self._inboxes[peer]
+        while inbox.num_launched >= inbox.reservation.stop:
+            self._receive_header(peer)
         stream = self._streams.get(peer)
         if stream is not None and outgoing:
             stream.wait_stream(torch.cuda.current_stream(self._device))
         with nullcontext() if stream is None else stream:
-            incoming = [tuple(map(self._empty, message.layouts)) for message in expected]
-            works = self._launch_batch(peer, group, outgoing, [tensor for tensors in incoming for tensor in tensors])
-        for (channel, microbatch, _, host), tensors in zip(expected, incoming, strict=True):
-            self._arriving[peer, channel].append(_ArrivingMessage(microbatch, tensors, host, works))
+            buffers = tuple(map(self._empty, inbox.reservation.layouts))
+            works = self._launch_batch(peer, outgoing, buffers, is_forward=is_forward)
+        inbox.receives.append(_LaunchedReceive(buffers, works))
+        inbox.num_launched += 1
 
     def _launch_batch(
-        self, peer: int, group: dist.ProcessGroup, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]
+        self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], *, is_forward: bool
     ) -> Sequence[Any]:
         """Return the unfinished works. They run on the group's own stream, after what the current one has queued."""
-        rank = self._peers[peer].rank
+        rank, forward, backward = self._peers[peer]
+        group = forward if is_forward else backward
         operations = [
             dist.P2POp(operation, bytes_of(tensor), rank, group)
             for operation, tensors in ((dist.isend, outgoing), (dist.irecv, incoming))
@@ -210,26 +263,45 @@ class NcclTransport(BaseTransport):
     def _empty(self, layout: Layout) -> Tensor:
         return torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=self._device)
 
-    def _send_header(self, peer: int, messages: Sequence[_QueuedMessage]) -> None:
-        numbers = [len(messages)]
+    def _send_header(
+        self, peer: int, messages: Sequence[_QueuedMessage], terms: Terms, misfits: Sequence[Tensor]
+    ) -> None:
+        numbers = [terms.fits, terms.reserved, len(messages)]
         for channel, microbatch, tensors, host in messages:
             layouts = _encoded(tuple(map(layout_of, tensors)))
             numbers += [self._channels.index(channel), microbatch, len(layouts), len(host), *layouts, *host]
         numbers += [0] * (-len(numbers) % HEADER_UNIT)
         header = torch.from_numpy(np.array(numbers, dtype=np.int64))  # faster than torch.tensor
         data = (tensor for message in messages for tensor in message.host.values())
-        self._send_on_host(peer, (header, *data))
+        self._send_on_host(peer, (header, *data, *misfits))
 
-    def _receive_header(self, peer: int) -> list[_AnnouncedMessage]:
+    def _receive_header(self, peer: int) -> None:
         header, *data = self._receive_on_host(peer)
         numbers = iter(header.tolist())
+        terms = Terms(fits=bool(next(numbers)), reserved=next(numbers))
         messages = []
         for _ in range(next(numbers)):
             channel, microbatch, length, on_host = islice(numbers, 4)
             layouts = _decoded(tuple(islice(numbers, length)))
             host = {position: data.pop(0) for position in islice(numbers, on_host)}
             messages.append(_AnnouncedMessage(self._channels[channel], microbatch, layouts, host))
-        return messages
+        inbox = self._inboxes[peer]
+        inbox.reservation.add(tuple(layout for message in messages for layout in message.layouts), terms)
+        inbox.headers.append(_Header(messages, None if terms.fits else tuple(data)))
+
+    def _unpack_transfer(self, peer: int) -> None:
+        """Divide the oldest transfer from a peer into its messages."""
+        inbox = self._inboxes[peer]
+        if not inbox.headers:
+            self._receive_header(peer)
+        messages, misfits = inbox.headers.popleft()
+        receive = inbox.receives.popleft()
+        tensors = iter(receive.buffers if misfits is None else [tensor.to(self._device) for tensor in misfits])
+        for channel, microbatch, layouts, host in messages:
+            own = tuple(islice(tensors, len(layouts)))
+            # Its own buffers suffice: a message that is used late must not keep the others' memory.
+            kept = receive._replace(buffers=own) if misfits is None else receive
+            self._arriving[peer, channel].append(_ArrivingMessage(microbatch, own, host, kept))
 
     def _send_on_host(self, peer: int, tensors: Tensors) -> None:
         self._host.send(peer, HEADER_CHANNEL, self._headers_sent[peer], tensors)
@@ -252,20 +324,22 @@ class NcclTransport(BaseTransport):
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
         if channel in HOST_CHANNELS:
             return self._wait_for_host(source, channel, microbatch)
+        while not self._arriving[source, channel] and self._inboxes[source].receives:
+            self._unpack_transfer(source)
         if not self._arriving[source, channel]:
             raise RuntimeError(
                 f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, and no exchange "
                 "has launched it: NCCL needs programs of a PipelineSpec(ordered=True)"
             )
-        number, tensors, host, works = self._arriving[source, channel].popleft()
+        number, tensors, host, (buffers, works) = self._arriving[source, channel].popleft()
         if number != microbatch:
             raise self._who.wrong(source, channel, microbatch, number)
         for work in works:
             work.wait()  # the current stream waits, not the host
-        if works:
+        if works and self._streams:
             current = torch.cuda.current_stream(self._device)
-            for tensor in tensors:
-                tensor.record_stream(current)
+            for buffer in buffers:
+                buffer.record_stream(current)
         return with_host_data(tensors, host)
 
     def _forget_finished(self) -> None:
@@ -289,6 +363,7 @@ class NcclTransport(BaseTransport):
 
     def close(self) -> None:
         self._queued.clear()
+        self._inboxes.clear()
         self._arriving.clear()
         self._peers = {}  # the groups must be destroyed before the interpreter exits
         self._host.close()

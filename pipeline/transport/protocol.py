@@ -130,11 +130,15 @@ def dense(tensor: Tensor) -> Tensor:
 def split_host_data(tensors: Tensors) -> tuple[Tensors, dict[int, Tensor]]:
     """Return a message without its host data, and the host data by position."""
     host = {index: tensor for index, tensor in enumerate(tensors) if is_host_data(tensor)}
+    if not host:
+        return tensors, host
     return tuple(tensor for index, tensor in enumerate(tensors) if index not in host), host
 
 
 def with_host_data(tensors: Tensors, host: Mapping[int, Tensor]) -> Tensors:
     """Invert `split_host_data`."""
+    if not host:
+        return tensors
     rest = iter(tensors)
     return tuple(host[index] if index in host else next(rest) for index in range(len(tensors) + len(host)))
 

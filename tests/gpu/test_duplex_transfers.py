@@ -16,8 +16,8 @@ from tests.simulated_gpu import Machine
 
 WORKERS = 3
 BATCH = 3
-# HetPipe has PipeDream's order, and needs servers: test_gpu_jobs.py runs it.
-RUNS = [name for name in SCHEDULES if name not in ("dp", "hetpipe")] + ["pipedream --extra-in-flight 2"]
+RESERVING = ["pipedream --extra-in-flight 2 --accumulate 4 --predict-weights", "hetpipe --in-flight 7"]
+RUNS = [*(name for name in SCHEDULES if name != "dp"), "pipedream --extra-in-flight 2", *RESERVING]
 
 
 class NeverLoaded(set):
@@ -30,8 +30,12 @@ def trained_weights(run: str, device: str) -> dict | None:
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(2 * WORKERS)))
     model[5].weight = model[0].weight
-    model[2].weight = model[1].weight  # of neighbours, also in the V placement
-    data = tuple(torch.randn(2, BATCH * (2 if schedule.flushes else 7), 4))
+    samples = BATCH * (2 if schedule.flushes else 7)
+    if run in RESERVING:
+        samples = 12 * BATCH + 2  # the last batch and the validation's acknowledgements fit no reservation
+    else:
+        model[2].weight = model[1].weight  # of neighbours, also in the V placement
+    data = tuple(torch.randn(2, samples, 4))
     partition = [1] * 2 * WORKERS if schedule.interleaves or schedule.v_shaped else [2] * WORKERS
     flags = f"--placement {WORKERS}x1 --device {device} --pipeline {run} --clip-grad-norm 1"
     if schedule.splits_batches:
@@ -44,7 +48,7 @@ def trained_weights(run: str, device: str) -> dict | None:
         optimizer="sgd",
         learning_rate=0.1,
         batch_size=BATCH,
-        epochs=1,
+        epochs=2 if run in RESERVING else 1,
         partition=partition,
         check=False,
         argv=flags.split(),
@@ -66,6 +70,8 @@ def run_all(folder, device: str, *, always_loads: bool = False) -> dict:
 def run_on_gpus(folder, always_loads: bool) -> dict:
     weights = run_all(folder, "cuda", always_loads=always_loads)
     assert not any("host_staging" in place for place in simulated_gpu.counters.pcie)
+    has_misfits = any("transport/nccl.py" in place and "D2H" in place for place in simulated_gpu.counters.pcie)
+    assert has_misfits == (os.environ["HETURUN_NO_NCCL_DUPLEX"] == "0"), simulated_gpu.counters.pcie
     return weights
 
 

@@ -11,6 +11,7 @@ and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from math import inf
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
@@ -29,6 +30,19 @@ def _with_halves(durations: Durations) -> Durations:
     return {**halves, **durations}
 
 
+@dataclass
+class EmulatedHost:
+    """What an emulated device and its NCCL (`nccl.py`) know of their host.
+
+    Attributes:
+        stalled_until: the end of its last pause or slowed pass, before which it has launched no further receive.
+        blocked_until: the end of its last wait for a header, before which it has queued no further work.
+    """
+
+    stalled_until: float = -inf
+    blocked_until: float = -inf
+
+
 class EmulatedDevice:
     """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler.
 
@@ -37,11 +51,17 @@ class EmulatedDevice:
     """
 
     def __init__(
-        self, durations: Durations, clock: DeadlineClock, *, by_stage: Mapping[int | None, Durations] | None = None
+        self,
+        durations: Durations,
+        clock: DeadlineClock,
+        *,
+        by_stage: Mapping[int | None, Durations] | None = None,
+        host: EmulatedHost | None = None,
     ) -> None:
         self._durations = _with_halves(durations)
         self._by_stage = {stage: _with_halves(seconds) for stage, seconds in (by_stage or {}).items()}
         self._clock = clock
+        self._host = host or EmulatedHost()
         self._free_at = inf  # when the device finishes its queued work; unknown at first
 
     def wrap(self, handlers: Handlers) -> Handlers:
@@ -58,12 +78,13 @@ class EmulatedDevice:
     def now(self) -> float:
         """Return the device's own time: when it finishes, or finished, its work so far."""
         now = self._clock.now()
-        self._free_at = max(min(self._free_at, now), now - MAX_RUN_AHEAD_S)
+        self._free_at = max(min(self._free_at, now), now - MAX_RUN_AHEAD_S, self._host.blocked_until)
         return self._free_at
 
     def wait(self, seconds: float) -> None:
-        """Keep the device busy for `seconds`."""
+        """Stall the device and its host for `seconds`."""
         self._free_at = self.now() + seconds
+        self._host.stalled_until = self._free_at
         self._clock.wait_until(self._free_at)
 
     def _lasting(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:

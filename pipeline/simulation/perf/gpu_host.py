@@ -42,6 +42,7 @@ class GpuHost:
         self._costs = job.launch_costs
         self._job = job
         self._place = place
+        self._spec = job.shape(place.pipeline)
         self._pipe = pipe
         self._engine: Engine = pipe.engine
         self._machine = machine
@@ -87,6 +88,10 @@ class GpuHost:
         if action.op is Op.FORWARD:
             self._wait_until(lambda: self._queued_forwards < MAX_QUEUED_FORWARDS)
             self._queued_forwards += 1
+        elif action.op.traits.receives:
+            source = self._spec.partner(action, self._place.stage)
+            if source is not None:
+                self._pipe.lane(source.worker, self._place.stage).wait_for_header()
         pause_s = 0.0
         is_stretched = False
         if self._is_slowed and action.op.traits.slowed:  # --hetero waits for the device, and sleeps on the host
@@ -119,7 +124,7 @@ class GpuHost:
             self._enqueue(outgoing, self._costs.message_s)
         if traits.launches_receives:
             incoming = self._pipe.lane(action.peer, worker)
-            incoming.headers.take()
+            incoming.wait_for_layouts()
             self.busy_s += self._costs.message_s
             self._engine.sleep(self._costs.message_s)
             incoming.start_receive()

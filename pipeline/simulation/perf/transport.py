@@ -15,6 +15,7 @@ from pipeline.simulation.events.transport import Edge, Pipe
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors
+from pipeline.transport.reservations import MIN_REPEATS
 
 SMALL_MESSAGES = {"N": 64, "C": 24}  # bytes of a norm and of a batch index, by channel
 Message = tuple[int, Tensors]
@@ -61,15 +62,36 @@ class Lane:
     Attributes:
         headers: from the sender's host to the receiver's, one for each transfer.
         queued: the messages for the next transfer.
+        reserved: how many further transfers a header reserves in the steady state.
     """
 
-    def __init__(self, engine: Engine, headers: TimedEdge) -> None:
+    def __init__(self, engine: Engine, headers: TimedEdge, reserved: int) -> None:
         self._engine = engine
         self.headers = headers
         self.queued: list[tuple[TimedEdge, Message]] = []
         self._sends = deque[list[tuple[TimedEdge, Message]]]()
         self._receives = 0
         self._is_busy = False
+        self.reserved = reserved
+        self._headers_read = 0
+        self._launched = 0
+        self._used = 0
+
+    def wait_for_layouts(self) -> None:
+        """Block the receiver's host until it may launch the next transfer."""
+        self._launched += 1
+        self._read_headers(max(min(self._launched, MIN_REPEATS), self._launched - self.reserved))
+
+    def wait_for_header(self) -> None:
+        """Block the receiver's host until it may use the next message; a lane that reserves has one per transfer."""
+        self._used += 1
+        if self.reserved:
+            self._read_headers(self._used)
+
+    def _read_headers(self, count: int) -> None:
+        while self._headers_read < count:
+            self.headers.take()
+            self._headers_read += 1
 
     def start_send(self) -> None:
         """Send the queued messages as one transfer; the sender's device has computed them."""
@@ -155,7 +177,8 @@ class TimedPipe(Pipe):
         """Return the lane from one worker's GPU to another's."""
         if (source, to) not in self._lanes:
             header_due = self._network.way(self._row[source].host, self._row[to].host, 0)
-            self._lanes[source, to] = Lane(self.engine, TimedEdge(self.engine, header_due))
+            reserved = self._spec.reserved_transfers(source).get(to, 0)
+            self._lanes[source, to] = Lane(self.engine, TimedEdge(self.engine, header_due), reserved)
         return self._lanes[source, to]
 
     def _limited(self, due: Callable[[], float], ends: tuple[int, int], seconds: float) -> float:

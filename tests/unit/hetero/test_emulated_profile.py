@@ -12,12 +12,13 @@ from pipeline.cluster.world import join_world
 from pipeline.core.launch_costs import LaunchCosts
 from pipeline.errors import UserError
 from pipeline.models.layered import build_blocks
-from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, TiedSize, save_profile
+from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, ProfiledData, TiedSize, save_profile
 from pipeline.models.profiler import tied_size
 from pipeline.placement import grid
 from pipeline.train.emulated import make_emulated
 from pipeline.train.run import train
 from tests.conftest import ROOT
+from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import tiny_settings
 from tests.unit.hetero.test_emulated import FakeClock
 
@@ -75,3 +76,17 @@ def test_a_missing_file_and_another_number_of_blocks_are_refused(tmp_path):
         make_emulated(tiny_settings(tmp_path, emulate=str(tmp_path / "none.json")), stages=1, pipelines=1)
     with pytest.raises(UserError, match="has 4 blocks; leave out --emulate-blocks"):
         make_emulated(settings_with(tmp_path, emulate_blocks=6), stages=1, pipelines=1)
+
+
+def test_a_slowed_gpu_cannot_hide_the_gradients_that_it_receives(tmp_path):
+    pass_s = 0.01
+    transfer_s = 0.03
+    costs = tuple(BlockCost(name, pass_s, pass_s, 4096, 64) for name in ("first", "second"))
+    link = LinkCost("localhost", "localhost", (1, 4096), (1e-9, transfer_s))
+    profile = Profile(Conditions("m", 8, "4", "a card", "float32"), costs, links=(link,))
+    settings = settings_with(tmp_path, profile, in_flight=4, max_steps=20, hetero="slow:stage=0,factor=2")
+    train_in_threads(settings, make_emulated(settings, stages=2, pipelines=1), stages=2)
+    emulated_s = json.loads((tmp_path / "out" / "summary.json").read_text())["ranks"][0]["seconds"]
+    over_nccl_s = predict(settings, grid(2, 1), profile=None).seconds
+    free_sends_s = predict(replace(settings, backend="gloo"), grid(2, 1), profile=None).seconds
+    assert emulated_s > 0.95 * over_nccl_s > 1.2 * free_sends_s

@@ -67,11 +67,13 @@ def test_a_host_that_limits_its_gpu_is_named_and_a_larger_batch_helps(settings_o
     assert "try larger" in format_prediction(small, "") and "try larger" not in format_prediction(large, "")
 
 
-def test_more_batches_in_flight_absorb_stalls_but_less_well_than_with_free_sends(settings_on):
+def test_more_batches_in_flight_absorb_stalls_nearly_as_well_as_with_free_sends(settings_on):
     def speed(flags):
         return predict(settings_on(gpus(4), f"--hetero 0.6 {flags}"), grid(4, 1), profile=None).samples_per_s
 
-    assert speed("") < speed("--in-flight 13") < 0.95 * speed("--in-flight 13 --backend gloo")
+    deep = speed("--in-flight 13")
+    assert deep > 1.15 * speed("")
+    assert 0.97 < deep / speed("--in-flight 13 --backend gloo") < 1.001
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,104 @@
+"""NCCL between emulated GPUs: the real launch order and headers, and transfers that take the time of their bytes.
+
+A transfer begins when its sender has computed it, the one before it has ended, and the receiver's host has launched it.
+A GPU's host runs ahead, so it is taken to have launched a receive as soon as it last came back from a stall.
+
+An emulated host does not really run ahead. Waiting for a header may therefore cost it more than it costs a GPU.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from pipeline.errors import PeerOverdue
+from pipeline.hetero.emulator.device import NO_WAIT_S, EmulatedHost
+from pipeline.transport.nccl import NcclTransport
+from pipeline.transport.protocol import Tensors, Transport, WorkerId
+
+DATA_CHANNEL = "G"  # of the inner transport, beside that of the headers
+
+
+class _Receive(NamedTuple):
+    buffers: Sequence[Tensor]
+    launched_at: float
+
+
+class _Work(NamedTuple):
+    wait: Callable[[], None]
+
+
+class EmulatedNccl(NcclTransport):
+    """The endpoint of an emulated GPU; `inner` carries the tensors as well as the headers.
+
+    Args:
+        bytes_per_s: of the link from each other worker.
+    """
+
+    def __init__(
+        self,
+        inner: Transport,
+        host: EmulatedHost,
+        *,
+        bytes_per_s: Mapping[int, float],
+        reserved: Mapping[int, int],
+        who: WorkerId,
+        device: torch.device,
+        timeout_s: float,
+    ) -> None:
+        super().__init__(inner, {}, who=who, device=device, timeout_s=timeout_s, reserved=reserved)
+        self._duplex_peers.update(bytes_per_s)
+        self._emulated_host = host
+        self._bytes_per_s = bytes_per_s
+        self._receives = defaultdict[int, deque[_Receive]](deque)
+        self._num_sent = defaultdict[int, int](int)
+        self._num_received = defaultdict[int, int](int)
+        self._link_free_at = defaultdict[int, float](float)
+
+    @override
+    def _launch_batch(
+        self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], *, is_forward: bool
+    ) -> Sequence[_Work]:
+        if outgoing:
+            sent_at = torch.tensor([time.time()], dtype=torch.float64)
+            self._host.send(peer, DATA_CHANNEL, self._num_sent[peer], (*outgoing, sent_at))
+            self._num_sent[peer] += 1
+        if not incoming:
+            return ()
+        self._receives[peer].append(_Receive(incoming, self._emulated_host.stalled_until))
+        count = self._num_received[peer] + len(self._receives[peer])
+        return (_Work(partial(self._complete, peer, count)),)
+
+    def _complete(self, peer: int, count: int) -> None:
+        """Wait until the first `count` transfers from a peer have ended."""
+        while self._num_received[peer] < count:
+            buffers, launched_at = self._receives[peer].popleft()
+            *tensors, sent_at = self._host.recv(peer, DATA_CHANNEL, self._num_received[peer])
+            self._num_received[peer] += 1
+            for buffer, tensor in zip(buffers, tensors, strict=True):
+                buffer.copy_(tensor)
+            age_s = max(0.0, time.time() - float(sent_at))  # the hosts' clocks may differ
+            began = max(time.perf_counter() - age_s, launched_at, self._link_free_at[peer])
+            self._link_free_at[peer] = began + sum(tensor.nbytes for tensor in tensors) / self._bytes_per_s[peer]
+        left_s = self._link_free_at[peer] - time.perf_counter()
+        if left_s > 0:
+            time.sleep(left_s)
+
+    @override
+    def _overdue(self, problem: str) -> PeerOverdue:
+        return PeerOverdue(problem)  # NCCL's switch is no remedy here
+
+    @override
+    def _receive_on_host(self, peer: int) -> Tensors:
+        began = time.perf_counter()
+        tensors = super()._receive_on_host(peer)
+        if time.perf_counter() - began > NO_WAIT_S:
+            self._emulated_host.blocked_until = time.perf_counter()
+        return tensors

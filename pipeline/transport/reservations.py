@@ -1,0 +1,74 @@
+"""Reserve the layouts of future NCCL transfers, so that their receiver can launch them before their headers come.
+
+    transfer     0  1  2  3  4  5  6  7        from the fourth equal one on, each header reserves the next few
+    tensors      a  a  a  a  a  b  b  b
+    reserved                 a  a  a           here two; 5 and 6 do not fit
+
+A reservation is never taken back, so both ends launch the same sizes however far apart they are. If the tensors do not
+fit, NCCL carries zeros in their place, and they travel with their header. That is slow, so the sender then waits much
+longer before it reserves again.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from pipeline.transport.protocol import Layout
+
+MIN_REPEATS = 4
+MIN_REPEATS_AFTER_MISFIT = 256
+
+
+class Terms(NamedTuple):
+    """What a header says of its transfer.
+
+    Attributes:
+        fits: whether NCCL carries its tensors.
+        reserved: how many further transfers have the same layouts.
+    """
+
+    fits: bool
+    reserved: int
+
+
+class Reservation:
+    """What the headers of one direction have fixed so far; both ends keep one.
+
+    Attributes:
+        layouts: of what NCCL carries in the last header's transfer, and in all further ones before number `stop`.
+    """
+
+    def __init__(self) -> None:
+        self.layouts: tuple[Layout, ...] = ()
+        self.headers = 0
+        self.stop = 0
+
+    def add(self, layouts: tuple[Layout, ...], terms: Terms) -> None:
+        """Take note of the next header."""
+        self.headers += 1
+        if terms.fits:
+            self.layouts = layouts
+            self.stop = max(self.stop, self.headers + terms.reserved)
+
+
+class ReservationPolicy:
+    """The sender's choice of terms. It reserves up to `ahead` transfers."""
+
+    def __init__(self, ahead: int = 0) -> None:
+        self.reservation = Reservation()
+        self._ahead = ahead
+        self._repeats = 0
+        self._min_repeats = MIN_REPEATS
+
+    def next_terms(self, layouts: tuple[Layout, ...]) -> Terms:
+        """Return the terms of the next transfer, whose tensors have these layouts."""
+        reservation = self.reservation
+        is_repeated = layouts == reservation.layouts
+        fits = is_repeated or reservation.headers >= reservation.stop
+        self._repeats = self._repeats + 1 if is_repeated else int(fits)
+        if layouts and not fits:  # an empty message costs nothing
+            self._min_repeats = MIN_REPEATS_AFTER_MISFIT
+        is_steady = bool(layouts) and self._repeats >= self._min_repeats
+        terms = Terms(fits, self._ahead if is_steady else 0)
+        reservation.add(layouts, terms)
+        return terms
