@@ -174,6 +174,6 @@ def allgather_options() -> Any:
     return _C._distributed_c10d.AllgatherOptions()
 
 
-def default_store() -> torch.distributed.Store:
+def default_store() -> Any:
     """Return the store of the default process group."""
     return torch.distributed.distributed_c10d._get_default_store()
