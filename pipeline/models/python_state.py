@@ -13,6 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from functools import partial
+from itertools import chain
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from pipeline.core.program_code import add_to_program, is_users_file
 
 MAX_ITEMS = 10_000  # a longer container is data, such as a vocabulary
 MAX_DEPTH = 6  # references that are followed from a module or a function
+IDLE_COMPARISONS = 4  # after these many have found no change, a `_FlatState` is worth making
 _SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _MEMBERS = ("_modules", "_parameters", "_buffers")
@@ -265,6 +267,8 @@ class PythonState:
         self._saved = {
             name: contents_of(holder) for name, holder in holders.items() if type(holder) not in _TABLES or holder
         }
+        self._flat: _FlatState | None = None
+        self._idle_comparisons = 0
 
     def before(self, name: str) -> Any:
         """Return the saved contents of a holder."""
@@ -295,6 +299,8 @@ class PythonState:
         holders = self._holders
         if later is not None:
             holders = {name: later.get(name, holder) for name, holder in holders.items()}
+        elif self._flat is not None and self._flat.is_unchanged():
+            holders = self._flat.others
         for name, holder in self._differing(holders):
             before = self.before(name)
             now = contents_of(holder)
@@ -305,6 +311,9 @@ class PythonState:
                 changed |= {_joined(path, key): (name, key) for key in keys}
             elif len(before) != len(now) or not all(map(equal, before, now)):
                 changed[HolderKey.parse(name).name] = name, None
+        self._idle_comparisons += not changed
+        if self._flat is None and self._idle_comparisons > IDLE_COMPARISONS:
+            self._flat = _FlatState(self._holders, self._saved)
         return changed
 
     def restore(self, only: Collection[tuple[str, Any]] | None = None) -> None:
@@ -321,6 +330,39 @@ class PythonState:
                 holder[key] = before[key]
             else:
                 holder.pop(key, None)
+
+
+class _FlatState:
+    """Compares all empty tables and plain dicts of a `PythonState` at once, without a loop in Python.
+
+    Attributes:
+        others: the holders that it leaves out.
+    """
+
+    def __init__(self, holders: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
+        self.others: dict[str, Any] = {}
+        self._empty: list[Any] = []
+        self._dicts: list[dict[Any, Any]] = []
+        copies = []
+        for name, holder in holders.items():
+            if name not in saved:
+                self._empty.append(holder)
+            elif type(holder) is dict:
+                self._dicts.append(holder)
+                copies.append(saved[name])
+            else:
+                self.others[name] = holder
+        self._lengths = list(map(len, copies))
+        self._contents = list(_keys_and_values(copies))
+
+    def is_unchanged(self) -> bool:
+        if any(self._empty) or list(map(len, self._dicts)) != self._lengths:
+            return False
+        return all(map(is_, _keys_and_values(self._dicts), self._contents))
+
+
+def _keys_and_values(dicts: list[dict[Any, Any]]) -> Iterator[Any]:
+    return chain.from_iterable(chain(dicts, map(dict.values, dicts)))
 
 
 def _builtin_of(container: Any) -> Any:

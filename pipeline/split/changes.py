@@ -155,7 +155,7 @@ class Agreement:
                 if now != checksum:
                     written.append(tensor)
                     self._copied[key] = tensor, now
-        is_frozen_anew = trained_flags(self.tensors) != self._trained
+        is_frozen_anew = weights and trained_flags(self.tensors) != self._trained
         return Changed(entries, written, is_frozen_anew)
 
     def send(self, changed: Changed) -> None:

@@ -36,7 +36,7 @@ _QUERIES = (METADATA | {"stride", "storage_offset", "is_contiguous", "is_leaf", 
 _BY_VALUE = frozenset({"tolist", "numpy", "__array__", "__repr__", "__format__"})
 _REFUSED = frozenset({"share_memory_", "__dlpack__", "__cuda_array_interface__", "apply_", "map_", "as_subclass"})
 _HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
-_GRAD = vars(TensorBase)["grad"]
+GRAD = vars(TensorBase)["grad"]
 
 
 def is_query(function: Any) -> bool:
@@ -85,13 +85,13 @@ class Remote(Tensor):
         """As torch's, without the detour through `__torch_function__`: loops read it for every weight."""
         self.operations.servers.settle()
         with DisableTorchFunctionSubclass():
-            return _GRAD.__get__(self)
+            return GRAD.__get__(self)
 
     @grad.setter
     def grad(self, gradient: Tensor | None) -> None:
         self.operations.servers.settle()
         with DisableTorchFunctionSubclass():
-            _GRAD.__set__(self, gradient)
+            GRAD.__set__(self, gradient)
 
     @grad.deleter
     def grad(self) -> None:

@@ -185,11 +185,12 @@ class Server:
             torch.stack(torch._foreach_norm([self._objects[number] for number in numbers], order))
         )
 
-    def clip(self, numbers: list[int], max_norm: float, norm: Node) -> None:
+    def clip(self, numbers: list[int], max_norm: float, norm: float, dtype: str) -> None:
         holders = [self._objects[number].data for number in numbers]  # torch takes the weights of the gradients
         for holder in holders:
             holder.grad = holder.data
-        nn.utils.clip_grads_with_norm_(holders, max_norm, self._kept.received.take(norm))
+        total = torch.full((), norm, dtype=getattr(torch, dtype), device=self._device)
+        nn.utils.clip_grads_with_norm_(holders, max_norm, total)
 
     # --- calls
 

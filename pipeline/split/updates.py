@@ -19,10 +19,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from pipeline.models.dtypes import dtype_name
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import Node, NotSendable, decode, encode, not_sendable
 from pipeline.split.operations import is_shared
-from pipeline.split.remote import Remote, become, stage_of
+from pipeline.split.remote import GRAD, Remote, become, stage_of
 from pipeline.torch_internals import DisableTorchFunction
 
 # A weight's update depends only on its own gradient, state and group. They change state in place, and count "step".
@@ -180,12 +181,12 @@ def _post_steps(optimizer: Any, group: dict[str, Any]) -> list[Tensor]:
     rows = defaultdict[int, list[Node]](list)
     counters = []
     for weight in group["params"]:
-        row = _row(weight, optimizer.state.get(weight)) if isinstance(weight, Remote) else None
+        state = optimizer.state.get(weight, {}) if isinstance(weight, Remote) else {}
+        row = _row(weight, state) if state else None
         if row is None:
             others.append(weight)
             continue
         rows[weight._handle.stage].append(row)
-        state = optimizer.state[weight]
         if type(state.get("step")) is Tensor:
             counters.append(state["step"])
         elif type(state.get("step")) is int:
@@ -199,16 +200,16 @@ def _post_steps(optimizer: Any, group: dict[str, Any]) -> list[Tensor]:
     return others
 
 
-def _row(weight: Remote, state: dict[str, Any] | None) -> Node:
+def _row(weight: Remote, state: dict[str, Any]) -> Node:
     """Describe a weight, its gradient, its state and its count of steps; None unless its stage has all tensors."""
     stage = weight._handle.stage
-    gradient = weight.grad
-    if not state or stage_of(gradient) != stage:
+    gradient = GRAD.__get__(weight)  # the step has completed all backwards
+    if stage_of(gradient) != stage:
         return None
     numbers = {}
     count: float | None = None
     for key, value in state.items():
-        if stage_of(value) == stage:
+        if isinstance(value, Remote) and value._handle.stage == stage:
             numbers[key] = value._handle.number
         elif key == "step" and type(value) is int:
             count = value
@@ -287,16 +288,18 @@ def clip_with_norm(
 ) -> None:
     """Stands for torch's `clip_grads_with_norm_`, which each stage then runs on its own gradients."""
     weights = [weights] if isinstance(weights, Tensor) else list(weights)
-    if type(norm) is not Tensor:
+    if type(norm) is not Tensor or norm.dim():
         stock(weights, max_norm, norm, foreach)
         return
     servers = Remote.operations.servers
-    gradients = [weight.grad for weight in weights]
+    servers.settle()
+    with DisableTorchFunction():
+        gradients = list(map(GRAD.__get__, weights))
     Remote.operations.before_write()
     for stage, numbers in _by_stage(gradients).items():
         if stage is not None:
-            with servers.link.lock:
-                servers.post(stage, "clip", numbers, float(max_norm), servers.parcels[stage].add(norm))
+            # Without a tensor, the command can share the message of the step.
+            servers.post(stage, "clip", numbers, float(max_norm), norm.item(), dtype_name(norm.dtype))
     local = [weight for weight, gradient in zip(weights, gradients, strict=True) if not isinstance(gradient, Remote)]
     stock(local, max_norm, norm, foreach)
 

@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -1167,6 +1168,11 @@ def activations_are_saved_in_16_bits(folder):
     return train(Net(), loss_of)
 
 
+class Bounds(NamedTuple):
+    low: float
+    high: float
+
+
 class Assorted(Layer):
     def __init__(self):
         super().__init__()
@@ -1174,10 +1180,11 @@ class Assorted(Layer):
         self.down = nn.utils.parametrizations.spectral_norm(self.down)
         self.memory = nn.LSTM(WIDTH, WIDTH)
         self.slots = Slots(0.5)
+        self.bounds = Bounds(-3.0, 3.0)
         self.by_mode = collections.defaultdict(lambda: 0.5, {True: 0.9})
 
     def forward(self, x):
-        return super().forward(self.memory(x)[0]) * self.slots.gain * self.by_mode[True]
+        return super().forward(self.memory(x.clamp(*self.bounds))[0]) * self.slots.gain * self.by_mode[True]
 
 
 @habit("5,3")

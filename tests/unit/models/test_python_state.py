@@ -6,7 +6,7 @@ from collections import OrderedDict, deque
 
 import pytest
 
-from pipeline.models.python_state import PythonState, Reachable
+from pipeline.models.python_state import IDLE_COMPARISONS, PythonState, Reachable
 
 
 def runs_code(*_):
@@ -29,3 +29,23 @@ def test_a_lazy_container_is_read_and_restored_without_its_own_methods(base):
     assert [name.partition(".")[0] for name in state.changes()] == ["lazy"]
     state.restore()
     assert base.__len__(lazy) == 0
+
+
+@pytest.mark.parametrize(
+    ("change", "names"),
+    [
+        (lambda holders: holders["layer"].update(gain=True), {"layer.gain"}),
+        (lambda holders: holders["layer"].update(slope=holders["layer"].pop("gain")), {"layer.gain", "layer.slope"}),
+        (lambda holders: holders["layer"].update([holders["head"].popitem()]), {"layer.size", "head.size"}),
+        (lambda holders: holders["hooks"].update(first=print), {"hooks.first"}),
+        (lambda holders: holders["log"].append(2), {"log"}),
+    ],
+    ids=["value", "key", "moved entry", "empty table", "list"],
+)
+def test_a_change_is_found_after_many_calls_without_one(change, names):
+    holders = {"layer": {"gain": 1}, "head": {"size": 2}, "hooks": OrderedDict(), "log": [1]}
+    state = PythonState(holders)
+    for _ in range(2 * IDLE_COMPARISONS):
+        assert state.changes() == {}
+    change(holders)
+    assert state.changes().keys() == names
