@@ -31,7 +31,8 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
-    assert process.stdout is not None
+    assert process.stdin is not None and process.stdout is not None
+    os.register_at_fork(after_in_child=process.stdin.close)  # else a fork that outlives this process keeps it open
     ready, _, _ = select.select([process.stdout], [], [], START_S)
     fields = process.stdout.readline().split() if ready else []
     if len(fields) != 2:

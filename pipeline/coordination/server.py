@@ -29,6 +29,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import psutil
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
@@ -66,6 +67,7 @@ SLEEP_S = 1.0  # the longest wait of the event loop
 PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not its workers
 SERVING_S = 0.5  # a replacement that has handled messages for this long has taken over
 ORPHAN_S = 30.0  # of silence, after which a coordinator ends if the worker that started it has exited
+UNCONNECTED_S = 3.0  # the same if no worker is connected
 LINGER_MS = 500  # time for the last replies to leave
 _MAX_WARNINGS = 64  # distinct warnings that are printed
 
@@ -180,7 +182,17 @@ class Coordinator:
             return False
         if not self._state_machine.met or self._heard_at is None:
             return True
-        return time.monotonic() - self._heard_at[1] > ORPHAN_S
+        silent_s = time.monotonic() - self._heard_at[1]
+        return silent_s > ORPHAN_S or (silent_s > UNCONNECTED_S and not self._has_connections())
+
+    def _has_connections(self) -> bool:
+        """Return whether a worker may be connected. A stalled one stays so, and a killed one does not."""
+        _, port = split_address(self.address)
+        try:
+            connections = psutil.net_connections("tcp")
+        except psutil.AccessDenied:  # as on macOS
+            return True
+        return any(each.status == psutil.CONN_ESTABLISHED and each.laddr.port == port for each in connections)
 
     def close(self) -> None:
         """Send the last replies and close the sockets."""
@@ -352,7 +364,7 @@ def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Serves the workers of one job; the job's key is in HETURUN_KEY.")
     parser.add_argument("--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="where to listen")
-    parser.add_argument("--until-eof", action="store_true", help="end when stdin is closed before any worker came")
+    parser.add_argument("--until-eof", action="store_true", help="end once stdin is closed and the workers are gone")
     options = parser.parse_args()
     raise_file_limit()
     coordinator = Coordinator(bytes.fromhex(os.environ["HETURUN_KEY"]), options.address, _journalled())

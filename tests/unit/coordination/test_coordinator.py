@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -33,11 +34,12 @@ from pipeline.coordination.rpc.messages import (
     RequestKind,
 )
 from pipeline.coordination.rpc.session import Resolved, Session
-from pipeline.coordination.server import Coordinator, spawn_coordinator
+from pipeline.coordination.server import ORPHAN_S, Coordinator, spawn_coordinator
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState
 from pipeline.coordination.state.membership import Requester
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, PeerTimeout, TooFewReplicas, UserError
+from tests.conftest import thorough
 from tests.unit.coordination.test_state_machine import record
 
 KEY = bytes(range(32))
@@ -560,6 +562,33 @@ def test_unused_coordinator_exits_when_stdin_closes() -> None:
     assert process.stdin is not None
     process.stdin.close()
     assert process.wait(SOON_S) == 0
+
+
+KILLED_WORKER = """
+import os, signal, sys
+from pipeline.coordination.rpc.client import Client
+from pipeline.coordination.rpc.messages import JobRules
+from pipeline.coordination.server import spawn_coordinator
+process, address = spawn_coordinator(bytes(32), "127.0.0.1")
+if not os.fork():
+    os.close(2)
+    sys.stdin.read()
+    os._exit(0)
+Client(address, bytes(32), JobRules(stages=1, pipelines=1), stage=0, pipeline=0).hello()
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@thorough
+@pytest.mark.integration
+def test_a_coordinator_ends_soon_after_its_job_is_killed_even_if_a_fork_survives() -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", KILLED_WORKER], stdin=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as worker:
+        assert worker.wait(SOON_S) == -signal.SIGKILL
+        closed = select.poll()
+        closed.register(worker.stderr, select.POLLHUP)  # only the coordinator still has it
+        assert closed.poll(1000 * 0.8 * ORPHAN_S)
 
 
 @pytest.mark.integration
