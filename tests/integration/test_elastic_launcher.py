@@ -190,6 +190,14 @@ def test_when_all_pipelines_are_lost_the_first_loss_is_remembered() -> None:
     assert told.verdict(1.0) == TooFewPipelines(0, 1, RootCause(0, 9, None))
 
 
+def test_a_loss_from_which_a_pipeline_has_rejoined_does_not_explain_the_jobs_end() -> None:
+    told = Harness(max_restarts=1)
+    told.at(1.0, *exit_events(2, 1), *exit_events(3, 143, killed=True))
+    told.at(2.0, Started(2, 1), Started(3, 1), Elastic(2, 1))
+    told.at(9.0, *exit_events(0, 137), *exit_events(2, 137, 1))
+    assert told.verdict(9.0) == TooFewPipelines(0, 1, RootCause(0, 137, None))
+
+
 def test_root_cause_is_the_primary_failure_when_all_pipelines_are_lost() -> None:
     told = Harness()
     waited = Failed(0, "Traceback\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)

@@ -594,10 +594,12 @@ class SupervisorState:
 
     @property
     def last_losses(self) -> list[PipelineLoss]:
-        """The losses that have ended the job, without those that it had long survived."""
+        """The losses that have ended the job, without those that it had long survived or recovered from."""
         stopped_at = self.stop_by - max(END_S, self.rules.stop_s)
         ended_at = min(stopped_at, self.losses[-1].time)
-        return [loss for loss in self.losses if loss.time >= ended_at - TOGETHER_S]
+        recent = [loss for loss in self.losses if loss.time >= ended_at - TOGETHER_S]
+        last_joined = {loss.pipeline: loss.incarnation for loss in recent if loss.had_joined}
+        return [loss for loss in recent if loss.incarnation >= last_joined.get(loss.pipeline, 0)]
 
     @property
     def _loss_everywhere(self) -> PipelineLoss | None:
