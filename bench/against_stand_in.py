@@ -38,7 +38,7 @@ MAX_ERROR = 0.1
 BATCH = 64
 ACCUMULATE = 8
 MEASURED = range(16, 24)  # one update, once the pipeline is full
-BATCHES = 32
+HOST_MEASURED = range(64, 176)  # once the launch order repeats
 BATCH_S = 0.3  # of a stage's computation or the longest transfer, once stretched
 LINKS = (3e9, 12e9)
 JOBS = {  # script -> its preset, its profile, and its partitions on four stages and on two
@@ -59,11 +59,12 @@ class ProfilingRank(Rank):
         )
 
 
-def job_of(script: str, preset: str, partition: str) -> Job:
+def job_of(script: str, preset: str, partition: str, measured: range = MEASURED) -> Job:
     flags = f"--preset {preset} --batch-size {BATCH} --accumulate {ACCUMULATE} --partition {partition}"
     flags += " --dataset synthetic --validate-every 0 --log-level error"
     stages = len(partition.split(","))
-    return Job(script=script, flags=flags.split(), stages=stages, samples=BATCH * BATCHES, measured=MEASURED)
+    samples = BATCH * (measured.stop + ACCUMULATE)
+    return Job(script=script, flags=flags.split(), stages=stages, samples=samples, measured=measured)
 
 
 def simulated(job: Job, profile: Profile, folder: Path) -> Prediction:
@@ -92,7 +93,7 @@ def host_rows(script: str, folder: Path) -> Iterator[tuple[str, float, float]]:
     """Yield a label, and the measured and the simulated host seconds per batch."""
     preset, make_profile, _, partition = JOBS[script]
     profile = make_profile()
-    job = job_of(script, preset, partition)
+    job = job_of(script, preset, partition, HOST_MEASURED)
     for stage, (report, profiled) in enumerate(train(job, folder, rank_type=ProfilingRank)):
         costs = tuple(
             replace(cost, launch_s=block.launch_s) for cost, block in zip(profile.costs, profiled, strict=True)

@@ -170,12 +170,12 @@ def variant_rows() -> Iterator[list[str]]:
             yield [label, *islice(cells, len(VARIANTS))]
 
 
-def without_the_host(job: Job) -> Prediction:
-    costs = tuple(replace(cost, launch_s=None) for cost in job.profile.costs)
-    nothing = LaunchCosts(0.0, 0.0, 0.0)
+def with_host_times(job: Job, factor: float) -> Prediction:
+    costs = tuple(replace(cost, launch_s=factor * cost.launch_s or None) for cost in job.profile.costs)
+    scaled = LaunchCosts(*(factor * seconds for seconds in LaunchCosts()))
     with (
-        mock.patch.object(simulate, "MEASURED_LAUNCH_COSTS", nothing),
-        mock.patch.object(cost_tables, "MEASURED_LAUNCH_COSTS", nothing),
+        mock.patch.object(simulate, "MEASURED_LAUNCH_COSTS", scaled),
+        mock.patch.object(cost_tables, "MEASURED_LAUNCH_COSTS", scaled),
     ):
         return predicted(replace(job, profile=replace(job.profile, costs=costs)))
 
@@ -194,11 +194,12 @@ def card_rows() -> Iterator[list[str]]:
         ("ResNet-50, A100, NVLink", Job(nvlink, larger)),
         ("BERT-base, A100, 12 GB/s", Job(on_two_hosts(gpu_profiles.bert_on_a100(), gbit=gbit))),
     ]
-    yield ["model, card, link", "further flags", "with the host", "without", "samples/s"]
+    yield ["model, card, link", "further flags", "with the host", "without", f"{SLOWDOWN} times slower", "samples/s"]
     for label, plain in jobs:
         job = plain.under("--pipeline pipedream --preduce")
         prediction = predicted(job)
-        shares = share_text(job, prediction), share_text(job, without_the_host(job))
+        predictions = prediction, with_host_times(job, 0), with_host_times(job, SLOWDOWN)
+        shares = [share_text(job, each) for each in predictions]
         yield [label, plain.flags, *shares, f"{prediction.samples_per_s:,.0f}"]
 
 

@@ -50,9 +50,9 @@ GOODPUT = 0.943  # of a link's rate, after TCP's headers (bench/encryption.py); 
 # Samples per second on one A100 in 16 bits, as NVIDIA (DeepLearningExamples) and MosaicML (examples) publish them.
 A100_RESNET50 = 2470
 A100_BERT = 870
-# A plain loop's host time per batch in 16 bits (bench/stand_in.py --host).
-RESNET50_LAUNCH_S = 0.032
-BERT_LAUNCH_S = 0.056
+# A plain loop's host time per batch in 16 bits (bench/stand_in.py --host), without the driver's own.
+RESNET50_LAUNCH_S = 0.0085
+BERT_LAUNCH_S = 0.018
 
 
 def block(name: str, *, products: float, outputs: int, parameters: int, values: int = 0, passes: int) -> BlockCost:

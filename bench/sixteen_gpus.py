@@ -1,6 +1,6 @@
 """The main job on 16 emulated GPUs of two hosts: its share of the limit, and the error of `heturun simulate`.
 
-    python bench/sixteen_gpus.py                          about seven minutes; needs root and Linux
+    python bench/sixteen_gpus.py                          about ten minutes; needs root and Linux
     python bench/sixteen_gpus.py --only readme --gbit 10
     python bench/sixteen_gpus.py --simulate-only          seconds, anywhere
 
@@ -108,17 +108,19 @@ def measured(
     scale = ["--env", f"BENCH_STRETCH={stretch}", "--env", f"BENCH_SHRINK={shrink}"]
     command = [*scale, sys.executable, str(WORKER), *arguments(case, path, case.steps, stretch)]
     reports = cluster.train(command, directory, timeout_s=2 * stretch * case.steps * case.accumulate)
-    samples_per_s = sum(steady_updates_per_s(report) * BATCH for report in reports if report.stage == 0)
-    return Speed(stretch * samples_per_s * case.accumulate, max(map(batches_per_round, reports)) / case.accumulate)
+    batches_per_s = sum(steady_batches_per_s(report, case.accumulate) for report in reports if report.stage == 0)
+    return Speed(stretch * batches_per_s * BATCH, max(map(batches_per_round, reports)) / case.accumulate)
 
 
-def steady_updates_per_s(report: RankReport) -> float:
-    """Return a first stage's rate from the end of the warm-up to the update after its last forward."""
+def steady_batches_per_s(report: RankReport, accumulate: int) -> float:
+    """Return a first stage's rate over the length of whole updates, between the warm-up and the drain."""
     last_forward = max(span.start for span in report.spans if kind(span.action) == "F")
-    ends = [span.end for span in report.spans if kind(span.action) == "U"]
+    ends = [span.end for span in report.spans if kind(span.action) == "B"]
     full = ends[: 1 + sum(end <= last_forward for end in ends)]
-    steady = full[int(WARM_UP * len(full)) :]
-    return (len(steady) - 1) / (steady[-1] - steady[0])
+    batches = len(full) - 1 - int(WARM_UP * len(full))
+    if batches > accumulate:
+        batches -= batches % accumulate
+    return batches / (full[-1] - full[-1 - batches])
 
 
 def batches_per_round(report: RankReport) -> float:
