@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+MAX_QUEUED_FORWARDS = 3  # the GPU still has two micro-batches of work when the host resumes
+
 
 class LaunchCosts(NamedTuple):
-    """The training thread's seconds per action. `bench/stand_in.py --host` measured the defaults, at 2 GHz.
+    """The training thread's seconds per action. `bench/stand_in.py --host` measured the defaults, at 2.6 GHz.
 
     Attributes:
         pass_s: of a forward or a backward, without its blocks' `BlockCost.launch_s`.
@@ -15,8 +17,8 @@ class LaunchCosts(NamedTuple):
     """
 
     pass_s: float = 6e-4
-    message_s: float = 7e-4
-    update_s: float = 1e-3
+    message_s: float = 4e-4
+    update_s: float = 8e-4
 
     def microbatch_s(self, neighbours: int) -> float:
         """Return the time for both passes of a micro-batch, and for its messages to and from this many stages."""

@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.core.host_path import MEASURED_HOST_PATH
-from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS
+from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS, MEASURED_LAUNCH_COSTS
 from pipeline.core.memory_footprint import NO_FOOTPRINT
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
@@ -111,10 +111,13 @@ class CostTables:
             trained = self.trained
             entering = self.entering[:, None]
             leaving = self.entering[None, :]
-            messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
+            stage = np.arange(stages)[:, None, None]
+            messages = 2 * leaving + entering * (stage > 0)
             messages = messages + (stages > 1) * (versions + 1) * self._lent
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
+                sent = entering * (stage > 0) + leaving * (stage < stages - 1)
+                messages = messages + MAX_QUEUED_FORWARDS * sent  # queued by the host, ahead of its GPU
             activations = entering + self.kept
             whole = self.problem.recompute & (in_flight - split > MAX_KEPT_BY_LAYER)
             waiting = (in_flight - 1 - split) * np.where(whole, entering, activations) + split * activations

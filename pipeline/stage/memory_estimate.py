@@ -19,6 +19,7 @@ from dataclasses import astuple, dataclass, replace
 from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
+from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.core.memory_footprint import BUCKETS, NO_FOOTPRINT, Footprint
 from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
@@ -133,7 +134,10 @@ def estimate_memory(
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, spec)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
-    ahead = _received_ahead(stages, links, schedule, steady, worker, feed) if spec.ordered else 0
+    ahead = 0
+    if spec.ordered:
+        ahead = _received_ahead(stages, links, schedule, steady, worker, feed)
+        ahead += MAX_QUEUED_FORWARDS * _messages(stages, spec)  # sends that the host has queued ahead of its GPU
     return WorkerMemory(
         weights=weights + sum(tie.nbytes for tie in borrowed),
         versions=(versions - 1) * trained,

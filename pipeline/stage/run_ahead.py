@@ -13,9 +13,8 @@ from typing import Any
 import torch
 
 from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.transport.device_wait import DeviceWaiter
-
-MAX_QUEUED_FORWARDS = 3  # the GPU still has two micro-batches of work when the host resumes
 
 
 class RunAheadLimit:

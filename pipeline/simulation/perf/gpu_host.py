@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from pipeline.core.actions import Action, Op
+from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.transport import Lane, TimedPipe
-from pipeline.stage.run_ahead import MAX_QUEUED_FORWARDS
 
 # The shares of a stage's `launch_s`.
 LAUNCH_SHARES = {Op.FORWARD: 0.5, Op.BACKWARD: 0.5, Op.BACKWARD_INPUTS: 0.25, Op.BACKWARD_WEIGHTS: 0.25}
