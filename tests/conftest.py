@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import hypothesis
 import pytest
 
 from tests.helpers.fast_exit import skip_collection_at_exit
@@ -28,6 +29,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["HETURUN_NO_PLOTS"] = "1"  # a test that looks at a job's plots deletes it
 # A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+# On a busy machine, any example may take longer than Hypothesis allows.
+hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("untimed")
 
 # See tests/helpers/tiers.py.
 quick = pytest.mark.quick

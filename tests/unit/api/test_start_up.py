@@ -205,11 +205,10 @@ def test_the_check_tolerates_kernels_that_are_not_deterministic():
 
 
 def test_a_lost_gradient_is_found_without_a_backward(monkeypatch):
-    def without_graphs(value):
-        events, numbers, have_graphs, batch = value
-        return to_host_data([events, numbers, [False] * len(have_graphs), batch])
+    def without_graphs(header):
+        return to_host_data(header._replace(have_graphs=[False] * len(header.have_graphs)))
 
-    monkeypatch.setattr("pipeline.models.replay.run.to_host_data", without_graphs)
+    monkeypatch.setattr("pipeline.models.replay.tape.to_host_data", without_graphs)
     with pytest.raises(UserError, match=r"in stages the gradient of layers\.3\.b\.bias differs"):
         heturun.cut(Net(), (X, Y))
 
