@@ -22,7 +22,6 @@ from pipeline.core.config.base import FIT
 from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
-from pipeline.core.script_exit import finalise_script_at_exit
 from pipeline.core.sections import format_partitions
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
@@ -77,6 +76,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
 from pipeline.train.saving.user_optimizer import check_synchroniser
+from pipeline.train.script_exit import finalise_script_at_exit
 from pipeline.train.start_report import report_devices
 from pipeline.transport import Edge, choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.compressed import CompressedTransport

@@ -30,7 +30,7 @@ NO_PATCHES = {
     "cluster/rendezvous.py": "reach",
     "core/actions.py": "_value_",
     "core/frame_stack.py": "__code__",
-    "core/script_exit.py": "__own_module__",
+    "train/script_exit.py": "__own_module__",
     "loading/augmented.py": "inputs targets",
     "loading/damaged.py": "inputs targets",
     "models/memory_tracker.py": "atexit",

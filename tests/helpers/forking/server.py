@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 from pipeline.cluster.standby.server import Call, ForkServer, Request, become, run_program
-from pipeline.core.script_exit import finalise_script
+from pipeline.train.script_exit import finalise_script
 from tests.helpers.fast_exit import skip_collection_at_exit
 from tests.helpers.forking import hosts, proxy
 from tests.helpers.forking.site import cost_events

@@ -12,7 +12,7 @@ from tests.helpers.heturun_jobs import clean_environment
 PROGRAM = """
 import gzip, threading, zipfile
 from pipeline.core.gc_freeze import freeze_objects
-from pipeline.core.script_exit import finalise_script_at_exit
+from pipeline.train.script_exit import finalise_script_at_exit
 
 class Callback:
     def __init__(self):
