@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from tests import simulated_gpu
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers.skips import LISTED_SKIPS, is_listed
 from tests.simulated_gpu import Fault, Machine, RankFailed, counters, launch, run, run_ranks, support
 from tests.simulated_gpu.faults import WATCHDOG_STATUS
@@ -34,6 +34,20 @@ def test_tensors_of_two_devices_do_not_mix():
     for other in ("cpu", "cuda:0"):
         with pytest.raises(RankFailed, match=f"same device, but found {other} and cuda:1"):
             run(add_across, "cuda:1", other)
+
+
+def copy_and_flatten():
+    table = torch.arange(4, device="cuda").view(2, 2)
+    twin = copy.deepcopy(table)
+    table.zero_()
+    with torch.inference_mode():
+        return twin.clone().t().reshape(-1).tolist()
+
+
+@thorough
+@pytest.mark.integration
+def test_a_deep_copy_can_be_reshaped_in_inference_mode():
+    assert run(copy_and_flatten) == [0, 2, 1, 3]
 
 
 def use_on_side_stream(wait, record):

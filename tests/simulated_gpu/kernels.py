@@ -17,6 +17,7 @@ from tests.simulated_gpu.memory import device_view, host_view, memory_of, pin
 COPIES = {"copy_", "_to_copy", "_foreach_copy_"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 ALLOCATIONS = {"empty", "empty_strided", "empty_like", "new_empty", "new_empty_strided"}
+COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 
 generators: list[torch.Generator] = []  # one per device; filled by `install`
 _loaded: set[tuple] = set()
@@ -53,9 +54,12 @@ class SimulatedCuda(TorchDispatchMode):
         name = op._opname
         if any(kind.__module__ == "pipeline.split.remote" for kind in subclasses):
             return NotImplemented  # torch then calls the subclass with this mode in force, for the copies that it makes
-        if name == "to":  # below autograd, torch has not taken it apart
+        if name in ("to", "type_as"):  # below autograd, torch has not taken them apart
             with self:
                 return op.decompose(*args, **kwargs)
+        if op.is_view and torch.is_inference_mode_enabled() and op.has_kernel_for_dispatch_key(COMPOSITE):
+            with self:  # it may copy, as `reshape` and `pin_memory` do
+                return op._op_dk(COMPOSITE, *args, **kwargs)
         if op.is_view or (torch.Tag.inplace_view in op.tags and name != "resize_") or subclasses:
             return op(*args, **kwargs)
         if name == "is_pinned":

@@ -22,6 +22,7 @@ def install(properties: machine.Machine) -> None:
     _pretend_context()
     _patch_torch_cuda()
     _patch_tensor()
+    _patch_storage()
     distributed.patch()
     torch.backends.cudnn.enabled = False
     torch.nn.RNNBase.flatten_parameters = cuda_only.flatten_parameters
@@ -97,6 +98,18 @@ def _patch_torch_cuda() -> None:
     vars(torch.accelerator).update(
         current_stream=streams.current_stream, current_device_index=index, set_device_index=streams.set_device
     )
+
+
+def _patch_storage() -> None:
+    """Let `deepcopy` work for a buffer, whose storage it clones past the dispatcher."""
+    clone = torch.UntypedStorage.clone
+
+    def clone_as_tensor(storage: torch.UntypedStorage) -> torch.UntypedStorage:
+        if not storage.is_cuda:
+            return clone(storage)
+        return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).clone().untyped_storage()
+
+    torch.UntypedStorage.clone = clone_as_tensor
 
 
 def _patch_tensor() -> None:
