@@ -24,7 +24,7 @@ from pipeline.models.replay.trial import Trial
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
 from pipeline.torch_internals import has_storage
 
-_ESCAPED = "a tensor leaves a layer other than as its result, for example through a hook or a list"
+_ESCAPED = "a tensor leaves a layer other than as its result: through a hook, a list or an object that is no dataclass"
 _CUSTOM = "a custom autograd Function or a backward hook spans them"
 _NUMBERS = ("idx", "index", "_id", "number", "layer")  # endings of the attributes that only number a layer
 

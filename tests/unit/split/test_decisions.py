@@ -17,7 +17,8 @@ from torch import nn
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost
-from pipeline.split.balance import StageDevice, balanced_counts, expected_gain
+from pipeline.models.replay.cut import cut
+from pipeline.split.balance import StageDevice, balanced_counts, expected_gain, why_uneven
 from pipeline.split.choice import possible_models
 from pipeline.split.gpu_choice import gpu_for_script, own_gpu
 from pipeline.split.link import CPU, FRAME_BYTES, Parcel, decode, encode, framed, unframed
@@ -132,3 +133,25 @@ def test_an_interrupt_leaves_no_answer_for_the_next_question():
         assert signal.getsignal(signal.SIGUSR1) is signal.default_int_handler
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+class Box:
+    def __init__(self, value):
+        self.value = value
+
+
+class Boxing(nn.Linear):
+    def forward(self, x):
+        return Box(super().forward(x))
+
+
+class Unboxing(nn.Module):
+    def forward(self, box):
+        return box.value.tanh()
+
+
+def test_layers_that_must_stay_together_are_named_if_they_exceed_a_stages_share():
+    model = nn.Sequential(*[nn.Linear(4, 4) for _ in range(3)], Boxing(4, 4), Unboxing(), nn.Linear(4, 4))
+    cut_model = cut(model, (torch.randn(2, 4), torch.tensor([0, 1])))
+    assert why_uneven(cut_model, 2) == ""
+    assert why_uneven(cut_model, 3).startswith("40% of Sequential's weights must stay on one stage (3 to 5 are one")
