@@ -25,7 +25,7 @@ from torch.utils.checkpoint import checkpoint
 from typing_extensions import override
 
 from pipeline.core.program_code import is_users_file
-from pipeline.models.nested import is_small_array
+from pipeline.models.nested import SCALARS, Node, decode, is_small_array
 from pipeline.models.python_state import (
     HolderKey,
     PythonState,
@@ -36,7 +36,7 @@ from pipeline.models.python_state import (
     is_users_class,
 )
 from pipeline.split.code_search import CodeSearch, function_of, without_our_wrappers
-from pipeline.split.link import SCALARS, Node, NotSendable, decode, encode, not_sendable
+from pipeline.split.link import NotSendable, encode, not_sendable
 from pipeline.split.refusal import Unavailable, refusal
 
 Changes = Mapping[str, tuple[str, Any]]  # as `PythonState.changes` gives them

@@ -26,12 +26,13 @@ from torch.nn.modules import module as torch_module
 from typing_extensions import override
 
 from pipeline.core.program_code import is_loose_file
+from pipeline.models.nested import SCALARS
 from pipeline.models.python_state import Variable, contents_of, is_ours, names_in
 from pipeline.models.tensor_access import leaves
 from pipeline.split.attributes import GLOBAL_HOOKS
 from pipeline.split.code_search import CodeSearch, Names, function_of, is_infrastructure, without_our_wrappers
 from pipeline.split.forward import Call
-from pipeline.split.link import SCALARS, class_name
+from pipeline.split.link import class_name
 
 DIGEST_DEPTH = 4
 CONSTANTS = (bytes, complex, range, slice, Enum, PurePath, np.generic, np.dtype, torch.dtype, torch.device, torch.Size)

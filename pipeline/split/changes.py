@@ -12,11 +12,12 @@ from torch import Tensor, nn
 from pipeline.errors import UserError
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.mapped.memory import is_mapped
+from pipeline.models.nested import SCALARS, Node
 from pipeline.models.tensor_access import hook_tables
 from pipeline.split.attributes import LARGE_BYTES, Attributes, Changes
 from pipeline.split.division import Division
 from pipeline.split.failures import Undo
-from pipeline.split.link import EFFECTS, SCALARS, Node, NotSendable, Parcel
+from pipeline.split.link import EFFECTS, NotSendable, Parcel
 from pipeline.split.operations import Operations
 from pipeline.split.refusal import Absent, refusal
 from pipeline.split.remote import Remote, fetch, received_remote, stage_of

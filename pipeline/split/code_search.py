@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.autograd import Function
 
 from pipeline.core.program_code import is_users_file
+from pipeline.models.nested import SCALARS
 from pipeline.models.python_state import Variable, contents_of, is_ours, names_in
-from pipeline.split.link import SCALARS
 
 MAX_ELEMENTS = 64  # of a list or dict whose elements are opened
 

@@ -15,6 +15,7 @@ from typing_extensions import override
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import PeerLost, UserError, first_line
 from pipeline.models.boundary import Tensors
+from pipeline.models.nested import Node
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
 from pipeline.split.attributes import Changes, is_hook_table
@@ -34,7 +35,7 @@ from pipeline.split.division import Division
 from pipeline.split.failures import Undo, rebuild_error
 from pipeline.split.forward import Call, StageForward, is_cache
 from pipeline.split.interrupts import signals_postponed
-from pipeline.split.link import ACTIVATIONS, EFFECTS, GRADIENTS, Node, Parcel
+from pipeline.split.link import ACTIVATIONS, EFFECTS, GRADIENTS, Parcel
 from pipeline.split.local_call import LocalCalls
 from pipeline.split.modes import Modes, pack_generators, set_generators
 from pipeline.split.operations import Operations

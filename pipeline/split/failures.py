@@ -11,8 +11,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from pipeline.models.nested import Node, decode
 from pipeline.split.attributes import Attributes
-from pipeline.split.link import Node, class_name, decode, encode, find_subclass, not_sendable
+from pipeline.split.link import class_name, encode, find_subclass, not_sendable
 from pipeline.split.refusal import refusal
 
 SAVED_BYTES = 64 << 10  # a buffer up to this size, such as BatchNorm's, is copied before a call that may be undone

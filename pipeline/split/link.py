@@ -19,10 +19,7 @@ from typing_extensions import override
 
 from pipeline.errors import PeerLost, PeerOverdue
 from pipeline.models.dtypes import dtype_name
-from pipeline.models.nested import SCALARS as SCALARS
-from pipeline.models.nested import Encoder
-from pipeline.models.nested import Node as Node
-from pipeline.models.nested import decode as decode
+from pipeline.models.nested import SCALARS, Encoder, Node, decode
 from pipeline.models.python_state import is_ours
 from pipeline.split.refusal import Unavailable, lasting, refusal
 from pipeline.torch_internals import DisableTorchFunction

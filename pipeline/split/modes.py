@@ -12,7 +12,8 @@ import torch
 from torch.backends import cuda, cudnn, mha, mkldnn
 
 from pipeline.models.dtypes import dtype_name
-from pipeline.split.link import Node, Parcel
+from pipeline.models.nested import Node
+from pipeline.split.link import Parcel
 
 
 def _attribute(owner: Any, name: str) -> tuple[Callable[[], Any], Callable[[Any], object]]:

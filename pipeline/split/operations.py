@@ -24,8 +24,9 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.nested import SCALARS, Node, decode
 from pipeline.models.tensor_access import tensors_in
-from pipeline.split.link import CPU, SCALARS, Node, NotSendable, decode, encode
+from pipeline.split.link import CPU, NotSendable, encode
 from pipeline.split.refusal import refusal
 from pipeline.split.remote import Remote, become, describe, fetch, new_remote, received_remote, stage_of
 from pipeline.split.servers import Servers

@@ -19,6 +19,7 @@ from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.nested import Node
 from pipeline.models.python_state import Reachable
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.replay.trial import Conditions
@@ -38,7 +39,7 @@ from pipeline.split.driver import Driver, export_refusal, why_not_shared
 from pipeline.split.forward import Call
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.lines import Line
-from pipeline.split.link import Link, Node
+from pipeline.split.link import Link
 from pipeline.split.modes import Modes
 from pipeline.split.operations import DATA
 from pipeline.split.receiver import OwnModel, Receiver

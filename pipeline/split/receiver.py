@@ -15,6 +15,7 @@ from torch.utils.data import Dataset
 
 from pipeline.core.program_code import add_to_program
 from pipeline.errors import PeerLost, UserError, first_line
+from pipeline.models.nested import Node
 from pipeline.models.python_state import fill
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.released import release
@@ -26,7 +27,7 @@ from pipeline.split.bindings import MISSING, Address, digest
 from pipeline.split.division import Traced, cut_for_call, fingerprint, live_objects, named_tensors, traced_of
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
-from pipeline.split.link import CPU, Node, Parcel, not_sendable
+from pipeline.split.link import CPU, Parcel, not_sendable
 from pipeline.split.modes import Modes, set_starting_switches
 from pipeline.split.pickling import receive_pickle
 from pipeline.split.private_files import writing_privately

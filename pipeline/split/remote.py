@@ -19,8 +19,9 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.models.checksums import fast_checksum
+from pipeline.models.nested import Node
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
-from pipeline.split.link import CPU, Node
+from pipeline.split.link import CPU
 from pipeline.split.refusal import refusal
 from pipeline.split.servers import Handle, Servers
 from pipeline.torch_internals import (

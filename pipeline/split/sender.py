@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.core.program_code import program_packages
 from pipeline.errors import first_line
+from pipeline.models.nested import SCALARS, Node
 from pipeline.models.python_state import HolderKey, Variable, contents_of
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.check import HALF_TOLERANCE, NOISE
@@ -26,7 +27,7 @@ from pipeline.split.code_search import function_of
 from pipeline.split.division import Division, Traced, span_of
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
-from pipeline.split.link import SCALARS, Node, Parcel, class_name, not_sendable
+from pipeline.split.link import Parcel, class_name, not_sendable
 from pipeline.split.modes import starting_switches
 from pipeline.split.pickling import ModelPickler, is_ordinary
 from pipeline.split.refusal import Unavailable

@@ -19,6 +19,7 @@ from pipeline.core.program_code import installed_package, program_packages
 from pipeline.errors import UserError
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.nested import Node
 from pipeline.models.python_state import PythonState, Reachable, Variable, contents_of
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.released import release
@@ -26,14 +27,7 @@ from pipeline.split.attributes import Attributes, is_hook_table
 from pipeline.split.division import Division
 from pipeline.split.failures import Undo, describe_error
 from pipeline.split.forward import Call, StageForward
-from pipeline.split.link import (
-    CPU,
-    EFFECTS,
-    Link,
-    Node,
-    Parcel,
-    has_own_class,
-)
+from pipeline.split.link import CPU, EFFECTS, Link, Parcel, has_own_class
 from pipeline.split.modes import Modes, pack_generators, set_generators
 from pipeline.split.refusal import Unavailable, refusal, tentatively
 from pipeline.torch_internals import DisableTorchFunction

@@ -13,19 +13,10 @@ import torch
 from torch import nn
 
 from pipeline.errors import PeerLost, UserError
+from pipeline.models.nested import Node, decode
 from pipeline.models.tensor_access import tensors_in
 from pipeline.split.division import Division
-from pipeline.split.link import (
-    ACTIVATIONS,
-    COMMANDS,
-    GRADIENTS,
-    REPLIES,
-    Link,
-    Node,
-    Parcel,
-    decode,
-    encode,
-)
+from pipeline.split.link import ACTIVATIONS, COMMANDS, GRADIENTS, REPLIES, Link, Parcel, encode
 from pipeline.split.modes import Modes
 from pipeline.split.receiver import ModelSource, OwnModel, Receiver
 from pipeline.split.refusal import as_refusal

@@ -9,8 +9,9 @@ from itertools import count
 from typing import Any
 
 from pipeline.errors import PeerLost, UserError
+from pipeline.models.nested import Node
 from pipeline.split.interrupts import signals_postponed
-from pipeline.split.link import COMMANDS, REPLIES, Link, Node, Parcel
+from pipeline.split.link import COMMANDS, REPLIES, Link, Parcel
 from pipeline.split.refusal import lasting, raise_failure, refusal
 
 BATCH = 48  # commands in a message; they fit one frame

@@ -17,6 +17,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.nested import Node
 from pipeline.models.partition import check_enough_blocks, choose_partition, stage_ranges
 from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.batch import BatchFormat
@@ -45,7 +46,7 @@ from pipeline.split.division import (
 from pipeline.split.driver import Driver, check_arguments, check_transforms
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
-from pipeline.split.link import Link, Node, has_own_class, not_sendable
+from pipeline.split.link import Link, has_own_class, not_sendable
 from pipeline.split.modes import Modes
 from pipeline.split.operations import Operations, is_shared
 from pipeline.split.refusal import reason_of, refusal, tentatively

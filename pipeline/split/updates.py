@@ -20,8 +20,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.nested import Node, decode
 from pipeline.split.interrupts import signals_postponed
-from pipeline.split.link import Node, NotSendable, decode, encode, not_sendable
+from pipeline.split.link import NotSendable, encode, not_sendable
 from pipeline.split.operations import is_shared
 from pipeline.split.remote import GRAD, Remote, become, stage_of
 from pipeline.torch_internals import DisableTorchFunction

@@ -16,12 +16,13 @@ from torch import nn
 
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.errors import UserError
+from pipeline.models.nested import decode
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.replay.cut import cut
 from pipeline.split.balance import StageDevice, balanced_counts, expected_gain, why_uneven
 from pipeline.split.choice import possible_models
 from pipeline.split.gpu_choice import gpu_for_script, own_gpu
-from pipeline.split.link import CPU, FRAME_BYTES, Parcel, decode, encode, framed, unframed
+from pipeline.split.link import CPU, FRAME_BYTES, Parcel, encode, framed, unframed
 from pipeline.split.process import partition_in
 from pipeline.split.servers import Servers
 from tests.split_programs.loops import Net
