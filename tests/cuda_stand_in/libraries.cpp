@@ -22,7 +22,6 @@ extern "C" {
 
 int cublasCreate_v2(BlasHandle** handle) { return answer(handle, new BlasHandle); }
 int cublasSetStream_v2(BlasHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
-int cublasGemmEx() { return count(LIBRARY_CALLS); }
 int cublasGemmStridedBatchedEx() { return count(LIBRARY_CALLS); }
 int cublasSgemmStridedBatched() { return count(LIBRARY_CALLS); }
 int cublasLtMatmul() { return count(LIBRARY_CALLS); }
@@ -32,6 +31,12 @@ int cublasSgemm_v2(BlasHandle* handle, int, int, int rows, int columns, int dept
     Seconds duration = 2.0 * rows * columns * depth / flops;
     if (duration > 0) stand_in_occupy(handle->stream, duration);
     return count(LIBRARY_CALLS);
+}
+
+// torch 2.16 multiplies float32 matrices with this one.
+int cublasGemmEx(BlasHandle* handle, int, int, int rows, int columns, int depth, Handle, Handle, int type) {
+    const int float32 = 0;  // CUDA_R_32F
+    return type == float32 ? cublasSgemm_v2(handle, 0, 0, rows, columns, depth) : count(LIBRARY_CALLS);
 }
 
 int cublasLtMatmulAlgoGetHeuristic(Handle, Handle, Handle, Handle, Handle, Handle, Handle, int, Handle, int* found) {
