@@ -136,8 +136,8 @@ class Sender:
             function = function_of(value)
             has_same_class = all(other.startswith(f"{class_name(type(value))} ") for other in theirs)
             is_equal = set(theirs) == {digest(value, names, "the program's")}
-            can_be_filled = isinstance(value, dict | list | set) or is_ordinary(value) or _is_namespace(value)  # type: ignore[attr-defined]
-            can_be_filled &= not isinstance(value, torch.library.CustomOpDef)  # its import has registered it
+            can_be_filled = isinstance(value, dict | list | set) or is_ordinary(value) or _is_namespace(value)
+            can_be_filled &= not isinstance(value, torch.library.CustomOpDef)  # its import has registered it  # type: ignore[attr-defined]
             has_identity = function is None and not isinstance(value, _WITHOUT_IDENTITY)
             is_resident = has_identity and has_same_class and (is_equal or can_be_filled)
             if is_resident and pickler.residents.setdefault(id(value), address) != address:
