@@ -137,7 +137,8 @@ class Sender:
             has_same_class = all(other.startswith(f"{class_name(type(value))} ") for other in theirs)
             is_equal = set(theirs) == {digest(value, names, "the program's")}
             can_be_filled = isinstance(value, dict | list | set) or is_ordinary(value) or _is_namespace(value)
-            can_be_filled &= not isinstance(value, torch.library.CustomOpDef)  # its import has registered it  # type: ignore[attr-defined]
+            # Its import has registered a custom operator.
+            can_be_filled &= not isinstance(value, torch.library.CustomOpDef)  # type: ignore[attr-defined]
             has_identity = function is None and not isinstance(value, _WITHOUT_IDENTITY)
             is_resident = has_identity and has_same_class and (is_equal or can_be_filled)
             if is_resident and pickler.residents.setdefault(id(value), address) != address:
