@@ -30,6 +30,7 @@ from tests.cuda_stand_in.block_times import time_optimizers, with_block_times
 from tests.cuda_stand_in.hardware import run_ranks
 
 MASKED_TOKENS = 20  # per sequence, as in the shards
+DELAY_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +42,8 @@ class Job:
         samples: of the epoch; a tenth as many are validated.
         measured: the micro-batches over which times and counts are averaged; one more must follow them.
         profile: the blocks' times; without it they take none.
+        delayed: the micro-batches whose forward takes `DELAY_S` longer on the device. The hosts then get as far
+            ahead as they may, even on busy cores, and hold the memory of all their queued sends.
     """
 
     script: str
@@ -49,6 +52,7 @@ class Job:
     samples: int
     measured: range
     profile: Profile | None = None
+    delayed: range = range(0)
     estimates_memory: bool = False
 
 
@@ -172,6 +176,8 @@ class Rank:
                 self.first_forward(stage, inputs, *args)
             if microbatch in (self.job.measured.start, self.job.measured.stop):
                 self.snapshots.append(_Snapshot())
+            if microbatch in self.job.delayed:
+                runtime.occupy(DELAY_S)
             return forward(stage, microbatch, inputs, *args, **options)
 
         startup.check_memory = keep_plan

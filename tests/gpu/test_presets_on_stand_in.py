@@ -33,6 +33,7 @@ def test_a_preset_fits_a_16_gb_card_as_estimated(tmp_path, preset, script, model
         stages=4,
         samples=BATCHES * batch_size,
         measured=range(8, 24),
+        delayed=range(44, 50),
         profile=runpy.run_path(str(ROOT / "bench" / "gpu_profiles.py"))["MODELS"][model](),
         estimates_memory=True,
     )
