@@ -263,10 +263,11 @@ def test_the_two_host_dry_run_and_bert_work_after_init(installed: Installation, 
 @pytest.mark.timeout(900)
 def test_the_main_job_trains_resnet_50_on_imagenets_photographs(installed, tmp_path):
     installed.run("heturun init", tmp_path)
-    command = "heturun -c config/local.yml python3 train_resnet.py --model resnet50 --dataset imagenet"
+    command = "heturun -c config/local.yml python3 train_resnet.py --preset resnet50-imagenet --device cpu"
+    command += " --global-batch 4"
     short = f"--data {shared_data('imagenet')} --batch-size 2 --max-steps 2 --validate-every 0 --partition 8,10"
     output = installed.run(f"{command} --pipeline pipedream --preduce {short} --export weights.safetensors", tmp_path)
-    assert "2 pipeline(s) x 2 stage(s); schedule pipedream" in output
+    assert "2 pipeline(s) x 2 stage(s); schedule pipedream" in output and "preset resnet50-imagenet sets" in output
     weights = load_file(tmp_path / "weights.safetensors")
     assert weights["layer4.2.conv3.weight"].shape == (2048, 512, 1, 1)
     assert weights["bn1.running_mean"].any() and all(tensor.isfinite().all() for tensor in weights.values())
