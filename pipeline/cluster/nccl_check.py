@@ -29,7 +29,9 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
     device = torch.device("cuda", gpu)
     torch.cuda.set_device(device)
     timeout = timedelta(seconds=timeout_s)
-    dist.init_process_group("nccl", init_method=init_method, rank=rank, world_size=size, timeout=timeout)
+    dist.init_process_group(
+        "nccl", init_method=init_method, rank=rank, world_size=size, timeout=timeout, device_id=device
+    )
     total = torch.full((ELEMENTS,), rank + 1.0, device=device)
     dist.all_reduce(total)
     _expect(total, size * (size + 1) / 2, "the all-reduce")

@@ -440,11 +440,29 @@ class World:
 
     # --- groups
 
-    def group(self, ranks: Sequence[int], backend: str = "gloo") -> Any:
-        """Create a process group. All ranks of the job must create all groups, in the same order."""
+    def group(self, ranks: Sequence[int], backend: str = "gloo", **arguments: Any) -> Any:
+        """Create a process group. All ranks of the job must create all groups, in the same order.
+
+        Args:
+            arguments: further ones of `dist.new_group`.
+        """
+        arguments.setdefault("timeout", timedelta(seconds=self.timeout_s))
         if backend == "gloo":
             backend = self._gloo_backend()
-        return dist.new_group(list(ranks), timeout=timedelta(seconds=self.timeout_s), backend=backend)
+        if "nccl" in backend:
+            arguments |= self._nccl_arguments()
+        return dist.new_group(list(ranks), backend=backend, **arguments)
+
+    def _nccl_arguments(self) -> dict[str, Any]:
+        """Return the arguments with which an NCCL group connects at its first use, on this rank's GPU.
+
+        Since torch 2.15, it would connect at once, on the GPU whose number is LOCAL_RANK.
+        """
+        options: Any = dist.ProcessGroupNCCL.Options()
+        if not hasattr(options, "lazy_init"):  # here, a `device_id` would make it connect at once
+            return {}
+        options.lazy_init = True
+        return {"pg_options": options, "device_id": self.device}
 
     def standalone_group(self, store: Any, rank: int, size: int) -> Any:
         """Create a Gloo group that torch.distributed does not know of, and so does not destroy."""

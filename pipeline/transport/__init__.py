@@ -132,8 +132,6 @@ def _nccl_peers(world: World, own: Collection[Edge], edges_of: Mapping[int, Coll
 
     Ranks may differ in `_wants_duplex`, so all create both. A group gets its communicator only when it is used.
     """
-    import torch.distributed as dist
-
     from pipeline.transport.nccl import NcclPeer
 
     timeout = timedelta(seconds=WATCHDOG_TIMEOUTS * world.timeout_s)
@@ -142,10 +140,9 @@ def _nccl_peers(world: World, own: Collection[Edge], edges_of: Mapping[int, Coll
     for pipeline, ranks in world.rows_of_ranks.items():
         for low, high in sorted({(min(source, to), max(source, to)) for source, to, _ in edges_of.get(pipeline, own)}):
             pair = [ranks[low], ranks[high]]
-            forward = dist.new_group(pair, timeout=timeout, backend="nccl", group_desc=description)
-            backward = dist.new_group(pair, timeout=timeout, backend="nccl", group_desc=description)
+            forward = world.group(pair, "nccl", timeout=timeout, group_desc=description)
+            backward = world.group(pair, "nccl", timeout=timeout, group_desc=description)
             if pipeline == world.pipeline and world.stage in (low, high):
-                assert isinstance(forward, dist.ProcessGroup) and isinstance(backward, dist.ProcessGroup)
                 peer = low + high - world.stage
                 peers[peer] = NcclPeer(ranks[peer], forward, backward)
     return peers

@@ -6,10 +6,12 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 from tests import simulated_gpu
 from tests.cuda_stand_in.build import LIBRARY, library_directory
+from tests.cuda_stand_in.ideal_host import call_with_waits
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,4 +59,6 @@ def run_ranks(
     # An import that asks whether CUDA is available must not start it before the fork.
     server_env = _loader_environment() | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
     env = {**hardware.environment(), "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7", **(env or {})}
+    if hardware.ideal_host:
+        function = partial(call_with_waits, function)
     return simulated_gpu.run_ranks(ranks, function, *args, machine=None, env=env, server_env=server_env, **options)

@@ -107,8 +107,9 @@ int launch_group() {
     return count(NCCL_LAUNCHES);
 }
 
-int add_transfer(Role role, size_t bytes, Communicator* communicator, Handle stream) {
+int add_transfer(Role role, size_t bytes, int peer, Communicator* communicator, Handle stream) {
     if (communicator->size != 2) return INVALID_USAGE;
+    if (peer == communicator->rank) return SUCCESS;  // the own part of an all-to-all
     group.push_back({communicator, role, bytes, communicator->launched[role]++});
     group_stream = stream;
     return launch_group();
@@ -162,12 +163,12 @@ int ncclGroupEnd() {
     return launch_group();
 }
 
-int ncclSend(Handle, size_t elements, int type, int, Communicator* communicator, Handle stream) {
-    return add_transfer(SENDER, elements * TYPE_BYTES[type], communicator, stream);
+int ncclSend(Handle, size_t elements, int type, int peer, Communicator* communicator, Handle stream) {
+    return add_transfer(SENDER, elements * TYPE_BYTES[type], peer, communicator, stream);
 }
 
-int ncclRecv(Handle, size_t elements, int type, int, Communicator* communicator, Handle stream) {
-    return add_transfer(RECEIVER, elements * TYPE_BYTES[type], communicator, stream);
+int ncclRecv(Handle, size_t elements, int type, int peer, Communicator* communicator, Handle stream) {
+    return add_transfer(RECEIVER, elements * TYPE_BYTES[type], peer, communicator, stream);
 }
 
 }  // extern "C"

@@ -63,10 +63,10 @@ def devices_with_context() -> list[int]:
     return [index for index in range(bits.bit_length()) if bits >> index & 1]
 
 
-def launches() -> list[Launch]:
-    """Return this process's groups of NCCL transfers, in the order of their launch."""
+def launches(start: int = 0) -> list[Launch]:
+    """Return this process's groups of NCCL transfers, in the order of their launch, from the one with this index."""
     found: list[Launch] = []
     fields = (ctypes.c_long * len(Launch._fields))()
-    while _library().stand_in_launch(len(found), fields):
+    while _library().stand_in_launch(start + len(found), fields):
         found.append(Launch(*fields))
     return found

@@ -143,15 +143,19 @@ class TorchPair:
 
 
 def nccl_backend(store: Any, rank: int, timeout_s: float) -> Any:
-    """A non-blocking `ProcessGroupNCCL` of two ranks whose watchdog leaves the process alone."""
+    """A non-blocking `ProcessGroupNCCL` of two ranks, on the current GPU, whose watchdog leaves the process alone."""
     backend: Any = dist.ProcessGroupNCCL
     options = backend.Options()
     options.config.blocking = 0
     patches.NCCL_TIMEOUT.check(options, "_timeout")
     options._timeout = timedelta(seconds=timeout_s)
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, round(timeout_s))))  # bounds connecting
+    binding = {}
+    if backend is getattr(dist, "ProcessGroupNCCL2", None):  # torch 2.16, which would derive a GPU from the rank
+        binding["device_id"] = torch.device("cuda", torch.cuda.current_device())
+        options.lazy_init = True  # connecting under the environment's lock could deadlock a ring of replicas
     with _environment(WATCHDOG_OFF):
-        return backend(store, rank, 2, options)
+        return backend(store, rank, 2, options, **binding)
 
 
 _ENVIRONMENT_LOCK = threading.Lock()
