@@ -16,10 +16,10 @@ from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import saved_tensors_hooks
 
 from pipeline.models.python_state import is_ours
-from pipeline.models.replay.check import _folded
+from pipeline.models.replay.check import fold
 from pipeline.models.tensor_access import tensors_in
 from pipeline.split.refusal import tentatively
-from pipeline.torch_internals import DisableTorchFunction
+from pipeline.torch_internals import DisableTorchFunction, saved_tensors_show_hooks
 
 
 class GraphTrial:
@@ -66,26 +66,37 @@ class GraphTrial:
             self._nodes.add(node)
             pending += [child for child, _ in node.next_functions]
             if isinstance(node, BackwardCFunction):
-                # It may need more than a trial has kept. If it fails on one side only, the sums differ.
-                with suppress(Exception), tentatively():
-                    self._try_backward(node)
+                self._try_backward(node)
             elif hasattr(node, "variable"):
                 self.leaves += 1
 
     def _try_backward(self, node: Any) -> None:
         if type(node) in self._tried or is_ours(node._forward_cls.__module__):
             return
-        if any(saved.unpack_hook not in (None, _unpack) for saved in node._raw_saved_tensors):
+        if _has_other_hooks(node):
             return  # a checkpoint would repeat its forward
         self._tried.add(type(node))
         generator = torch.Generator().manual_seed(0)
-        gradients = [
-            torch.randn(output.shape, generator=generator, device="cpu").to(output.device, output.dtype)
-            for output in node._input_metadata
-        ]
-        with torch.no_grad():
+        outputs = node._input_metadata
+        # It may need more than a trial has kept. If it fails on one side only, the sums differ.
+        with suppress(Exception), tentatively(), torch.no_grad():
+            gradients = [
+                torch.randn(output.shape, generator=generator, device="cpu").to(output.device, output.dtype)
+                for output in outputs
+            ]
             results = tensors_in(node.apply(*gradients))
-        self.sums += [_folded(result).tolist() for result in results if result.is_floating_point()]
+            self.sums += [fold(result).tolist() for result in results if result.is_floating_point()]
+
+
+def _has_other_hooks(node: Any) -> bool:
+    """Whether a node is known to have saved a tensor through other hooks than the trial's."""
+    if not saved_tensors_show_hooks():
+        return False
+    try:
+        saved_tensors = node._raw_saved_tensors
+    except RuntimeError:  # a backward within the forward has freed them
+        return False
+    return any(saved.unpack_hook not in (None, _unpack) for saved in saved_tensors)
 
 
 def _unpack(packed: list[Tensor]) -> Tensor:

@@ -12,7 +12,7 @@ import torch
 from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded
 from pipeline.models.profiler import device_name
-from pipeline.models.replay.check import _error, _folded
+from pipeline.models.replay.check import fold, relative_error
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.trial import trial_of
 from pipeline.split.attributes import Attributes
@@ -60,7 +60,7 @@ def run_stage_trial(traced: Traced, counts: Sequence[int], stage: int, inputs: T
         if forward.error is not None:
             raise forward.error
         with DisableTorchFunction():
-            sums = [_folded(tensor).tolist() for tensor in tensors if tensor.is_floating_point()]
+            sums = [fold(tensor).tolist() for tensor in tensors if tensor.is_floating_point()]
         return StageTrial((tape, *tensors), sums + graph.sums, graph.leaves, generator != _gpu_generator(device))
 
 
@@ -82,4 +82,4 @@ def difference(expected: list[list[float]], actual: list[list[float]]) -> float:
     """Return the largest relative error between the `sums` of two trials."""
     if len(expected) != len(actual):
         return float("inf")
-    return max(map(_error, map(torch.tensor, expected), map(torch.tensor, actual)), default=0.0)
+    return max(map(relative_error, map(torch.tensor, expected), map(torch.tensor, actual)), default=0.0)

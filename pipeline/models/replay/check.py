@@ -162,13 +162,13 @@ def _compute(trial: Trial, outcome: Outcome, unit: Unit, call: Callable[[], Any]
         for place, tensor in enumerate(tensors_in(result)):
             is_dense = has_storage(tensor) and not tensor.is_nested
             if is_dense and tensor.grad_fn is not None and not tensor.is_complex():
-                folded[place] = _folded(tensor)
+                folded[place] = fold(tensor)
     outcome.results[unit.path, outcome.calls[unit.path]] = folded
     outcome.calls[unit.path] += 1
     return result
 
 
-def _folded(tensor: Tensor) -> Tensor:
+def fold(tensor: Tensor) -> Tensor:
     """Add up the elements whose indices are equal modulo `FOLD`; sums that are not finite become 0."""
     flat = tensor.detach().flatten()
     whole = len(flat) // FOLD * FOLD
@@ -208,7 +208,7 @@ def _errors(expected: Sequence[Outcome], actual: Sequence[Outcome]) -> list[floa
     errors = []
     for one, other in zip(expected, actual, strict=True):
         errors += [error for _, error in _result_errors(one, other)]
-        errors.append(_error(one.loss, other.loss))
+        errors.append(relative_error(one.loss, other.loss))
     return errors
 
 
@@ -220,12 +220,13 @@ def _result_errors(expected: Outcome, actual: Outcome) -> Iterator[tuple[str, fl
             # A leaf that layers pass on, as T5's position bias, gets a graph at a cut and is recorded in stages only.
             # A result that has lost its graph shows in the paths.
             for place in values.keys() & actual.results[call].keys():
-                yield path, _error(values[place], actual.results[call][place])
+                yield path, relative_error(values[place], actual.results[call][place])
         elif values:
             yield path, float("inf")
 
 
-def _error(expected: Tensor, actual: Tensor) -> float:
+def relative_error(expected: Tensor, actual: Tensor) -> float:
+    """Return the norm of the difference over that of `expected`; infinity for other shapes, or NaN in one only."""
     expected = expected.cpu()
     actual = actual.cpu()
     if expected.shape != actual.shape or bool(expected.isnan().any() != actual.isnan().any()):
@@ -239,7 +240,7 @@ def _difference(expected: Sequence[Outcome], actual: Sequence[Outcome], toleranc
     for number, (one, other) in enumerate(zip(expected, actual, strict=True)):
         when = " in the second forward" if number else ""
         first = next((path for path, error in _result_errors(one, other) if error > tolerance), None)
-        if _error(one.loss, other.loss) > tolerance:
+        if relative_error(one.loss, other.loss) > tolerance:
             source = "" if first is None else f", from {first} on"
             return f"its {mode} loss is {float(other.loss):.6g} instead of {float(one.loss):.6g}{when}{source}"
         if first is not None:
