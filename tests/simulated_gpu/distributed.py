@@ -49,6 +49,9 @@ def _result(work, async_op: bool):
 
 def init_process_group(backend=None, *args, timeout=None, device_id=None, **more):
     _real.init_process_group("gloo" if "nccl" in (backend or "") else backend, *args, timeout=timeout, **more)
+    while _groups:  # those of an earlier run, which all ranks have now left
+        _, earlier = _groups.popitem()
+        earlier.nccl.end_threads()
     _register(dist.group.WORLD, backend, timeout, device_id)
 
 

@@ -207,6 +207,14 @@ class ProcessGroupNCCL:
             streams.block_until(connection.stream.clock, "shutdown of a communicator")
         self._aborted.set()
 
+    def end_threads(self) -> None:
+        """End the watchdog and Gloo's threads, which poll, unless an operation is unfinished or was aborted."""
+        if self._aborted.is_set() or not all(work.task.done.is_set() for work in self._works):
+            return
+        self._aborted.set()
+        for connection in self._connections.values():
+            connection.gloo = None
+
     def _transfer(self, tensor: Tensor, peer: int, *, sends: bool) -> Work | None:
         pair = None if self._eager or self._batch is not None else peer
         other = peer if pair is None else int(peer > self._rank)
