@@ -19,6 +19,7 @@ from tests.helpers.fast_exit import skip_collection_at_exit
 pytest_plugins = (
     "tests.helpers.integration_marker",
     "tests.helpers.costs",
+    "tests.helpers.cpu_shares",
     "tests.helpers.tiers",
     "tests.helpers.skips",
     "tests.helpers.forking.plugin",

@@ -19,6 +19,7 @@ from tests.conftest import pytest_plugins as PLUGINS
 from tests.conftest import thorough
 from tests.helpers.costs import read_recorded_costs
 from tests.helpers.forking.plugin import ENABLED, ROOT, SITE, start_servers
+from tests.helpers.local_hosts import wait_until
 from tests.helpers.nat_network import nat_hosts
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
@@ -179,6 +180,18 @@ def test_a_resumed_run_repeats_only_failures(tmp_path):
     assert reported("PASSED", first) == [f"test_{n}" for n in (0, 1, 2, 4, 5)]
     resumed = run_pytest(tmp_path, tests.replace("!= 3", "!= 9"), "--resume", "passed")
     assert reported("PASSED", resumed) == ["test_3"]
+
+
+@thorough
+def test_a_worker_has_its_own_session_and_ctrl_c_still_reaches_its_commands(tmp_path):
+    tests = """
+def test_command():
+    assert os.getsid(0) == os.getpid()
+    subprocess.Popen(['sh', '-c', f'trap "echo > interrupted" INT; (kill -INT {os.getppid()}; exec sleep 30)']).wait()
+"""
+    done = run_pytest(tmp_path, tests, "-p", "xdist.plugin", "-n", "1")
+    assert done.returncode == pytest.ExitCode.INTERRUPTED, done.stdout
+    wait_until((tmp_path / "interrupted").exists, within_s=60)
 
 
 @thorough

@@ -64,7 +64,7 @@ def skip_reports() -> None:
 
 
 def _run_rank(request: Request, rank: int) -> int:
-    os.setpgid(0, 0)
+    os.setsid()  # as a worker of heturun, and with the same share of the cores
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     log = os.open(request.folder / f"{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
