@@ -30,7 +30,7 @@
 # FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # TEST_ARGS='-k mpi'  further arguments for pytest
-# TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci and test-all 3)
+# TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci 3, for test-all 4)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
 # PASSED=FILE         the list of passed tests from which test-all resumes, also after an edit of the code
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
@@ -83,6 +83,8 @@ PYTEST_JOBS = python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(F
 test-ci: bytecode host
 	$(PYTEST_JOBS) --tiers $(CI_TIERS) $(TEST_ARGS)
 
+# The long tests wait for timeouts too.
+test-all: TESTS_AT_ONCE ?= 4
 test-all: bytecode host
 	passed=$(PASSED); $(PYTEST_JOBS) --tiers quick,ci,long --resume=$$passed $(RECORD) $(TEST_ARGS) && rm -f $$passed
 

@@ -26,6 +26,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from heturun.agent.main import die_with_parent
+from tests.helpers.forking.proxy import script_pid
 
 ROOT = Path(__file__).resolve().parent.parent
 POLL_S = 0.05
@@ -226,7 +227,12 @@ class FaultyJob:
 
     def running(self, module: str) -> list[int]:
         """The processes of this job that run a module."""
-        return [pid for pid, command in self.processes().items() if f"-m {module} " in command]
+        pids = []
+        for pid, command in self.processes().items():
+            if f"-m {module} " in command:
+                with suppress(OSError):  # it has just ended
+                    pids.append(script_pid(pid))
+        return pids
 
     def ranks(self) -> dict[int, int]:
         """The process of each worker by rank, also in jobs that keep no event log."""

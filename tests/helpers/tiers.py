@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
@@ -73,6 +74,13 @@ def tier_of(test: pytest.Item) -> str:
     if test.get_closest_marker("integration") or _recorded_seconds(test) > CHEAP_S:
         return "ci"
     return "quick"
+
+
+def _urgency(test: pytest.Item) -> float:
+    """Tests with processes start first, the unmeasured and the dearest in front, so that the workers end together."""
+    if not test.get_closest_marker("integration"):
+        return 0.0
+    return _recorded_costs().get(_cost_row(test), math.inf)
 
 
 class LaunchBudget:
@@ -175,8 +183,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             selected.append(test)
         else:
             deselected.append(test)
-    # Tests with processes start first, the dearest in front, so that xdist's workers finish together.
-    selected.sort(key=lambda test: -1 - _recorded_seconds(test) if test.get_closest_marker("integration") else 0)
+    selected.sort(key=_urgency, reverse=True)
     items[:] = selected
     config.hook.pytest_deselected(items=deselected)
 

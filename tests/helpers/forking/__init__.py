@@ -12,8 +12,8 @@ The server is that of heturun's standby (`pipeline/cluster/standby/`), with a fi
 of their own unless HETURUN_NO_STANDBY is 0.
 
 The proxy is the process that was started: `site/sitecustomize.py` takes it over before it has imported anything. It
-ends as the script ends, and the script is killed if the proxy is. The launcher, its agents, the coordinator and
-parameter servers are not scripts and stay ordinary processes. So does a script whose interpreter or import-time
+ends as the script ends, and the script is killed if the proxy is. Parameter servers are forked too. The launcher,
+its agents and the coordinator stay ordinary processes. So does a script whose interpreter or import-time
 environment differs from the server's. On a host of `netns.py`, the fork joins its proxy there (`hosts.py`).
 `forkable(transformers=True)` selects servers that have also imported transformers and peft. A test that sets PYTHONPATH
 takes it from `plugin.python_path`. A `forkable` test fails if a script of it was not forked.

@@ -31,7 +31,7 @@ pair = [[rcpu("w0", 0), rcpu("w0", 1)], [rcpu("w1", 0), rcpu("w1", 1)]]  # a hos
 
 def carried(net: TwoHosts, host: str) -> Counter[str]:
     """Return the bytes that the server on `host` has sent and received, by client address."""
-    servers = [pid for pid, line in net.processes_in(host).items() if SERVER in line]
+    servers = [script_pid(pid) for pid, line in net.processes_in(host).items() if SERVER in line]
     listening = socket_lines(net, host, "-tlnpHO", servers)
     ports = {re.split(r"\s+", line)[3].rpartition(":")[2] for line in listening}
     found = Counter[str]()

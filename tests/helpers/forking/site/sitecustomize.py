@@ -1,15 +1,19 @@
 """Counts a starting process's import of torch, and hands it over to the fork server. Python imports this file."""
 
+import gc
 import os
 import sys
 
 import cost_events
 
 cost_events.report_import_of_torch()
+if cost_events.EVENTS_FILE in os.environ:  # in a test, not in a benchmark
+    gc.set_threshold(20_000)  # at the default of 700, large imports spend much of their time collecting
 
 _program = sys.argv[0]
 _module = sys.orig_argv[-len(sys.argv)] if _program == "-m" else None
-_is_entry = _module in ("heturun.trainer", "heturun.preload")  # these also run as scripts
+# These also run as scripts.
+_is_entry = _module in ("heturun.trainer", "heturun.preload", "pipeline.replicas.parameter_server.main")
 
 if "HETURUN_FORK_SERVER" in os.environ and (_program.endswith(".py") or _is_entry):
     import runpy
