@@ -73,6 +73,7 @@ def train_preset(arguments, capabilities):
     from tests.simulated_gpu.streams import device_index
 
     torch.cuda.get_device_capability = lambda device=None: capabilities[device_index(device)]
+    torch.cuda.get_arch_list = lambda: ["sm_60", "sm_70", "sm_80"]  # a wheel that supports all these cards
     sys.argv = ["train_resnet.py", *arguments]
     train_resnet.main()
 
