@@ -349,7 +349,9 @@ class CostTables:
         if self.problem.message_s is free_links or replicas == 1 or strategy.in_background:
             return np.zeros_like(busy)
         is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
-        link_s = self._exchange_times(hosts)[:, None]
+        link_s = self._exchange_times(hosts, CONTENTION)[:, None]
+        if self._saturates_link(link_s, busy):
+            link_s = self._exchange_times(hosts, 1.0)[:, None]
         if strategy.synchroniser != "allreduce" and not strategy.gathered:  # on a CPU, that path is part of the work
             path_s = np.stack([self._host_path_times(row, len(hosts)) for row in hosts])[:, None]
             link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
@@ -372,10 +374,23 @@ class CostTables:
         waits: Floats = np.maximum(exposed_s, link_s - work)
         return waits
 
-    def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
+    def _saturates_link(self, link_s: Floats, busy: Floats) -> bool:
+        """Whether every stage's all-reduce queues behind all others, so that spreading the weights gains nothing.
+
+        In simulations that is so if one follows each backward, and even the usual queue outlasts a mean stage's work.
+        """
+        strategy = self.strategy
+        follows_each_backward = strategy.microbatches == self.exchanges == 1
+        if strategy.synchroniser != "allreduce" or strategy.definition.flushes or not follows_each_backward:
+            return False
+        whole_model_s = link_s[:, :, 0, -1].max()
+        mean_stage_s = busy[:, :, 0, -1].max() / len(busy)
+        return bool(CONTENTION * whole_model_s > mean_stage_s)
+
+    def _exchange_times(self, hosts: Sequence[Sequence[str]], contention: float) -> Floats:
         """Return (stage, i, j) seconds per batch that a stage's exchange takes on the slowest link of its ring.
 
-        The other stages send the rest of the model, partly at the same time and over the same links.
+        The other stages send the rest of the model, the share `contention` of it at the same time on the same links.
         """
         relay_host = self.problem.relay_host
         members = [self._ring_members(row) for row in hosts]
@@ -391,7 +406,7 @@ class CostTables:
             stage_users = link_users(ring, relay_host)
             loads = {(self.line(*link), stage_users[link], all_users[link] - stage_users[link]) for link in ring}
             on_links = [
-                per_byte_s * (users * stage_bytes + CONTENTION * others * other_stage_bytes)
+                per_byte_s * (users * stage_bytes + contention * others * other_stage_bytes)
                 for (_, per_byte_s), users, others in loads
             ]
             times.append(np.max(on_links, axis=0))
