@@ -122,11 +122,14 @@ class Strategy:
 
     def spec(self, workers: int) -> PipelineSpec:
         """Return the spec of one batch on this many workers."""
+        microbatches = self.microbatches
+        if self.definition.delayed:  # a pipeline that is deeper than the others is only proposed with a larger share
+            microbatches = max(microbatches, workers)
         return PipelineSpec(
             stages=workers * self.stages_per_worker,
             stages_per_worker=self.stages_per_worker,
             v_shaped=self.definition.v_shaped and self.stages_per_worker > 1,
-            microbatches=self.microbatches,
+            microbatches=microbatches,
             extra_in_flight=self.extra_in_flight,
             in_flight=self.in_flight,
             predicts_weights=self.predicts_weights,

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from math import inf
+from operator import ge
 
 import pytest
 
@@ -130,6 +131,8 @@ def test_replan_finds_a_layout_that_is_no_slower_than_the_running_one(schedule, 
         )
         best = replan(workload, offers, layout)
         assert {sum(partition) for partition in best.layout.partitions} == {len(BLOCKS)}, options
+        if SCHEDULES[schedule].delayed:
+            assert all(map(ge, best.layout.microbatches, best.layout.depths)), options
         assert best.samples_per_s >= 0.95 * predict(workload, offers, layout).samples_per_s > 0, options
 
 
