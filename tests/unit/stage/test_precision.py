@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
+import threading
 from collections import OrderedDict
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -285,8 +287,21 @@ def test_recomputation_counts_deferred_statistics_once() -> None:
 
 
 @pytest.fixture
-def compiler() -> Any:
-    """Reset Dynamo's cache and counters, and yield the counters."""
+def compiler(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Reset Dynamo's cache and counters, and yield the counters.
+
+    These stages are threads that share that cache. They take turns, since concurrent look-ups can miss an entry.
+    """
+    stock_compile = torch.compile
+    turn = threading.Lock()
+
+    def call_in_turn(function: Any, *args: Any) -> Any:
+        with turn:
+            return function(*args)
+
+    monkeypatch.setattr(
+        torch, "compile", lambda block, **options: partial(call_in_turn, stock_compile(block, **options))
+    )
     torch._dynamo.reset()
     counters.clear()
     yield counters
