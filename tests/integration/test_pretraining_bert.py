@@ -62,7 +62,8 @@ def directory(tmp_path):
 def test_the_manuals_commands_lead_from_parquet_to_a_classifier(directory):
     data = directory / "wikipedia" / "20231101.en"
     data.mkdir(parents=True)
-    records = [{"title": "Town", "text": text} for text in random_text(40).split("\n\n")]
+    texts = [random_text(6, seed).replace("\n\n", "\n") for seed in range(40)]  # long enough for rows of 512 tokens
+    records = [{"title": "Town", "text": text} for text in texts]
     (data / "train-00000-of-00001.parquet").write_bytes(as_parquet(records))
     download, *commands = code_lines((ROOT / "docs/guides/pretraining-bert.md").read_text()).splitlines()
     assert download.startswith("hf download")
