@@ -38,6 +38,8 @@ hypothesis.settings.load_profile("untimed")
 quick = pytest.mark.quick
 thorough = pytest.mark.thorough
 search = pytest.mark.search
+# Each such job takes several gigabytes, so they run one at a time.
+large_model = pytest.mark.xdist_group("large models")
 
 ROOT = Path(__file__).resolve().parent.parent
 

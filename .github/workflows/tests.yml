@@ -33,7 +33,7 @@ jobs:
         run: |
           sudo .ci/install-slurm
           sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_CHAOS_S=60 \
-              make test-all docs TEST_ARGS=--machine=without-data
+              make test-all docs TESTS_AT_ONCE=3 TEST_ARGS=--machine=without-data
       - name: Tests with the newest releases
         if: github.event.schedule == '43 5 * * 1'
         run: |

@@ -17,7 +17,7 @@ from PIL import Image
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, large_model, thorough
 from tests.helpers import heturun_jobs
 
 pytestmark = pytest.mark.forkable(transformers=True)
@@ -194,7 +194,7 @@ def download(name, monkeypatch):
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)
+@large_model
 @pytest.mark.parametrize("example", ["finetune_gpt2", "finetune_lora"])
 def test_distilgpt2_from_the_hub(tmp_path, text, example, monkeypatch):
     download("distilbert/distilgpt2", monkeypatch)
@@ -203,7 +203,7 @@ def test_distilgpt2_from_the_hub(tmp_path, text, example, monkeypatch):
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)
+@large_model
 def test_t5_small_from_the_hub(tmp_path, text, monkeypatch):
     download("google-t5/t5-small", monkeypatch)
     output = run(tmp_path, "finetune_t5", "--text", text, "--batch-size", 4, "--max-steps", 3)
@@ -212,7 +212,7 @@ def test_t5_small_from_the_hub(tmp_path, text, monkeypatch):
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)
+@large_model
 def test_resnet_50_from_the_hub(tmp_path, images, monkeypatch):
     download("microsoft/resnet-50", monkeypatch)
     run(tmp_path, "finetune_images", "--images", images, "--batch-size", 4, "--microbatches", 2, "--max-steps", 2)

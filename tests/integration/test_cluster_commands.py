@@ -16,13 +16,13 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 from pipeline.datasets.nlp.sentence_splitter import articles
-from tests.conftest import ROOT, shared_data, thorough
+from tests.conftest import ROOT, large_model, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, RunningJob, clean_environment, end
 from tests.helpers.imagenet_forms import Photo, into_hub_cache, opened, parquet
 from tests.project.test_docs import code_lines
 from tests.unit.datasets.test_text_sources import as_parquet
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), large_model]
 # Measuring the blocks, or saving, would take longer than this training.
 SHORT = "--batch-size 1 --global-batch 4 --max-steps 2"
 SAVING = r" --checkpoint \S+ --resume"

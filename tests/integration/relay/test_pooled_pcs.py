@@ -10,7 +10,7 @@ from tests.conftest import thorough
 from tests.helpers.nat_network import HOSTS
 from tests.helpers.relayed_job import three_hosts
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.forkable(transformers=True)]
 
 
 @thorough
@@ -30,6 +30,8 @@ def test_both_friends_get_the_stock_adapter_although_one_is_killed_and_returns(t
         job.launch("--trainer", workers=0)
         job.join("w1", "--trainer", "--export", "received")
         job.join("w2", "--trainer", "--export", "received")
+        for guest in job.guests.values():
+            guest.wait_for("joined the job")
         job.launcher.wait_for(r"(?s)so they lack.*starting with layout 2x1.*made step 6\.")
         job.wait_for_copies(4)
 
@@ -38,6 +40,7 @@ def test_both_friends_get_the_stock_adapter_although_one_is_killed_and_returns(t
         job.launcher.wait_for("host w2 is lost; .* cannot hold the model")
         job.net.plug("w2")
         job.join("w2", "--trainer", "--export", "received")
+        job.guests["w2"].wait_for("joined the job")
         job.allow(sys.maxsize)
         job.launcher.ends_with(0)
         for guest in job.guests.values():
