@@ -107,8 +107,18 @@ def test_averaging_counts_only_where_a_cpu_does_it():
 def test_a_slow_link_between_replicas_spreads_the_weights_unless_they_are_compressed():
     apart = Placement("apart", tuple((rcpu("w0", stage), rcpu("w1", stage)) for stage in range(2)))
     blocks = [*EVEN[:4], *(replace(each, parameter_bytes=10**8) for each in EVEN[4:])]
-    assert costs_of(blocks, apart, "--bandwidth 1MB").balanced() == (5, 1)
+    assert costs_of(blocks, apart, "--bandwidth 1MB --preduce").balanced() == (5, 1)
+    assert costs_of(blocks, apart, "--bandwidth 1MB --accumulate 2").balanced() == (5, 1)
     assert costs_of(blocks, apart, "--bandwidth 1MB --sync ef_sgd").balanced() == (3, 3)
+
+
+def test_no_cut_beats_a_link_that_all_reduces_saturate():
+    apart = Placement("apart", tuple((rcpu("w0", stage), rcpu("w1", stage)) for stage in range(2)))
+    megabytes = [1, 1, 1, 1, 100, 100]
+    blocks = [replace(block, parameter_bytes=size * 10**6) for block, size in zip(EVEN, megabytes, strict=True)]
+    costs = costs_of(blocks, apart, "--bandwidth 1MB")
+    assert costs.batch_s((5, 1)) >= sum(megabytes)
+    assert costs.balanced() == (3, 3)
 
 
 def test_every_stage_recomputes_its_forwards_once():
