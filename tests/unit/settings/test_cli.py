@@ -353,16 +353,16 @@ def test_startup_objects_are_frozen_out_of_gc_during_training(tmp_path: Path) ->
 
 @thorough
 @pytest.mark.integration
-def test_objects_are_frozen_out_of_gc_before_exit(tmp_path: Path) -> None:
-    """With 32 workers in one process, the collections at interpreter exit would take seconds."""
+def test_no_object_stays_frozen_at_exit(tmp_path: Path) -> None:
+    """A frozen object is never finalised, so a file that it holds would lose its buffer."""
     arguments = ["train_resnet.py", "--emulate", "1,1", "--placement", "1x1", "--pipeline", "dp", "--dry-run"]
     code = (
-        "import atexit, gc, runpy, sys; atexit.register(lambda: print(len(gc.get_objects()) < 1000)); "
+        "import atexit, gc, runpy, sys; atexit.register(lambda: print(gc.get_freeze_count())); "
         f"sys.argv = {arguments}; sys.path.insert(0, {str(ROOT)!r}); "
         f"runpy.run_path({str(ROOT / arguments[0])!r}, run_name='__main__')"
     )
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
-    assert done.stdout.splitlines()[-1] == "True", done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1] == "0", done.stdout + done.stderr
 
 
 def test_settings_round_trip_through_json() -> None:
