@@ -14,7 +14,7 @@ import torch
 import transformers as hf
 from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, large_model, thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.integration.test_api_examples import download
 
@@ -100,6 +100,7 @@ def test_a_csv_becomes_a_classifier_that_loads_without_heturun():
 
 
 @thorough
+@large_model
 @pytest.mark.forkable(enabled=False)
 @pytest.mark.timeout(900)
 def test_smollm_from_the_hub_learns_the_style_of_the_answers(monkeypatch, capsys):
@@ -111,7 +112,6 @@ def test_smollm_from_the_hub_learns_the_style_of_the_answers(monkeypatch, capsys
 
 
 @thorough
-@pytest.mark.forkable(enabled=False)
 def test_distilbert_from_the_hub_learns_the_classes(monkeypatch):
     download("distilbert/distilbert-base-uncased", monkeypatch)
     run_command("finetune_classifier")

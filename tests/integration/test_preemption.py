@@ -103,6 +103,7 @@ def test_job_that_cannot_save_still_exits(tmp_path: Path, then: str) -> None:
 
 
 @thorough
+@pytest.mark.forkable
 def test_a_signalled_pipeline_leaves_an_elastic_job_and_a_signal_to_all_ends_it(tmp_path: Path) -> None:
     folder = tmp_path / "ck"
     with tiny_job(tmp_path, pipelines=2, epoch_s=LONG_S, preduce=True, checkpoint=str(folder)) as job:
@@ -122,6 +123,7 @@ def test_a_signalled_pipeline_leaves_an_elastic_job_and_a_signal_to_all_ends_it(
 
 @thorough
 @pytest.mark.parametrize("sync", ["hetpipe", "d_psgd"])
+@pytest.mark.forkable
 def test_an_elastic_job_with_timed_checkpoints_stops_when_too_few_would_remain(tmp_path: Path, sync: str) -> None:
     folder = tmp_path / "ck"
     options = {"sync": sync, "min_replicas": 2, "checkpoint": str(folder), "checkpoint_every": "0.5s"}
@@ -137,6 +139,7 @@ def test_an_elastic_job_with_timed_checkpoints_stops_when_too_few_would_remain(t
 
 
 @thorough
+@pytest.mark.forkable
 def test_a_restarted_pipeline_rejoins_after_segments_have_ended_early(tmp_path: Path) -> None:
     options = {"preduce": True, "checkpoint": str(tmp_path / "ck"), "checkpoint_every": "0.3s", "restarts": 1}
     with tiny_job(tmp_path, pipelines=2, epoch_s=LONG_S, **options) as job:

@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 
 from pipeline.cli import parse_resnet
 from tests.conftest import ROOT, thorough
+from tests.helpers.forking.plugin import python_path
 from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
 from tests.integration.test_api_examples import (
@@ -49,7 +50,7 @@ def programs(tmp_path_factory):
 
 def python(folder, *words):
     """Runs Python in the folder of a release's programs, whose own datasets/ comes first on the path."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{folder}{os.pathsep}{python_path()}"}
     command = [sys.executable, *map(str, words)]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -77,6 +78,7 @@ def test_everything_that_a_release_s_programs_import_is_there(programs, release)
 @thorough
 @pytest.mark.integration
 @pytest.mark.parametrize("release", ["caf1492", "1cac1df"])
+@pytest.mark.forkable
 def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(programs, release, tmp_path):
     run = ROOT / "tests" / "releases" / release / "sgd"
     result = tmp_path / "result.safetensors"
@@ -87,6 +89,7 @@ def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(prog
 @pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.forkable
 def test_train_resnet_of_a_release_trains(programs, release, tmp_path):
     options = "--dataset digits --image-size 8 --placement local_2x1 --partition 5,5 --batch-size 8 --max-steps 3"
     job(programs[release], 2, "train_resnet.py", *options.split(), "--validate-every", 0, "--out", tmp_path / "out")
@@ -96,6 +99,7 @@ def test_train_resnet_of_a_release_trains(programs, release, tmp_path):
 
 @pytest.mark.integration
 @thorough
+@pytest.mark.forkable
 def test_the_local_sgd_example_of_the_first_release_learns(programs, tmp_path):
     for part in ("train", "test"):
         for colour in ("red", "blue"):
@@ -110,6 +114,7 @@ def test_the_local_sgd_example_of_the_first_release_learns(programs, tmp_path):
 
 @pytest.mark.integration
 @thorough
+@pytest.mark.forkable
 def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_learn(programs, tmp_path):
     own = {"model": "net", "dataset": "spirals", "pipeline": "deep", "sync": "HalfWay"}
     words = [f"--{option}=examples/own.py:{name}" for option, name in own.items()]

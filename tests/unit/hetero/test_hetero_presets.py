@@ -185,6 +185,7 @@ def test_all_skips_presets_that_do_not_apply_to_the_job(tmp_path: Path, capsys: 
 
 @pytest.mark.integration
 @thorough
+@pytest.mark.forkable
 def test_job_on_spot_instances_restarts_lost_pipelines_and_succeeds(tmp_path: Path) -> None:
     emulated = ("--placement", "1x3", "--preduce", "--pipeline", "dp", "--emulate", "5,10", "--dataset", "synthetic")
     files = ("--out", f"{tmp_path}/out", "--runs", f"{tmp_path}/runs")

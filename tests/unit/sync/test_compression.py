@@ -239,6 +239,7 @@ def test_begin_anew_keeps_the_residual_and_sets_the_parameter_layout() -> None:
 
 @pytest.mark.integration
 @thorough
+@pytest.mark.forkable
 def test_job_survives_a_killed_and_restarted_pipeline(tmp_path: Path) -> None:
     with tiny_job(tmp_path, stages=2, pipelines=2, restarts=1, epoch_s=10.0, sync="ef_sgd") as job:
         job.wait_for_updates(5, within_s=120)
