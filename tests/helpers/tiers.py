@@ -28,7 +28,7 @@ import pytest
 from tests.helpers.costs import function_id, plain_id, read_recorded_costs
 
 TIERS = ("quick", "ci", "long", "search")
-LAUNCH_BUDGETS = {"quick": 30, "ci": 450, "long": 2000}
+LAUNCH_BUDGETS = {"quick": 30, "ci": 450, "long": 1300}
 CHEAP_S = 0.5  # CPU seconds of the cases of a test function in the first two tiers
 RECORDED_COSTS = Path(__file__).resolve().parents[1] / "costs.tsv"
 CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases", "search": "except_cases"}
