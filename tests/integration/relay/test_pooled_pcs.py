@@ -29,10 +29,9 @@ def test_both_friends_get_the_stock_adapter_although_one_is_killed_and_returns(t
         job.allow(6)
         job.launch("--trainer", workers=0)
         job.join("w1", "--trainer", "--export", "received")
+        job.launcher.wait_for("so they lack")
         job.join("w2", "--trainer", "--export", "received")
-        for guest in job.guests.values():
-            guest.wait_for("joined the job")
-        job.launcher.wait_for(r"(?s)so they lack.*starting with layout 2x1.*made step 6\.")
+        job.launcher.wait_for(r"(?s)starting with layout 2x1.*made step 6\.")
         job.wait_for_copies(4)
 
         job.net.unplug("w2")
