@@ -6,7 +6,7 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any
 
 from tests import simulated_gpu
@@ -60,5 +60,5 @@ def run_ranks(
     server_env = _loader_environment() | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
     env = {**hardware.environment(), "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7", **(env or {})}
     if hardware.ideal_host:
-        function = partial(call_with_waits, function)
+        function = update_wrapper(partial(call_with_waits, function), function)  # the server preloads its module
     return simulated_gpu.run_ranks(ranks, function, *args, machine=None, env=env, server_env=server_env, **options)
