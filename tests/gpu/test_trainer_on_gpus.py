@@ -1,11 +1,13 @@
 """`heturun.Trainer` on two simulated GPUs, started as by torchrun, against the stock class on the CPU."""
 
 import os
+import time
 from types import SimpleNamespace
 
 import pytest
 from torch.testing import assert_close
 
+from pipeline.transport.torch_dist import TorchTransport
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.trainer_scripts import Run, causal_trainer
@@ -38,11 +40,24 @@ def test_each_stage_trains_and_evaluates_on_its_own_gpu(tmp_path):
     assert_close(weights(tmp_path / "split"), weights(tmp_path / "stock"), atol=1e-5, rtol=0)
 
 
+def delay_receives():
+    """Give a peer that fails after a send the time to exit."""
+    receive = TorchTransport._irecv
+
+    def receive_late(*arguments):
+        time.sleep(1)
+        return receive(*arguments)
+
+    TorchTransport._irecv = receive_late
+
+
 def train_float16_weights(directory):
     os.environ["HETURUN_ARGS"] = "--placement 2x1"
     run = Run("half", SimpleNamespace(output_dir=directory, seed=0, learning_rate=5e-5), stock=0)
     trainer = causal_trainer(run, fp16=True, adam_epsilon=1e-8, use_cpu=False, dataloader_pin_memory=False)
     trainer.model.half()
+    if os.environ["RANK"] == "0":
+        delay_receives()
     trainer.train()
 
 

@@ -36,7 +36,7 @@ class BoundOptimizer:
         lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
 
     Attributes:
-        refusal: why the optimiser must not step these weights, if so.
+        refusal: why the optimiser must not step these weights, if so; the worker raises it before it trains.
     """
 
     def __init__(
@@ -84,10 +84,8 @@ class BoundOptimizer:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
 
         Raises:
-            UserError: it asks for a closure, or there is a `refusal`.
+            UserError: it asks for a closure.
         """
-        if self.refusal is not None:
-            raise UserError(self.refusal)
         weights = self._weights
         if self.lr_factors is not None:
             for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):

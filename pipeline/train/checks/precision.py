@@ -116,9 +116,9 @@ def _bfloat16_warning(modules: Sequence[nn.Module], amp: str, world: World) -> s
 
 
 def check_16_bit_updates(bound: BoundOptimizer | None, weights: Weights, world: World) -> None:
-    """Warn if a user's optimiser updates 16-bit weights badly. If it would diverge, make its first step raise.
+    """Warn if a user's optimiser updates 16-bit weights badly. If it would diverge, set its `refusal`.
 
-    The error waits for that step because a Trainer or `Pipeline` that only evaluates has an optimiser too.
+    The error waits for the first step because a Trainer or `Pipeline` that only evaluates has an optimiser too.
     """
     if bound is None:
         return

@@ -193,6 +193,7 @@ class FitLoop(Worker):
 
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
+        self._check_may_train()
         started = perf_counter()
         if not self.replicas.owes_batches:
             self._segment_start = started

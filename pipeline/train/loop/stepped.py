@@ -304,6 +304,7 @@ class SteppedWorker(Worker):
             inputs, weights: of each micro-batch. Only the first stage's are used, since stages may have drawn different
                 random masks.
         """
+        self._check_may_train()
         started = perf_counter()
         self.live_stats.begin(self.samples)
         self.replicas.share_buffers()  # as late as in DDP, so that the caller has seen this replica's own

@@ -157,6 +157,16 @@ class Worker(ABC):
 
     # --- what both loops do
 
+    def _check_may_train(self) -> None:
+        """Raise the optimiser's refusal, if it has one.
+
+        Call this before a step's first message. A rank that exits with a message under way makes its peer report a
+        lost connection instead of the refusal.
+        """
+        optimizer = self.stage.user_optimizer
+        if optimizer is not None and optimizer.refusal is not None:
+            raise UserError(optimizer.refusal)
+
     def _end_step(self) -> None:
         """End a step of the timeline; a GPU records the next one only for --trace."""
         if self.cuda_timer is None:
