@@ -39,6 +39,10 @@ def test_random_jobs_keep_all_invariants(part: int) -> None:
 
 
 REGRESSIONS = {
+    "a simulated worker counted its own freeze as the coordinator's silence": (
+        '{"seed": 846, "pipelines": 1, "samples": 20, "timeout_s": 12.0, '
+        '"faults": [[0.0068, "killed", -1, 0, 1.2], [0.916, "frozen", 0, 0, 9.16]]}'
+    ),
     "a hung worker had asked for another section's group, and a healthy pipeline was dropped in its place": (
         '{"seed": 565, "stages": 4, "partitions": [[1, 3, 1, 1], [3, 3]], "microbatches": 4, "samples": 20, '
         '"rules": {"connect_within": 3, "max_group": 2}, "timeout_s": 6.0, '
