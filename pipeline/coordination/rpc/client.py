@@ -47,7 +47,6 @@ from pipeline.errors import CoordinatorLost
 
 logger = get_logger(__name__)
 
-PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not the coordinator
 BYE_TIMEOUT_S = 2.0
 GRACE_S = 30.0  # added to all other timeouts, so that the client thread reports the cause first
 
@@ -308,9 +307,7 @@ class Client(ClientApi):
             raise CoordinatorLost(f"{self._name} does not know this job's key")
         now = time.monotonic()
         with self._lock:
-            if late_s > PAUSE_S:  # this process was frozen
-                self._session.paused(late_s, now)
-            return self._session.tick(now)
+            return self._session.tick(now, late_s=late_s)
 
     def _flush(self, connection: Connection) -> None:
         with self._lock:

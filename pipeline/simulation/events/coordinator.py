@@ -16,7 +16,6 @@ from typing import Any
 from typing_extensions import override
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
-from pipeline.coordination.rpc.client import PAUSE_S
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.errors import Welcome
@@ -320,10 +319,8 @@ class VirtualClient(ClientApi):
 
     def _tick(self, due: float) -> None:
         if self._wake_at == due and not self._session.ended:
-            late_s = self._engine.now - due
-            if late_s > PAUSE_S:  # this machine was frozen
-                self._session.paused(late_s, self._engine.now)
-            if self._session.tick(self._engine.now) and self.line.up:
+            now = self._engine.now
+            if self._session.tick(now, late_s=now - due) and self.line.up:
                 self.line.cut(0.0)
             self._pump()
 

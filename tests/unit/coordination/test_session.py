@@ -109,3 +109,13 @@ def test_a_pipeline_that_finished_during_an_outage_does_not_count_as_lost() -> N
     assert network.state_machine.live == (0,)
     network.reconnect(0)
     assert network.sessions[0].live == (0, 2)  # as without the outage
+
+
+def test_a_workers_own_freeze_does_not_count_as_the_coordinators_silence() -> None:
+    (session,) = Network(1).sessions
+    frozen_s = 10 * session.max_silence_s
+    session.tick(frozen_s, late_s=frozen_s)
+    session.tick(frozen_s + session.max_silence_s - 1, late_s=0.0)
+    assert not session.ended
+    session.tick(frozen_s + session.max_silence_s, late_s=0.0)
+    assert session.ended
