@@ -3,10 +3,13 @@
     hello      to every peer: can I use NCCL with you, on whose GPU, do I still hold our communicator, what will I send?
     connect    pairs that lack a communicator build one
     transfer   launched pair by pair in ascending order, which is one order for all; the host polls
-    verdict    to every peer: were all my transfers completed?
+    verdict    to every peer: were all my transfers completed, and was I stalled?
 
 Hello, connect and verdict are small messages over TCP. An aborted transfer leaves partial data and raises nothing,
 so data counts, and a communicator is kept, only if both ends report success.
+
+A pair that fails stays on TCP. But a frozen process makes healthy communicators time out too, so a failure in a round
+with a stalled member costs only that round, unless the pair's previous attempt has failed as well.
 """
 
 from __future__ import annotations
@@ -19,11 +22,14 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from pipeline.cluster.hardware.devices import gpu_vendor
+from pipeline.core.log import get_logger
 from pipeline.errors import first_line
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of
 from pipeline.replicas.p2p.round import Round
+
+logger = get_logger(__name__)
 
 # Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
 FIRST_PART = 1 << 20
@@ -34,6 +40,7 @@ VERDICT = 3
 # Shares of the timeout: peers must still be waiting when this one falls back.
 CONNECT_SHARE = 1 / 4
 TRANSFER_SHARE = 1 / 2
+STALL_SHARE = 1 / 8  # a member that has not polled for this long was frozen, or kept waiting by another
 MIN_POLL_S = 5e-5
 MAX_POLL_S = 5e-3
 
@@ -59,11 +66,23 @@ class PairTable:
         self.make_pair = make_pair
         self._unusable = unusable
         self.held: dict[PairKey, PairCommunicator] = {}
-        self.failed: dict[PairKey, str] = {}
+        self._failed: dict[PairKey, str] = {}
+        self._retried: set[PairKey] = set()  # the pairs that have failed once since their last success
 
     def problem(self, keys: Iterable[PairKey]) -> str:
         """Why NCCL cannot serve all of these pairs; "" if it may."""
-        return self._unusable or next((self.failed[key] for key in keys if key in self.failed), "")
+        return self._unusable or next((self._failed[key] for key in keys if key in self._failed), "")
+
+    def record_success(self, key: PairKey) -> None:
+        self._retried.discard(key)
+
+    def record_failure(self, key: PairKey, error: str, *, stalled: bool) -> None:
+        """Put an end to NCCL for a pair, or give it one more attempt if a member of the round was `stalled`."""
+        if stalled and key not in self._retried:
+            self._retried.add(key)
+            logger.warning("warning: %s while a replica was stalled; using TCP once, then NCCL again", error)
+        else:
+            self._failed[key] = error
 
     def abort(self, peers: Iterable[int]) -> None:
         """Abort the communicators with these peers together, and forget them."""
@@ -93,6 +112,8 @@ class NcclRound:
         self._first_part = FIRST_PART + PARTS * part
         self._hellos: Mapping[int, Any] = {}
         self._errors: dict[int, str] = {}
+        self._polled_at = p2p.now()
+        self._stalled = False
         self.completed = True
         self.launched = False
 
@@ -140,6 +161,7 @@ class NcclRound:
         key = self._keys[peer]
         pairs = self._table.held
         for step in count():
+            self._check_for_stall()
             mine: dict[str, Any] = {"connected": False, "entries": {}, "error": ""}
             try:
                 if key not in pairs:
@@ -172,6 +194,7 @@ class NcclRound:
         began = self._p2p.now()
         limit_s = TRANSFER_SHARE * self._p2p.timeout_s
         while self.completed:
+            self._check_for_stall()
             pending = {peer: work for peer, work in pending.items() if not self._has_ended(peer, work)}
             if not pending:
                 break
@@ -200,16 +223,27 @@ class NcclRound:
 
     def verdict(self, peers: Sequence[int]) -> tuple[set[int], str]:
         """The peers whose data counts, and an error that has put an end to NCCL between this replica and a peer."""
+        self._check_for_stall()
         if not self.completed:
             self._table.abort(peers)
-        messages = {peer: {"completed": self.completed, "error": self._errors.get(peer, "")} for peer in peers}
+        outcome = {"completed": self.completed, "stalled": self._stalled}
+        messages = {peer: {**outcome, "error": self._errors.get(peer, "")} for peer in peers}
         verdicts = self._swap_messages(messages, VERDICT)
         good = {peer for peer in peers if self.completed and verdicts[peer]["completed"]}
         self._table.abort(set(peers) - good)
+        stalled = self._stalled or any(verdict["stalled"] for verdict in verdicts.values())
         for peer in peers:  # all are alive, so these errors were not caused by a loss
             if error := self._errors.get(peer) or verdicts[peer]["error"]:
-                self._table.failed[self._keys[peer]] = error
+                self._table.record_failure(self._keys[peer], error, stalled=stalled)
+            elif peer in good:
+                self._table.record_success(self._keys[peer])
         return good, self._table.problem(self._keys[peer] for peer in peers)
+
+    def _check_for_stall(self) -> None:
+        now = self._p2p.now()
+        if now - self._polled_at > STALL_SHARE * self._p2p.timeout_s:
+            self._stalled = True
+        self._polled_at = now
 
     def _fail(self, peer: int, error: str) -> None:
         self.completed = False
