@@ -31,6 +31,8 @@ class Machine:
         self.name = name
         self.alive = True
         self.frozen = False
+        self.frozen_at = 0.0  # when the last freeze began
+        self.frozen_s = 0.0  # the total of the freezes that have ended
         self.tasks: list[VirtualTask] = []
         self.deferred: list[Callable[[], object]] = []  # events deferred while it is frozen
 
@@ -180,10 +182,14 @@ class Engine:
                 task.throw(GreenletExit)
 
     def freeze(self, machine: Machine) -> None:
+        if not machine.frozen:
+            machine.frozen_at = self.now
         machine.frozen = True
 
     def thaw(self, machine: Machine) -> None:
         """Unfreeze a machine, and run its deferred events in order."""
+        if machine.frozen:
+            machine.frozen_s += self.now - machine.frozen_at
         machine.frozen = False
         deferred = machine.deferred
         machine.deferred = []

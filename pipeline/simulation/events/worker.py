@@ -96,20 +96,21 @@ class _Left(Exception):
 
 
 class VirtualClock:
-    """The engine's clock, for emulated devices and stragglers."""
+    """The clock of a machine's emulated device. It stops during a freeze, which a slow device does not prolong."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, machine: Machine) -> None:
         self._engine = engine
+        self._machine = machine
 
     def now(self) -> float:
-        return self._engine.now
+        return self._engine.now - self._machine.frozen_s
 
     def wait(self, seconds: float) -> None:
         if seconds > 0:
             self._engine.sleep(seconds)
 
     def wait_until(self, moment: float) -> None:
-        self.wait(moment - self._engine.now)
+        self.wait(moment - self.now())
 
 
 class VirtualBackgroundRunner:
@@ -415,7 +416,7 @@ class VirtualWorker:
         )
 
     def _timed(self, handlers: Handlers) -> Handlers:
-        clock = VirtualClock(self.run.engine)
+        clock = VirtualClock(self.run.engine, self.machine)
         durations = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
         device = EmulatedDevice(durations, clock)
         straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)

@@ -39,6 +39,15 @@ def test_random_jobs_keep_all_invariants(part: int) -> None:
 
 
 REGRESSIONS = {
+    "replicas that were frozen while they connected gave up NCCL for good": (
+        '{"seed": 1390, "pipelines": 4, "samples": 22, "replica_transport": "nccl", "timeout_s": 12.0, '
+        '"faults": [[0.0228, "frozen", 0, 0, 8.4001], [0.024, "frozen", 1, 0, 8.4014], '
+        '[0.0184, "frozen", 2, 0, 8.4023], [0.0223, "frozen", 3, 0, 8.4083]]}'
+    ),
+    "a simulated slow device multiplied a freeze within a pass": (
+        '{"seed": 3285, "sync": "dcd-psgd", "stages": 2, "team": 2, "samples": 20, "timeout_s": 12.0, '
+        '"hetero": "slow:pipeline=0,factor=5", "faults": [[0.0415, "frozen", 0, 0, 8.4]]}'
+    ),
     "a simulated worker counted its own freeze as the coordinator's silence": (
         '{"seed": 846, "pipelines": 1, "samples": 20, "timeout_s": 12.0, '
         '"faults": [[0.0068, "killed", -1, 0, 1.2], [0.916, "frozen", 0, 0, 9.16]]}'
