@@ -38,11 +38,15 @@ def _cpu_seconds() -> float:
 
 def _cpu_seconds_of_running_descendants() -> float:
     """Return the CPU time of the processes that still run, except for the fork servers, which report their own."""
-    total = 0.0
+    descendants = []
     for child in psutil.Process().children():
         with suppress(psutil.Error):
             if FORK_SERVER_MODULE not in child.cmdline():
-                total += sum(sum(process.cpu_times()[:4]) for process in (child, *child.children(recursive=True)))
+                descendants += [child, *child.children(recursive=True)]
+    total = 0.0
+    for process in descendants:
+        with suppress(psutil.Error):  # one that has just ended must not hide the others
+            total += sum(process.cpu_times()[:4])
     return total
 
 
