@@ -25,7 +25,8 @@ class AllReplicasPolicy:
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         stage = self._stage
-        if event.scope and event.pipeline in stage.late:
+        left_out = stage.newcomers if event.scope == "host" else stage.late
+        if event.scope and event.pipeline in left_out:
             return [self._job.form(stage.number, [event.pipeline], "it has not met all others since it joined")]
         self.waiting[event.pipeline] = event.scope
         return self._settle({stage.hosts[event.pipeline]})
@@ -66,7 +67,7 @@ class AllReplicasPolicy:
             expected = [
                 pipeline
                 for pipeline in stage.working
-                if stage.hosts[pipeline] == host and pipeline not in stage.late and waiting.get(pipeline) != ""
+                if stage.hosts[pipeline] == host and pipeline not in stage.newcomers and waiting.get(pipeline) != ""
             ]  # a replica that waits for the global round cannot come
             if expected and all(pipeline in waiting for pipeline in expected):
                 forms.append(self._form(expected, f"everybody of {host} is here"))

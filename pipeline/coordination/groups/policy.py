@@ -81,6 +81,9 @@ class StageMembers:
     pipeline must take part in the same meetings, or two pipelines would wait for each other at different stages. So a
     pipeline that joins is `late` for the meetings that another stage has already held. `meetings` is the last meeting
     of a live pipeline; meetings that only lost pipelines attended do not count.
+
+    The rounds of a host are not numbered, and its stages may have held different ones when a pipeline joins. So
+    `newcomers` stay out of them until their first meeting, which is the same at all stages.
     """
 
     number: int
@@ -88,13 +91,15 @@ class StageMembers:
     working: set[int]
     drained: set[int] = field(default_factory=set)
     late: dict[int, MeetingNumber] = field(default_factory=dict)  # pipeline -> the last meeting that it has missed
+    newcomers: set[int] = field(default_factory=set)  # includes the late pipelines
     meetings: MeetingNumber = field(default_factory=MeetingNumber)
     last: dict[int, MeetingNumber] = field(default_factory=dict)  # pipeline -> the last meeting that it was at
 
-    def meet(self, members: Iterable[int], *, final: bool = False) -> None:
+    def meet(self, members: Sequence[int], *, final: bool = False) -> None:
         finals, since = self.meetings
         self.meetings = MeetingNumber(finals + 1, 0) if final else MeetingNumber(finals, since + 1)
         self.last |= dict.fromkeys(members, self.meetings)
+        self.newcomers.difference_update(members)
         self._admit_late()
 
     def _admit_late(self) -> None:
@@ -105,6 +110,7 @@ class StageMembers:
     def remove(self, pipeline: int) -> None:
         self.working.discard(pipeline)
         self.drained.discard(pipeline)
+        self.newcomers.discard(pipeline)
         self.late.pop(pipeline, None)
         self.last.pop(pipeline, None)
         self.meetings = max(self.last.values(), default=self.meetings)
@@ -133,6 +139,7 @@ class StageMembers:
             self.late[pipeline] = missed
         self.last[pipeline] = self.meetings
         self.working.add(pipeline)
+        self.newcomers.add(pipeline)
 
     def all_drained(self) -> list[int]:
         """Return the members of the final average (all but the late), or [] while one of them still works."""

@@ -205,6 +205,22 @@ def test_host_scope_groups_by_host_and_the_default_scope_groups_all() -> None:
     assert forms(scheduler.handle(Ready(0, 2, 2), 0.0)) == [(0, 1, 2, 3)]
 
 
+@pytest.mark.parametrize("is_final", [False, True])
+def test_joiner_takes_part_in_its_hosts_rounds_only_after_a_round_of_all(is_final: bool) -> None:
+    """Otherwise 1 would meet 0 in step 2 at stage 0, and wait for a later round at stage 1, which can deadlock."""
+    scheduler = GroupScheduler(2, 2, Rules(policy="all"), live=[0])
+    scheduler.handle(Ready(1, 0, 2, "host"), 0.0)
+    scheduler.handle(Entered(1), 0.0)
+    assert forms(scheduler.handle(Ready(1, 1, 2, "host"), 0.0)) == [(1,)]
+    assert forms(scheduler.handle(Ready(0, 0, 2, "host"), 0.0)) == [(0,)]
+    assert forms(scheduler.handle(Ready(0, 1, 2, "host"), 0.0)) == [(1,)]
+    for stage in (1, 0):
+        for pipeline in (0, 1):
+            scheduler.handle(Final(stage, pipeline) if is_final else Ready(stage, pipeline, 4), 0.0)
+        assert forms(scheduler.handle(Ready(stage, 1, 6, "host"), 0.0)) == []
+        assert forms(scheduler.handle(Ready(stage, 0, 6, "host"), 0.0)) == [(0, 1)]
+
+
 def test_joiner_skips_rounds_that_another_stage_has_completed() -> None:
     """Otherwise 0 would meet 1 in step 6 at stage 0 but in step 5 at stage 1, which can deadlock."""
     scheduler = GroupScheduler(2, 2, Rules(policy="all"), live=[0])

@@ -39,6 +39,11 @@ def test_random_jobs_keep_all_invariants(part: int) -> None:
 
 
 REGRESSIONS = {
+    "a pipeline rejoined when only some stages had held a round of its host, and both pipelines waited": (
+        '{"seed": 9730, "sync": "local-sgd by hosts", "stages": 4, "partitions": [[1, 2, 2, 1], [1, 5]], '
+        '"samples": 90, "hetero": "random:probability=0.1,seconds=0.02", "replica_transport": "nccl", '
+        '"faults": [[0.018, "diverged", 1, 3, Infinity]]}'
+    ),
     "replicas that were frozen while they connected gave up NCCL for good": (
         '{"seed": 1390, "pipelines": 4, "samples": 22, "replica_transport": "nccl", "timeout_s": 12.0, '
         '"faults": [[0.0228, "frozen", 0, 0, 8.4001], [0.024, "frozen", 1, 0, 8.4014], '
