@@ -82,7 +82,7 @@ class StageMembers:
     pipeline that joins is `late` for the meetings that another stage has already held. `meetings` is the last meeting
     of a live pipeline; meetings that only lost pipelines attended do not count.
 
-    The rounds of a host are not numbered, and its stages may have held different ones when a pipeline joins. So
+    The rounds of a host are not numbered, and the stages may have held different ones when a pipeline joins. So
     `newcomers` stay out of them until their first meeting, which is the same at all stages.
     """
 

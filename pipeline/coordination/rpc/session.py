@@ -275,17 +275,22 @@ class Session:
         """Return whether the coordinator has been silent for a heartbeat timeout."""
         return self._last_seen is not None and now - self._last_seen >= self.hello.rules.heartbeat_timeout_s
 
-    def tick(self, now: float, *, late_s: float) -> bool:
+    def paused(self, seconds: float, now: float) -> None:
+        """Discount a period in which this process was frozen from the coordinator's silence."""
+        if self._last_seen is not None:
+            self._last_seen = self._last_seen + seconds
+            self.next_wake = now
+
+    def tick(self, now: float, *, late_s: float = 0.0) -> bool:
         """Run the timers, at `next_wake` or before; return whether to replace a silent connection.
 
         Args:
-            late_s: how long the caller has overslept. A freeze of this process is not the coordinator's silence.
+            late_s: how long the caller has overslept.
         """
         if self._last_seen is None or self.ended:
             return False
         if late_s > PAUSE_S:
-            self._last_seen += late_s
-            self.next_wake = now
+            self.paused(late_s, now)
         silence_s = now - self._last_seen
         if silence_s >= self.max_silence_s:
             text = f"{self.coordinator} has been silent for {silence_s:.3g} s"

@@ -115,7 +115,7 @@ def test_a_workers_own_freeze_does_not_count_as_the_coordinators_silence() -> No
     (session,) = Network(1).sessions
     frozen_s = 10 * session.max_silence_s
     session.tick(frozen_s, late_s=frozen_s)
-    session.tick(frozen_s + session.max_silence_s - 1, late_s=0.0)
+    session.tick(frozen_s + session.max_silence_s - 1)
     assert not session.ended
-    session.tick(frozen_s + session.max_silence_s, late_s=0.0)
+    session.tick(frozen_s + session.max_silence_s)
     assert session.ended
