@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import re
-import socket
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
+from tests.helpers.ports import free_port
 from tests.unit.datasets.test_images import with_cifar10
 
 pytestmark = pytest.mark.forkable
@@ -241,9 +241,7 @@ def test_run_resumes_and_its_best_checkpoint_can_be_evaluated(
 @pytest.mark.parametrize("framework", ["dist", "horovod"])
 def test_launcher_starts_one_process_per_listed_gpu(framework: str, tmp_path: Path) -> None:
     with_cifar10(tmp_path)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = str(free.getsockname()[1])
+    port = str(free_port())
     done = subprocess.run(
         [str(ZOO / "launcher.sh"), "-m", "alexnet", "-n", "2", "-g", "2,3", "-d", "cifar10", "-f", framework],
         cwd=tmp_path,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -19,6 +18,7 @@ from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import SnapshotStore
 from pipeline.core.io.atomic_write import file_checksum
 from tests.helpers.heturun_jobs import HETURUN, children_of, clean_environment
+from tests.helpers.ports import free_port
 
 LIMIT_S = 240.0
 RESUMED = r"resumed from a snapshot after (\d+) updates"
@@ -30,11 +30,6 @@ def wait_until(done: Callable[[], object], within_s: float = LIMIT_S) -> None:
     while not done():
         assert time.monotonic() < deadline
         time.sleep(0.02)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def write_snapshot(state_directory: Path, step: int, *, attempt: int = 1, size: int = 100) -> Path:

@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 from tests.conftest import ROOT, quick, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.fit_script import Tied, plain_training
+from tests.helpers.ports import free_port
 from tests.helpers.short_batch_script import batches, plain_loop
-from tests.unit.cluster.test_world import free_port
 
 pytestmark = pytest.mark.forkable
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/fit_script.py"))
@@ -79,7 +79,7 @@ def test_without_a_layout_each_process_is_a_replica_and_fit_can_be_called_again(
 
 @thorough
 def test_fit_can_be_called_again_where_rank_0_serves_the_store_at_a_fixed_port():
-    shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "FIT_CASE": "twice"}
+    shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "FIT_CASE": "twice"}
     env = {**os.environ, **shared}
     with ExitStack() as started:
         jobs = [started.enter_context(subprocess.Popen(SCRIPT, env={**env, "RANK": rank})) for rank in "01"]

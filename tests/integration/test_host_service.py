@@ -36,8 +36,9 @@ from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment
-from tests.helpers.local_hosts import free_port, wait_until, write_snapshot
+from tests.helpers.local_hosts import wait_until, write_snapshot
 from tests.helpers.local_relay import address_of
+from tests.helpers.ports import free_port
 
 SCRIPT = """
 import json, os, pathlib, sys

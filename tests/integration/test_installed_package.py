@@ -12,7 +12,6 @@ import re
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -34,6 +33,7 @@ from pipeline.core.project_files import TEMPLATES, project_files
 from tests.conftest import ROOT, shared_data, thorough
 from tests.helpers.base_dependencies import link_base_dependencies
 from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.ports import free_port
 from tests.helpers.training_check import NO_GPUS, ON_CPUS, verdicts
 from tests.integration.test_file_examples import save_tiny
 
@@ -385,8 +385,7 @@ def test_the_notebook_installs_checks_and_fine_tunes(
 @pytest.mark.parametrize("way", ["direct", "relayed"])
 def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
+    port = str(free_port())
     shown = re.findall(r"^    (heturun .*job\.(?:key|invite) .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
     commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
     assert ("--invite" in commands[0]) == (way == "relayed")

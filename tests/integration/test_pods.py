@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ import pytest
 from tests.helpers import algorithms_script
 from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import LIMIT_S, clean_environment, program
+from tests.helpers.ports import free_port
 
 StartPod = Callable[..., subprocess.Popen[str]]
 READY = "open(f'ready{rank}', 'w').close()\n"
@@ -23,9 +23,8 @@ READY = "open(f'ready{rank}', 'w').close()\n"
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[StartPod]:
     """A function that starts one of the pods of a job whose workers run `code`: Python source, or a command."""
-    with socket.create_server(("127.0.0.1", 0)) as free, socket.create_server(("127.0.0.1", 0)) as for_store:
-        store_port = str(for_store.getsockname()[1])
-        leader = f"127.0.0.1:{free.getsockname()[1]}"
+    store_port = str(free_port())
+    leader = f"127.0.0.1:{free_port()}"
     started: list[subprocess.Popen[str]] = []
 
     def start_pod(index: int, code: str | list[str], *options: str, ranks: str = "0 1") -> subprocess.Popen[str]:

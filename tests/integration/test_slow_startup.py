@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment, heturun
+from tests.helpers.ports import free_port
 
 pytestmark = pytest.mark.forkable
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/slow_startup.py"))
@@ -26,9 +26,7 @@ def run(launcher: str, arguments: str, folder: Path) -> tuple[bool, str]:
     if launcher == "heturun":
         done = heturun("-w", str(size), "--launcher", "local", *command, cwd=folder)
         return done.returncode == 0, done.stdout + done.stderr
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = str(probe.getsockname()[1])
+    port = str(free_port())
     environments = [
         clean_environment(RANK=str(rank), WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
         for rank in range(size)

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.helpers.heturun_jobs import clean_environment
-from tests.helpers.local_hosts import free_port
+from tests.helpers.ports import free_port
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")

@@ -14,7 +14,8 @@ from torch.testing import assert_close
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
-from tests.helpers.local_hosts import free_port, local_hosts
+from tests.helpers.local_hosts import local_hosts
+from tests.helpers.ports import free_port
 from tests.helpers.unchanged_results import SCRIPT, assert_as_stock
 
 pytest.importorskip("accelerate")

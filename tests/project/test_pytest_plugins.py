@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,7 @@ from tests.helpers.costs import read_recorded_costs
 from tests.helpers.forking.plugin import ENABLED, ROOT, SITE, start_servers
 from tests.helpers.local_hosts import wait_until
 from tests.helpers.nat_network import nat_hosts
+from tests.helpers.ports import free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -289,3 +291,12 @@ def test_ranks(case):
     assert reported("FAILED", done) == ["test_ranks[fails]"]
     assert "only on rank 1" in done.stdout
     assert " 2 launches" in done.stdout
+
+
+def test_a_free_port_is_given_out_once_and_a_job_can_listen_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = free_port()
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        monkeypatch.setattr("tests.helpers.ports.PORTS", [port, busy.getsockname()[1]])
+        with pytest.raises(OSError, match="are in use"):
+            free_port()
+    socket.create_server(("127.0.0.1", port)).close()

@@ -10,7 +10,6 @@ import importlib
 import multiprocessing
 import os
 import secrets
-import socket
 import sys
 import time
 import traceback
@@ -21,6 +20,7 @@ import torch
 
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.errors import UserError
+from tests.helpers.ports import free_port
 
 FORK = multiprocessing.get_context("fork")
 TIME_LIMIT_S = 90
@@ -43,16 +43,12 @@ def launch(name, function, size=1):
         Failure: a rank has raised an error, died or hung.
     """
     gc.freeze()  # a rank's collections would otherwise copy all memory
-    with socket.socket() as reservation:
-        # While this socket is bound, rank 0 can listen on its port, but the system gives that to nobody else.
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("127.0.0.1", 0))
-        processes = []
-        for rank, environment in enumerate(_environments(size, port=reservation.getsockname()[1])):
-            process = FORK.Process(target=_run_rank, args=(f"{name}-{rank}", function, environment))
-            process.start()
-            processes.append(process)
-        statuses = _join(processes)
+    processes = []
+    for rank, environment in enumerate(_environments(size, port=free_port())):
+        process = FORK.Process(target=_run_rank, args=(f"{name}-{rank}", function, environment))
+        process.start()
+        processes.append(process)
+    statuses = _join(processes)
 
     reports = [torch.load(path, weights_only=False) for path in sorted(Path().glob(f"{name}-*.pt"))]
     for report in reports:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import pickle
-import socket
 import subprocess
 import sys
 import tempfile
@@ -16,6 +15,7 @@ from typing import Any
 
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.integration_marker import record_launch
+from tests.helpers.ports import free_port
 from tests.simulated_gpu.faults import ROOT, Counters
 from tests.simulated_gpu.fork_server import Request
 from tests.simulated_gpu.machine import DEFAULT, Machine
@@ -97,10 +97,7 @@ def launch(
     """
     require_support()
     record_launch("forked ranks with the simulated GPU")
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    shared = clean_environment(WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    shared = clean_environment(WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
     environments = [{**shared, "RANK": str(rank), **(env or {})} for rank in range(ranks)]
     call = pickle.dumps((function, args))
     preload = (*PRELOAD, *preload, function.__module__)

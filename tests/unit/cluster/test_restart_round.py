@@ -15,7 +15,7 @@ from pipeline.cluster.world import agree_on_round
 from pipeline.errors import PeerLost
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
-from tests.unit.cluster.test_world import free_port
+from tests.helpers.ports import free_port
 
 
 def attempt(store: HashStore, ranks: Sequence[int], timeout_s: float = 30.0) -> set[str]:

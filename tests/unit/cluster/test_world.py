@@ -23,6 +23,7 @@ from pipeline.errors import PeerLost, UserError
 from pipeline.placement import load_placement
 from pipeline.report.progress import LiveProgress, make_progress
 from tests.conftest import thorough
+from tests.helpers.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
 MPIRUN = Path(sys.executable).parent / "mpirun"
@@ -102,15 +103,9 @@ def mpirun(ranks: int) -> list[str]:
     return [str(MPIRUN), "--allow-run-as-root", "--oversubscribe", "-np", str(ranks)]
 
 
-def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
-
-
 def ranks_as_torchrun(size: int, **extra: str) -> list[dict[str, str]]:
     shared = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "MASTER_ADDR": "127.0.0.1"}
-    port = free_port()
+    port = str(free_port())
     return [
         {**shared, "RANK": str(rank), "LOCAL_RANK": str(rank), "MASTER_PORT": port, **extra} for rank in range(size)
     ]
@@ -164,7 +159,8 @@ def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
 @thorough
 @pytest.mark.integration
 def test_slurms_variables_are_enough(tmp_path: Path) -> None:
-    job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": free_port(), "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}
+    job_id = str(free_port())  # decides the port, so no other test may have it
+    job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": job_id, "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}
     place = [{**job, "SLURM_STEP_ID": "0", "SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)} for rank in range(2)]
     jobs = [start(tmp_path, COLLECTIVES_SCRIPT, LAYOUT="local_2x1", **each) for each in place]
     assert [finish(job) for job in jobs] == [(0, "")] * 2
