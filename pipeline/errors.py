@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import TypeVar
 
 from typing_extensions import override
@@ -51,7 +52,43 @@ def type_and_message(error: BaseException) -> str:
 
 
 class UserError(ValueError):
-    """Invalid input from the user: printed as one line (given, expected, remedy), with exit status 2."""
+    """Invalid input from the user: printed as one line (given, expected, remedy), with exit status 2.
+
+    >>> error = UserError("--nesterov with --optimizer adamw", remedy="leave it out", options=["nesterov", "optimizer"])
+    >>> str(error), error.options
+    ('--nesterov with --optimizer adamw; leave it out', ('nesterov', 'optimizer'))
+
+    Without `remedy`, the message is the problem and the remedy, joined by its first "; ":
+
+    >>> error = UserError("--epochs 0: expected 1 or more; give --epochs 1")
+    >>> error.problem, error.remedy
+    ('--epochs 0: expected 1 or more', 'give --epochs 1')
+
+    Attributes:
+        options: the fields of the settings that are at fault, where a caller needs to know them.
+    """
+
+    options: tuple[str, ...] = ()
+
+    def __init__(self, *args: object, remedy: str | None = None, options: Iterable[str] = ()) -> None:
+        if remedy is not None:
+            (problem,) = args
+            self.problem = shorten_message(str(problem))
+            self.remedy = remedy
+            args = (f"{problem}; {remedy}" if remedy else problem,)
+        super().__init__(*args)
+        if options:
+            self.options = tuple(options)
+
+    @cached_property
+    def problem(self) -> str:
+        """What is wrong, without the remedy."""
+        return str(self).partition("; ")[0]
+
+    @cached_property
+    def remedy(self) -> str:
+        """What the user can do about it; "" if the message does not say."""
+        return str(self).partition("; ")[2]
 
     @override
     def __str__(self) -> str:
@@ -59,16 +96,22 @@ class UserError(ValueError):
 
 
 class DamagedSample(UserError):
-    """A sample's bytes were read, but cannot be decoded. `problem` is the message without the remedy."""
+    """A sample's bytes were read, but cannot be decoded."""
 
     def __init__(self, place: str, reason: str, remedy: str) -> None:
         super().__init__(place, reason, remedy)
         self.place = place
         self.problem = f"{place}: {reason}"
+        self.remedy = f"{remedy} or delete it"
 
     @override
     def __str__(self) -> str:
-        return shorten_message(f"{self.problem}; {self.args[2]} or delete it")
+        return shorten_message(f"{self.problem}; {self.remedy}")
+
+
+def problem_of(error: BaseException) -> str:
+    """Return the message of any error; that of a `UserError` without its remedy."""
+    return error.problem if isinstance(error, UserError) else str(error)
 
 
 def attempt(act: Callable[[], T]) -> T | UserError:

@@ -93,7 +93,7 @@ class ForwardPasses:
         if error is None:
             return None
         if isinstance(error, UserError):  # without its remedy, which is meant for training
-            return str(error).partition("; ")[0]
+            return error.problem
         reason = one_line(error)
         return f"stage {self._world.stage} has failed with {type(error).__name__}: {reason:.300}"
 

@@ -236,7 +236,7 @@ def describe_computation(forward_of: Callable[[], Forward], conditions: Conditio
             is_repeatable = batch == _describe_batch(forward_of())
             values = _measure_somehow(forward, conditions)
     except UserError as error:
-        return {"format": FORMAT, "failure": str(error).rpartition("; ")[0] or str(error)}
+        return {"format": FORMAT, "failure": error.problem}
     return {"format": FORMAT, "batch": batch, "is_repeatable": is_repeatable, "values": values}
 
 

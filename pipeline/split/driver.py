@@ -495,7 +495,7 @@ def flat_inputs(division: Division, call: Call) -> Tensors:
     try:
         return division.batches.flatten(call, any_form=True)
     except UserError as error:
-        what = str(error).partition(";")[0].replace("batch[0]", "args").replace("batch[1]", "kwargs")
+        what = error.problem.replace("batch[0]", "args").replace("batch[1]", "kwargs")
         raise refusal(f"in a call of the model, {what}; give tensors, numbers and strings") from None
 
 

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, problem_of
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.torch_internals import DisableTorchFunctionSubclass
 
@@ -38,7 +38,7 @@ def as_refusal(error: UserError) -> UserError:
 
 def reason_of(error: Exception) -> str:
     """Return what a refusal says, without its remedy."""
-    return str(error).removeprefix("--split: ").partition(";")[0]
+    return problem_of(error).removeprefix("--split: ")
 
 
 @contextmanager

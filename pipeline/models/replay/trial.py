@@ -199,4 +199,4 @@ def explained(what: str, remedy: str) -> Iterator[None]:
             raise UserError(problem) from error
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         place = users_line(traceback.extract_tb(error.__traceback__))
-        raise UserError(f"{what} ({reason:.200}, at {place}); {remedy}") from error
+        raise UserError(f"{what} ({reason:.200}, at {place})", remedy=remedy) from error

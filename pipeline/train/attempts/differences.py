@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import zip_longest
 from typing import Any
 
+from pipeline.errors import UserError
 from pipeline.replan.computation import computation_difference
 from pipeline.replan.whole_data import same_values
 from pipeline.train.checks.data import same_samples
@@ -16,40 +17,42 @@ def difference(job: Identity, own: Identity) -> str | None:
     """Return the first difference between a host and the job, with its remedy; None if there is none."""
     if own["version"] != job["version"]:
         return f"its command has heturun {own['version']}, the job has {job['version']}; install the same"
-    return (
-        model_difference(job, own)
-        or data_difference(job, own)
-        or options_difference(job, own)
-        or computation_difference(job.get("computation"), own.get("computation"))
-    )
+    error = model_difference(job, own) or data_difference(job, own) or options_difference(job, own)
+    if error is not None:
+        return str(error)
+    return computation_difference(job.get("computation"), own.get("computation"))
 
 
-def model_difference(job: Identity, own: Identity) -> str | None:
+def model_difference(job: Identity, own: Identity) -> UserError | None:
     """Return the first parameter or layer that differs."""
     for theirs, ours in zip_longest(job["model"], own["model"], fillvalue="nothing"):
         if ours != theirs:
-            return f"the model differs: it has {ours} where the job has {theirs}; give the same model"
+            return UserError(
+                f"the model differs: it has {ours} where the job has {theirs}", remedy="give the same model"
+            )
     return None
 
 
-def data_difference(job: Identity, own: Identity) -> str | None:
+def data_difference(job: Identity, own: Identity) -> UserError | None:
     """Return the first data set that differs."""
     for name in {**job["data"], **own["data"]}:
         size, theirs = job["data"].get(name, (0, []))
         own_size, ours = own["data"].get(name, (0, []))
         if own_size != size:
-            return f"the data differ: it has {own_size} {name} samples, the job has {size}; give the same data"
+            problem = f"the data differ: it has {own_size} {name} samples, the job has {size}"
+            return UserError(problem, remedy="give the same data")
         has_same_values = same_values(job.get("values", {}).get(name), own["values"].get(name))
         if not same_samples(theirs, ours) or not has_same_values:
-            return (
-                f"the data differ: its {name} samples are not the job's; give the same data, in the same order; if "
-                "the script splits or shuffles them without a seed, as with random_split, seed that and begin a new "
-                "job, with --start-afresh if it has a key file or an invitation"
+            return UserError(
+                f"the data differ: its {name} samples are not the job's",
+                remedy="give the same data, in the same order; if the script splits or shuffles them without a seed, "
+                "as with random_split, seed that and begin a new job, with --start-afresh if it has a key file or an "
+                "invitation",
             )
     return None
 
 
-def options_difference(job: Identity, own: Identity) -> str | None:
+def options_difference(job: Identity, own: Identity) -> UserError | None:
     """Return the first option that differs."""
     for name in {**job["options"], **own["options"]}:
         is_known_to_both = name in job["options"] and name in own["options"]
@@ -58,5 +61,6 @@ def options_difference(job: Identity, own: Identity) -> str | None:
         ours = own["options"].get(name)
         theirs = job["options"].get(name)
         if ours != theirs:
-            return f"the options differ: {name} is {ours} in its command, and {theirs} in the job; give the same"
+            problem = f"the options differ: {name} is {ours} in its command, and {theirs} in the job"
+            return UserError(problem, remedy="give the same")
     return None

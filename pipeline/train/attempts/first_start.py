@@ -53,7 +53,7 @@ class _Record(NamedTuple):
 class _Comparison(NamedTuple):
     """What keeps a worker out of its job, and what deserves only a warning."""
 
-    problem: str | None = None
+    error: UserError | None = None
     warning: str | None = None
 
 
@@ -85,13 +85,13 @@ def compare_with_first_start(
 
     problems = []
     for number, record in enumerate(records, run):  # a script may skip the trainings that it has finished
-        problem, warning = _compare(record, identity, program, describe, rejoins=world.incarnation > 0)
+        error, warning = _compare(record, identity, program, describe, rejoins=world.incarnation > 0)
         edited = program.edited_since(Program(*record.program))
         change = f"{', '.join(edited)} changed since the job's start, and " if edited else ""
-        if problem is not None and is_users_loop and not edited:
-            warning, _, _ = problem.partition("; ")  # without the remedy
-        elif problem is not None:
-            problems.append(f"{change}{problem}")
+        if error is not None and is_users_loop and not edited:
+            warning = error.problem
+        elif error is not None:
+            problems.append(f"{change}{error}")
             continue
         if warning or edited:
             finding = warning or "the model, data and options still agree"
@@ -130,14 +130,13 @@ def _record(identity: Identity, program: Program, describe: Describe, world: Wor
 def _compare(
     record: _Record, identity: Identity, program: Program, describe: Describe, *, rejoins: bool
 ) -> _Comparison:
-    problem = model_difference(record.identity, identity) or options_difference(record.identity, identity)
-    if problem is not None:
-        return _Comparison(problem)
-    warning = data_difference(record.identity, identity)
+    error = model_difference(record.identity, identity) or options_difference(record.identity, identity)
+    if error is not None:
+        return _Comparison(error=error)
+    other_data = data_difference(record.identity, identity)
     if rejoins and _sizes(record.identity) != _sizes(identity):  # it would count other steps than the live pipelines
-        return _Comparison(warning)
-    if warning is not None:
-        warning, _, _ = warning.partition("; ")  # without the remedy
+        return _Comparison(error=other_data)
+    warning = None if other_data is None else other_data.problem
     earlier = Program(*record.program)
     first = record.computation
     if first is None or program.computes_as(earlier):
@@ -146,11 +145,12 @@ def _compare(
     if "failure" not in first:
         own = describe(lambda forward: _with_batch(forward, _decode(record.batch)) if record.batch else forward)
         if own is None or "failure" in own or is_same_batch(first, own):
-            return _Comparison(computation_difference(first, own), warning)
+            difference = computation_difference(first, own)
+            return _Comparison(UserError(difference) if difference else None, warning)
     if program.edited_since(earlier):
         unknown = "what the model computes cannot be compared"
         if rejoins:  # two different networks might be averaged
-            return _Comparison(f"{unknown}; undo the edit")
+            return _Comparison(error=UserError(unknown, remedy="undo the edit"))
         warning = unknown if warning is None else f"{warning}, and {unknown}"
     return _Comparison(warning=warning)
 

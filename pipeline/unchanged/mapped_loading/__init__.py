@@ -42,5 +42,4 @@ def _adapt(file: str, function: str, library: ModuleType) -> None:
     try:
         adapt(library)
     except UserError as error:  # these hooks only save memory, so a program may keep the version that it has pinned
-        reason = str(error).partition(";")[0]
-        logger.warning(f"warning: each rank may hold a whole model: {reason}")
+        logger.warning(f"warning: each rank may hold a whole model: {error.problem}")
