@@ -150,7 +150,10 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     assert read(tmp_path / "results.json") == {"format": 1, **read(folder / "results.json")}
 
 
-@pytest.mark.parametrize(("release", "seconds"), [("7ddd3acf", ("1.38", "1.37")), ("4f0b6f8c", ("1.37", "1.47"))])
+@pytest.mark.parametrize(
+    ("release", "seconds"),
+    [("7ddd3acf", ("1.38", "1.37")), ("4f0b6f8c", ("1.37", "1.47")), ("3738643f", ("1.31", "1"))],
+)
 def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
     release, seconds, tmp_path, monkeypatch, capsys
 ):

@@ -23,6 +23,10 @@ The runs of lora_script.py leave other files:
 The run `parquet` of parquet_script.py leaves images/, mid_epoch/ (its checkpoint after `STOP` updates), and the batches
 that the release trained before and after it, in before.txt and after.txt.
 
+The run `stopped_preset` of preset_script.py gets SIGTERM in its first epoch. It leaves images/, mid_epoch/ and
+before.txt likewise, stopped.jsonl (its metrics), and stopped.safetensors (the checkpoint's export). finished.jsonl has
+the metrics after the release has resumed the job and run it to its end.
+
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
 """
@@ -69,6 +73,13 @@ PARQUET_SCRIPT = "parquet_script.py"
 PARQUET_FLAGS = (
     "--model parquet_script.py:net --dataset imagefolder --data images --placement 1x2 --preduce --batch-size 4 "
     "--epochs 1 --validate-every 0 --no-plots --checkpoint mid_epoch --resume"
+)
+PRESET_SCRIPT = "preset_script.py"
+HELD_AFTER = 6  # batches, as in that script
+PRESET_FLAGS = (
+    "--preset resnet50-imagenet --data images --pipeline pipedream --preduce --checkpoint mid_epoch --resume "
+    "--model preset_script.py:net --image-size 72 --placement 2x2 --partition 1,1 --global-batch 8 --batch-size 2 "
+    "--learning-rate 0.1 --epochs 2 --warmup-epochs 1 --workers 0 --disp-batches 2 --no-plots --metrics metrics.jsonl"
 )
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
@@ -120,10 +131,11 @@ TRAININGS = {
     "7a7ab9a0": {"lora": Run("--placement local_2x1", script=(USER_SCRIPT, "lora"))},
     "7ddd3acf": {"wiki": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", f"{OUTPUTS} --trace trace", script=WIKI)},
     "4f0b6f8c": {},
+    "3738643f": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
-PARQUET_RUNS = {"4f0b6f8c": ("parquet",)}
+IMAGE_RUNS = {"4f0b6f8c": ("parquet",), "3738643f": ("stopped_preset",)}
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
     "7ddd3acf": "--replan --relay --key-file job.key",
@@ -152,6 +164,7 @@ OTHERS = {
     "7a7ab9a0": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
     "7ddd3acf": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "4f0b6f8c": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "3738643f": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -164,6 +177,7 @@ def check_out(release: str, folder: Path) -> None:
     shutil.copy(HERE / USER_SCRIPT, folder)
     shutil.copy(HERE / LORA_SCRIPT, folder)
     shutil.copy(HERE / PARQUET_SCRIPT, folder)
+    shutil.copy(HERE / PRESET_SCRIPT, folder)
 
 
 def make_environment(checkout: Path, folder: Path) -> Path:
@@ -256,6 +270,34 @@ class Release:
         shutil.move(self.checkout / "trained.txt", target / "after.txt")
         shutil.move(self.checkout / "images", target)
 
+    def stop_preset(self, target: Path) -> None:
+        """Stop a preset's job in mid-epoch by SIGTERM to its launcher, keep what it has written, and resume it."""
+        write = "import pathlib, preset_script; preset_script.write_images(pathlib.Path('images'))"
+        subprocess.run([self.python, "-c", write], cwd=self.checkout, check=True)
+        trained = self.checkout / "trained.txt"
+        trained.write_text("")
+        hold = self.checkout / "hold"
+        hold.touch()
+        start = ["-w", "4", "--launcher", "local", "python3", PRESET_SCRIPT, *PRESET_FLAGS.split()]
+        launcher = self.start(*start)
+        while launcher.poll() is None and len(trained.read_text().splitlines()) < HELD_AFTER:
+            time.sleep(0.1)
+        launcher.terminate()
+        time.sleep(1)  # for the request to reach the workers
+        hold.unlink()
+        if launcher.wait() != 128 + signal.SIGTERM:
+            sys.exit(f"heturun {' '.join(start)} exited with status {launcher.returncode}")
+        shutil.move(trained, target / "before.txt")
+        shutil.copy(self.checkout / "metrics.jsonl", target / "stopped.jsonl")
+        shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch")
+        for lock in target.glob("mid_epoch/.*"):
+            lock.unlink()
+        self.heturun("export", "mid_epoch", "stopped.safetensors")
+        shutil.move(self.checkout / "stopped.safetensors", target)
+        self.heturun(*start)
+        shutil.move(self.checkout / "metrics.jsonl", target / "finished.jsonl")
+        shutil.move(self.checkout / "images", target)
+
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
         start = ["-w", "2", "--launcher", "local", "python3", *command]
@@ -282,7 +324,7 @@ def main() -> None:
     trainings = TRAININGS[arguments.release]
     others = OTHERS[arguments.release]
     lora_runs = LORA_RUNS.get(arguments.release, ())
-    names = [*trainings, *others, *lora_runs, *PARQUET_RUNS.get(arguments.release, ())]
+    names = [*trainings, *others, *lora_runs, *IMAGE_RUNS.get(arguments.release, ())]
     if unknown := set(arguments.only or ()) - set(names):
         parser.error(f"--only {' '.join(sorted(unknown))}: choose from {', '.join(names)}")
     with tempfile.TemporaryDirectory() as scratch:
@@ -300,6 +342,8 @@ def main() -> None:
                 release.train(trainings[name], target)
             elif name == "parquet":
                 release.train_on_parquet(target)
+            elif name == "stopped_preset":
+                release.stop_preset(target)
             elif name.startswith("stopped_"):
                 release.stop_job(name.removeprefix("stopped_"), STOPPED_FLAGS[arguments.release], target)
             elif name in lora_runs:
