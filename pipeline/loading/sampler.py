@@ -413,6 +413,13 @@ class InterleavedSampler(TrainSampler):
         return self._rows.shortest
 
     @override
+    def joint_length(self, batch: int) -> int:
+        before = self._before(batch)
+        first_reader = batch % self._teams * self.team
+        readers = range(first_reader, first_reader + self.team)
+        return sum(self._share(before, reader, keep_tail=self.keep_tail).length for reader in readers)
+
+    @override
     def _before(self, batch: int) -> int:
         return self._rows._before(batch // self._teams)
 

@@ -43,6 +43,7 @@ from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sections import SectionMixer, SectionThreads
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
+from pipeline.report.training_log import TrainingLog
 from pipeline.stage.executor import Reducer
 from pipeline.sync.protocol import BaseSynchroniser
 
@@ -107,6 +108,7 @@ class ElasticReplicas:
     Attributes:
         k: the number of batches that this pipeline had done when the current segment began.
         handed_back: after `final_sync`, the batches of the segment that a stop has left untrained.
+        log: that of a last stage. A pipeline that joins continues the log of the replica that it copies.
         sync: the first section's synchroniser, for the attributes that all have in common.
     """
 
@@ -138,6 +140,7 @@ class ElasticReplicas:
         self.k = 0
         self.handed_back: frozenset[int] = frozenset()
         self.owes_batches = False
+        self.log: TrainingLog | None = None
         self._reopenings = 0  # of the current segment
         self.writer_pipeline = 0
         self.reducer = reducer
@@ -344,11 +347,12 @@ class ElasticReplicas:
     def _serve_state(self, position: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the state of a section for a replica that joins; called by a thread of the transport."""
         started = self._now()
+        log_state = None if self.log is None else self.log.running_state()
         tensors, values = self._states[position].state_dict()
         paused_s = self._now() - started
         self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
         sync_values = {"sync": dict(self._sections[position].sync.values())} if self._group.sections else {}
-        description = {"states": values, "segment": self.segment, **sync_values}
+        description = {"states": values, "segment": self.segment, "log": log_state, **sync_values}
         common_frozen = self._common_frozen
         if common_frozen:
             tensors = {name: tensor for name, tensor in tensors.items() if name not in common_frozen}
@@ -360,11 +364,12 @@ class ElasticReplicas:
         addresses = [endpoint_in(address, position) for position in range(len(self._sections))]
         if not all(addresses):
             return f"pipeline {source} is still starting"
+        pulled = []
+        asked_at = []
         try:
-            pulled = [
-                endpoint.p2p.pull_state(source, at)
-                for endpoint, at in zip(self._group.endpoints, addresses, strict=True)
-            ]
+            for endpoint, address_of_section in zip(self._group.endpoints, addresses, strict=True):
+                asked_at.append(self._now())
+                pulled.append(endpoint.p2p.pull_state(source, address_of_section))
         except GroupBroken:
             return f"pipeline {source} went away"
         except PeerLost as error:
@@ -377,9 +382,12 @@ class ElasticReplicas:
                 return f"pipeline {source} is still starting"
             tensors = self._common_frozen | tensors
         local = self._state.load_state_dict(tensors, states)
-        for section, (_, values) in zip(self._sections, pulled, strict=True):
+        is_rejoining = self.segment < 0
+        for section, (_, values), asked in zip(self._sections, pulled, asked_at, strict=True):
             if "sync" in values:
                 section.sync.load_values(values["sync"])
+            if is_rejoining and self.log is not None and values.get("log"):
+                self.log.take_over(values["log"], age_s=self._now() - asked)
         self._group.event_log.note_state("took", _without_sync_state(local), giver=source)
         segment: int = min(values["segment"] for _, values in pulled)
         return segment

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from pipeline.core.log import get_logger
 from pipeline.models.criterion import Criterion
+from pipeline.report.job_totals import Totals
 from pipeline.report.log_format import Sums, add_sums, metrics_line, speed_line, training_line
 from pipeline.report.writers import ScalarWriter
 
@@ -142,7 +143,8 @@ class MetricsLogger:
 
     `validations` holds (update, loss), and `reached` (bytes sent between replicas, accuracy), for each validation.
     `extra` values (bubble, memory_bytes ...) go only to the writers. With `sdpipe`, the lines have SDPipe's words
-    and count epochs from 0; otherwise from 1, as the progress bar does. The writers always count from 0.
+    and count epochs from 0; otherwise from 1, as the progress bar does. The writers always count from 0. Every
+    record also has what `totals` returns.
     """
 
     def __init__(
@@ -152,7 +154,9 @@ class MetricsLogger:
         is_logging_rank: Callable[[], bool] = lambda: True,
         writers: tuple[ScalarWriter, ...] = (),
         sdpipe: bool = True,
+        totals: Callable[[], Totals] | None = None,
     ) -> None:
+        self._totals = totals
         self._criterion = criterion
         self._sdpipe = sdpipe
         self._first_epoch = 0 if sdpipe else 1
@@ -270,6 +274,8 @@ class MetricsLogger:
             writer.close()
 
     def _write(self, event: str, values: Mapping[str, Any]) -> None:
+        if self._totals is not None:
+            values = {**values, **self._totals()._asdict()}
         for writer in self._writers:
             writer.write(event, values)
 

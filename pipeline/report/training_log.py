@@ -11,7 +11,7 @@ The job's overall progress needs no exchange: it follows from the global batch i
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from time import perf_counter
 from types import MappingProxyType
@@ -26,6 +26,7 @@ from pipeline.core.log import STDOUT, get_logger
 from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
+from pipeline.report.job_totals import JobTotals, Totals, last_attempt_in
 from pipeline.report.log_format import add_sums
 from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.summary import peak_memory_bytes
@@ -179,9 +180,8 @@ class TrainingLog:
         self._step_schedule = step_schedule
         self._is_logging_rank = is_logging_rank
         self._listeners = listeners
-        self._length = length
+        self.totals = JobTotals(length, clock)
         self._rate = rate
-        self._clock = clock
         self._progress = progress
         self._busy_s = busy_s
         self._device = device
@@ -197,7 +197,11 @@ class TrainingLog:
             self._own_writer = LoggingRankWriter(lambda: True, lambda first: (own_writer,))
             writers.append(self._own_writer)
         self.log = MetricsLogger(
-            criterion, is_logging_rank=is_logging_rank, writers=tuple(writers), sdpipe=settings.task != FIT
+            criterion,
+            is_logging_rank=is_logging_rank,
+            writers=tuple(writers),
+            sdpipe=settings.task != FIT,
+            totals=self.totals.now,
         )
         # Sums still on the device, and their updates.
         self._unread = Window()
@@ -206,12 +210,10 @@ class TrainingLog:
         self._own: list[Row] = []  # read from the device, not yet shared
         self._window: list[Row] = []  # of all pipelines, since the last line
         self._epoch_sums: dict[str, float] = {}  # of this pipeline
-        self._window_start = self._epoch_start = clock()
+        self._window_start: Totals | None = None  # None until the next update
         self._window_busy = 0.0
         self._batches = 0
         self._last_line_batch = 0  # the batch of the last line; batches that others finish just after it get no line
-        self._since: int | None = None  # the window's first global batch; None until the next update
-        self._reached_batch = 0  # global batches that the job is known to have reached
         self._mixed: Mapping[str, float] = {}  # the mixing statistics at the end of the last epoch
 
     def _open_writers(self, is_first_event: bool) -> tuple[ScalarWriter, ...]:
@@ -235,23 +237,41 @@ class TrainingLog:
         if batches == 0:
             per_epoch = self._step_schedule.batches_per_epoch
             self.log.start(self._settings.epochs, per_epoch, begun_epochs=self._epochs, **self._of_updates)
-        self._window_start = self._epoch_start = self._clock()
         self._batches = batches
-        self._since = batch_index
-        self._reached_batch = batch_index or 0
+        if batch_index is not None:
+            self.totals.start_at(batch_index)
+            self._window_start = self.totals.now()
+        self.totals.resume()
         self.log.go_on(self._step_schedule.updates_after(batches))
 
     def joined(self) -> None:
         """Discard the open window after this pipeline has (re)joined, since its speed would be wrong."""
-        self._since = None
+        self._window_start = None
         self._window = []
         self._read(check=False)  # these losses are of the weights that it had before
         self._watch.reset()
 
-    def paused(self, seconds: float) -> None:
-        """Exclude the time of a validation or checkpoint from all speeds."""
-        self._window_start += seconds
-        self._epoch_start += seconds
+    def running_state(self) -> dict[str, Any]:
+        """Return what a pipeline that joins needs in order to continue this log; safe to call from any thread."""
+        return {"totals": self.totals.to_values(), "sent": list(self.log.sent)}
+
+    def take_over(self, state: Mapping[str, Any], *, age_s: float) -> None:
+        """Continue from the `running_state` that another pipeline had `age_s` ago."""
+        self.totals.load(state["totals"], age_s=age_s)
+        self.totals.resume()
+        self.log.sent = Traffic(*state["sent"])
+
+    def pause(self) -> None:
+        """Exclude the time until `resume`, such as that of a validation or checkpoint, from all times and speeds."""
+        self.totals.pause()
+
+    def resume(self) -> None:
+        self.totals.resume()
+
+    def handed_back(self, batch_index: int, untrained: Collection[int]) -> None:
+        """Count a segment that was stopped before `batch_index`, and has left these global batches `untrained`."""
+        self.totals.reach(batch_index)
+        self.totals.leave_out(untrained)
 
     def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor], grad_norm: float | None = None) -> None:
         """Record an update with the `sums` of its batches, and its gradient norm if that was computed.
@@ -260,17 +280,16 @@ class TrainingLog:
         """
         due = self._note(batches, sums)
         self._grad_norm = grad_norm
-        self._reached_batch = max(self._reached_batch, batch_index + 1)
-        if self._since is None:
-            self._since = self._reached_batch
-            self._window_start = self._clock()
+        self.totals.reach(batch_index + 1)
+        if self._window_start is None:
+            self._window_start = self.totals.now()
             self.log.go_on(self._step_schedule.updates_after(self._batches))
             self._window_busy = self._busy_s()
         ends = self._listeners.in_step and self._ends_epoch(batches)
         if due or ends or (len(self._own) >= READ_EVERY and not self._listeners.in_step):
             self._exchange()
-        if (due or ends) and self._reached_batch > self._since:
-            self._end_window(self._batches)
+        if (due or ends) and self._window_has_samples():
+            self._close_window(self._batches)
         if ends:
             self._close_epoch(batches)
 
@@ -289,15 +308,10 @@ class TrainingLog:
         done = self._listeners.total_at_logging_rank({f"samples_of_pipeline_{pipeline}": samples})
         self._exchange()  # the others' rows were sent before their part of the sum
         self._batches = batches
-        self._reached_batch = batch_index
+        self.totals.reach(batch_index)
         if self._ends_epoch(batches):
-            if (
-                self._since is not None
-                and batch_index > self._since
-                and self._window
-                and batches > self._last_line_batch
-            ):
-                self._end_window(batches)
+            if self._window_has_samples() and self._window and batches > self._last_line_batch:
+                self._close_window(batches)
             since = mixed_since(self._mixed, mixing)
             self._mixed = mixing
             self._close_epoch(batches, {**since, **dict(sorted(done.items()))})
@@ -351,19 +365,18 @@ class TrainingLog:
             self._window.append((update, sums))
             self.log.losses.add(update, sums)
 
-    def _end_window(self, batches: int) -> None:
-        assert self._since is not None
-        samples = sum(self._length(batch_index) for batch_index in range(self._since, self._reached_batch))
-        self._since = self._reached_batch
-        self._last_line_batch = batches
-        self._close_window(batches, samples)
+    def _window_has_samples(self) -> bool:
+        start = self._window_start
+        return start is not None and self.totals.now().trained_samples > start.trained_samples
 
-    def _close_window(self, batches: int, samples: float) -> None:
-        """Log the window, in which all pipelines together trained `samples`."""
-        now = self._clock()
+    def _close_window(self, batches: int) -> None:
+        """Log what all pipelines have trained since the last line."""
+        assert self._window_start is not None
+        now = self.totals.now()
         busy = self._busy_s()
         rows = self._window
-        seconds = now - self._window_start
+        seconds = now.trained_s - self._window_start.trained_s
+        samples = now.trained_samples - self._window_start.trained_samples
         update = self._step_schedule.updates_after(batches)
         names = dict.fromkeys(name for _, row in rows for name in row)
         sums = {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
@@ -384,6 +397,7 @@ class TrainingLog:
             **more,
         )
         self._window_start = now
+        self._last_line_batch = batches
         self._window_busy = busy
         self._window = []
         self._on_window(batches, values)
@@ -398,12 +412,12 @@ class TrainingLog:
             update=update,
             sums=sums,
             lr=self._rate(update - 1),
-            seconds=self._clock() - self._epoch_start,
+            seconds=self.totals.of_epoch().trained_s,
             **extra,
         )
         if self._step_schedule.ends_epoch(batches):  # otherwise the run ends here, and a resumed one finishes the epoch
             self._epoch_sums = {}
-        self._epoch_start = self._clock()
+            self.totals.end_epoch()
 
     def sent(self, batches: int, more: Mapping[str, float]) -> None:
         """Log the `bytes` and `payload_bytes` that all workers have sent to replicas since the last sync point."""
@@ -426,14 +440,14 @@ class TrainingLog:
             self._progress(batches, self._step_schedule.total_batches, text)
 
     def gather_state(self) -> dict[str, Any]:
-        """Return the state for a checkpoint: the epoch's sums and the curves. Collective over last stages."""
+        """Return the state for a checkpoint: sums, curves and totals. Collective over last stages."""
         self._exchange()
         return {
             "epoch_sums": finite(self._listeners.total(self._epoch_sums)),
             "curve": finite(self.log.curve),
             "validations": finite(self.log.validations),
             "reached": finite(self.log.reached),
-            "sent": list(self.log.sent),
+            **self.running_state(),
             "run_name": self._run_name,
         }
 
@@ -447,6 +461,11 @@ class TrainingLog:
         self.log.validations = [(x, _number(y)) for x, y in state["validations"]]
         self.log.reached = [(x, _number(y)) for x, y in state.get("reached", ())]
         self.log.sent = Traffic(*state.get("sent", ()))
+        if "totals" in state:
+            self.totals.load(state["totals"])
+        if self._settings.metrics is not None:
+            self.totals.attempt = max(self.totals.attempt, last_attempt_in(Path(self._settings.metrics)))
+        self.totals.attempt += 1
         stored_name = Path(state.get("run_name", self._run_name))
         is_below_runs = not stored_name.is_absolute() and ".." not in stored_name.parts
         if is_below_runs and not self._settings.name and _continues_run(self._settings):
@@ -482,7 +501,7 @@ class NullTrainingLog:
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
         return None
 
-    begin = joined = paused = updated = stopped = sent = validated = _ignore
+    begin = joined = pause = resume = updated = stopped = handed_back = sent = validated = _ignore
     restore = close = info = warning = consensus = _ignore
 
     def gather_state(self) -> None:

@@ -163,6 +163,9 @@ class FitLoop(Worker):
         if segments.has(0) and not self.collectives.joined_late:
             first_batch_index = segments.batch_indices(0)[0]
         self.log.begin(self.batches, first_batch_index)
+        self.log.pause()
+        if isinstance(replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
+            replicas.log = self.log
         if self.settings.task != FIT and first_batch_index is not None:
             self.log.info(steps_line(self.step_schedule))
         self._begin()
@@ -194,6 +197,7 @@ class FitLoop(Worker):
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
         self._check_may_train()
+        self.log.resume()
         started = perf_counter()
         if not self.replicas.owes_batches:
             self._segment_start = started
@@ -261,8 +265,8 @@ class FitLoop(Worker):
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
-        started = perf_counter()
-        self._intervals.append((self._segment_start, started))
+        self.log.pause()
+        self._intervals.append((self._segment_start, perf_counter()))
         self._stop_if_handed_back(segment)
         batches = self.segments.end(segment)
         self._advance_to(batches)
@@ -274,7 +278,6 @@ class FitLoop(Worker):
             self.checkpoints.call_epoch_hook(batches)
         self._validate_and_save(segment)
         self._count_damaged_samples()
-        self.log.paused(perf_counter() - started)
 
     def _advance_to(self, batches: int) -> None:
         self.batches = batches
@@ -388,6 +391,7 @@ class FitLoop(Worker):
         """Note the position in the data without these batches; return the batches that the trained ones count as."""
         first, stop = self.segments.batch_indices(segment)
         self._stop_position = self.sampler.position_without(untrained, range(first, stop))
+        self.log.handed_back(stop, untrained)
         trained = stop - first - len(untrained)
         updates = self.segments.update(first + trained)  # rounded down, so that the run keeps its number of steps
         if trained and updates in self.monitor.best_steps():  # that step's checkpoint must keep the best weights
@@ -619,7 +623,7 @@ class FitLoop(Worker):
             self.task.criterion,
             is_logging_rank=collectives.is_logging_rank,
             listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else synchronous_exchange,
-            length=self.sampler.batch_length if collectives.is_elastic else self.sampler.joint_length,
+            length=self.sampler.joint_length,
             rate=self.lr_scheduler.logged,
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,
