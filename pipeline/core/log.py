@@ -18,6 +18,7 @@ calls `logging.warning` adds one, as does pytest, and the progress lines must no
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -25,11 +26,13 @@ from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Any
 
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.encoding import write_line
 from pipeline.core.io.stdout import print_line
 
 STDOUT: Mapping[str, str] = MappingProxyType({"stream": "stdout"})
 STDERR: Mapping[str, str] = MappingProxyType({"stream": "stderr"})
+WARNING = "warning: "  # begins every warning of a trial, so that `heturun compare` finds it in the log
 
 _is_rank_zero: ContextVar[bool] = ContextVar("is_rank_zero", default=True)  # per thread: workers may be threads
 
@@ -121,7 +124,10 @@ def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:
 
 def _print(record: logging.LogRecord) -> None:
     """Print the bare message. The stream is looked up now, since a progress bar or a test may have replaced it."""
+    line = record.getMessage()
+    if record.levelno == logging.WARNING and is_switched_on(os.environ, TRIAL):
+        line = WARNING + line.removeprefix(WARNING)
     if getattr(record, "stream", "stderr" if record.levelno >= logging.WARNING else "stdout") == "stdout":
-        print_line(record.getMessage())
+        print_line(line)
     else:
-        write_line(record.getMessage(), sys.stderr)
+        write_line(line, sys.stderr)

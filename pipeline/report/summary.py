@@ -11,9 +11,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import os
-import resource
 import shutil
-import sys
 import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, compress
@@ -36,6 +34,7 @@ from pipeline.core.trace import (
     write_chrome_trace,
 )
 from pipeline.errors import UserError
+from pipeline.report.peak_memory import peak_memory_bytes as peak_memory_bytes  # released under this name
 from pipeline.report.plots import Curve, draw_accuracy_over_bytes, draw_losses, draw_timeline
 
 if TYPE_CHECKING:
@@ -67,6 +66,7 @@ class RankReport:
     bytes_sent: int
     mixing: Mapping[str, Any] | None = None  # statistics of mixing: counts of group sizes, waited_s, ...
     busy_s: float | None = None  # seconds spent computing; if None, estimated from `spans`
+    reduce_s: float | None = None  # seconds spent waiting for all-reduce; None in an elastic job, or without replicas
     stretches: tuple[tuple[float, float], ...] = ()
     spans: tuple[Span, ...] = ()
 
@@ -101,16 +101,6 @@ class RankReport:
         """Rebuild a report from `to_values`; the spans' actions become strings."""
         intervals = tuple((begin, end) for begin, end in values.get("stretches", ()))
         return cls(**{**values, "stretches": intervals, "spans": tuple(spans_from_values(values["spans"]))})
-
-
-def peak_memory_bytes(device: str) -> int:
-    """Return this process's peak memory: allocated on its GPU, or else its resident set."""
-    if device.startswith("cuda"):
-        import torch
-
-        return int(torch.cuda.max_memory_allocated(device))
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak if sys.platform == "darwin" else peak * 1024
 
 
 def totals(reports: Sequence[RankReport]) -> dict[str, float]:

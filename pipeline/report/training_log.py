@@ -22,14 +22,16 @@ from torch import Tensor
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
+from pipeline.core.io.file_format import METRICS_FILE
 from pipeline.core.log import STDOUT, get_logger
+from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
 from pipeline.report.job_totals import JobTotals, Totals, last_attempt_in
 from pipeline.report.log_format import add_sums
 from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
-from pipeline.report.summary import peak_memory_bytes
+from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
 
 if TYPE_CHECKING:
@@ -220,20 +222,40 @@ class TrainingLog:
         settings = self._settings
         purge_step = self._purge_step if is_first_event else None  # a later logging rank keeps its predecessor's points
         board = TensorBoard(Path(settings.runs) / self._run_name, means=tuple(self._means({})), purge_step=purge_step)
-        if settings.metrics is None:
+        path = self._metrics_path
+        if path is None:
             return (board,)
-        return board, JsonLines(Path(settings.metrics), append=self._resumed or not is_first_event)
+        try:
+            return board, JsonLines(path, append=self._resumed or not is_first_event)
+        except UserError as error:
+            if settings.metrics is not None:
+                raise
+            logger.warning(f"warning: {error}")  # nobody has asked for the file
+            return (board,)
+
+    @property
+    def _metrics_path(self) -> Path | None:
+        """--metrics; by default a file in --out, which a run that trains nothing leaves as it is."""
+        if self._settings.metrics is not None:
+            return Path(self._settings.metrics)
+        if self._settings.evaluate or self._step_schedule.start >= self._step_schedule.total_batches:
+            return None
+        return Path(self._settings.out) / METRICS_FILE
 
     @property
     def _epochs(self) -> int:
         """The epochs that the run begins, which --max-steps may make fewer than --epochs."""
         return math.ceil(self._step_schedule.total_batches / self._step_schedule.batches_per_epoch)
 
-    def begin(self, batches: int, batch_index: int | None) -> None:
-        """Start or resume after `batches` batches, at this global batch; None if the others are already training."""
+    def begin(self, batches: int, batch_index: int | None, setup: Mapping[str, Any] = MappingProxyType({})) -> None:
+        """Start or resume after `batches` batches, at this global batch; None if the others are already training.
+
+        Args:
+            setup: what start-up has decided, for the record of the settings.
+        """
         if batches and batch_index is not None and _continues_run(self._settings):
             self._purge_step = self._step_schedule.updates_after(batches) + 1
-        self.log.settings(self._settings.to_values(), batches=batches)
+        self.log.settings({**self._settings.to_values(), **setup}, batches=batches)
         if batches == 0:
             per_epoch = self._step_schedule.batches_per_epoch
             self.log.start(self._settings.epochs, per_epoch, begun_epochs=self._epochs, **self._of_updates)
@@ -463,8 +485,8 @@ class TrainingLog:
         self.log.sent = Traffic(*state.get("sent", ()))
         if "totals" in state:
             self.totals.load(state["totals"])
-        if self._settings.metrics is not None:
-            self.totals.attempt = max(self.totals.attempt, last_attempt_in(Path(self._settings.metrics)))
+        if self._metrics_path is not None:
+            self.totals.attempt = max(self.totals.attempt, last_attempt_in(self._metrics_path))
         self.totals.attempt += 1
         stored_name = Path(state.get("run_name", self._run_name))
         is_below_runs = not stored_name.is_absolute() and ".." not in stored_name.parts

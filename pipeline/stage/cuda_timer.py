@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 import torch
 
-from pipeline.core.actions import Action, Handlers
+from pipeline.core.actions import Action, Handlers, Op
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 FIRST_TIMED_STEPS = 16  # of a program: the pipeline fills, and kernels are selected
@@ -69,6 +69,9 @@ class CudaTimer:
         self._busy_s = 0.0
         self._busy_before_step_s = 0.0
         self._step_busy_s = 0.0  # of the last step that was collected
+        self._reduce_s = 0.0
+        self._reduce_before_step_s = 0.0
+        self._step_reduce_s = 0.0
         self._steps = 0  # since the sampling began
         self._steps_before_program = 0
         self._untimed_steps = 0  # in a row, including the one being queued
@@ -125,6 +128,11 @@ class CudaTimer:
         self._collect()
         return self._busy_s
 
+    def reduce_s(self) -> float:
+        """Return the seconds for which the device has waited for the mean of the replicas' gradients."""
+        self._collect()
+        return self._reduce_s
+
     def settle(self) -> None:
         """Wait for the device, and collect all spans."""
         self._synchronize()
@@ -149,15 +157,20 @@ class CudaTimer:
         self._advance_to(event)
         if action.op.traits.computes:
             self._busy_s += self._time_s - start
+        elif action.op is Op.REDUCE:
+            self._reduce_s += self._time_s - start
         if is_recorded:
             self._record(action, start, self._time_s)
 
     def _close_step(self, *, was_timed: bool) -> None:
         if was_timed:
             self._step_busy_s = self._busy_s - self._busy_before_step_s
+            self._step_reduce_s = self._reduce_s - self._reduce_before_step_s
         else:
             self._busy_s += self._step_busy_s
+            self._reduce_s += self._step_reduce_s
         self._busy_before_step_s = self._busy_s
+        self._reduce_before_step_s = self._reduce_s
         self._end_step()
 
 

@@ -20,6 +20,7 @@ from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.gc_freeze import freeze_objects
 from pipeline.core.log import STDOUT, get_logger, logging_rank
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
@@ -29,6 +30,7 @@ from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_fo
 from pipeline.placement import Place
 from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, Done, StaticCollectives
+from pipeline.report.peak_memory import forget_peak_memory
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
@@ -156,6 +158,8 @@ def train_rank(
         position_stream(worker.plan, worker.task, collectives)
         freeze_objects()  # else a collection scans all that was loaded in the middle of a step, and other ranks wait
         watched.callback(gc.unfreeze)  # the script may go on, and drop its model
+        if is_switched_on(os.environ, TRIAL):  # only the first trial measures the blocks
+            forget_peak_memory(str(world.device))
         collectives.barrier()
         watched.enter_context(ending_if_hung(worker))  # not before: skipping a stream may take any time
         started = perf_counter()

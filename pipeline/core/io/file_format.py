@@ -9,6 +9,7 @@ from pipeline.errors import UserError
 
 # Of summary.json, which the worker writes and the launcher reads. In format 1, "mixing" may lack "replicas_s".
 SUMMARY_FORMAT = 2
+METRICS_FILE = "metrics.jsonl"  # in --out, unless --metrics names another
 
 
 class FormatError(UserError):

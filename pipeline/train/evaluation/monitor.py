@@ -9,6 +9,7 @@ All ranks get the same validation metrics, and so agree on the best one. What ca
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -20,6 +21,8 @@ from torch import Tensor
 
 from pipeline.checkpointing.directory import find_step
 from pipeline.core.agreement import Fold
+from pipeline.core.extra_arguments import TRIAL_TARGET
+from pipeline.core.target import Target
 from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.trackers import Trackers
@@ -62,6 +65,10 @@ class Monitor(ValuesOnly):
         self._model = task.model.recipe.template if isinstance(task.model, CutModel) else task.model
         first_validation_set = next(iter(task.validation_sets), "")
         self._key = metric_key(plan.settings.metric_for_best_model, first_validation_set)
+        self._first_set = first_validation_set
+        self._target = None
+        if os.environ.get(TRIAL_TARGET):
+            self._target = Target.parse(os.environ[TRIAL_TARGET])
         # A run that resumes with another rule forgets the best metric.
         self._rule = [self._key, plan.settings.maximises, plan.settings.keeps_best]
         self.best = BestMetric()
@@ -118,8 +125,23 @@ class Monitor(ValuesOnly):
         self._is_new_best = self._settings.keeps_best and self.best.step == step
 
     @property
-    def is_out_of_patience(self) -> bool:
-        """Whether --early-stopping-patience ends the run."""
+    def ends_run(self) -> bool:
+        """Whether the last validation ends the run, by --early-stopping-patience or --stop-at-target."""
+        return self._is_out_of_patience or self._is_at_target
+
+    @property
+    def _is_at_target(self) -> bool:
+        if self._target is None:
+            return False
+        metrics = {}
+        for prefix in (f"eval_{self._first_set}_", "eval_"):  # the first set's metrics also go by their bare names
+            for name, value in self.metrics.items():
+                if name.startswith(prefix):
+                    metrics[name.removeprefix(prefix)] = value
+        return self._target.is_met_by(metrics)
+
+    @property
+    def _is_out_of_patience(self) -> bool:
         patience = self._settings.early_stopping_patience
         return patience is not None and self.best.waited >= patience
 
@@ -141,12 +163,14 @@ class Monitor(ValuesOnly):
             asked = TrainerControl(*requests)
         saves = before.should_save or asked.should_save or self._is_new_best
         self._is_new_best = False
-        stops = before.should_training_stop or asked.should_training_stop or self.is_out_of_patience
+        stops = before.should_training_stop or asked.should_training_stop or self.ends_run
         return TrainerControl(stops, saves)
 
     def describe_stop(self, batches: int) -> str:
         """Return the line that says why the run ends early."""
-        if self.is_out_of_patience:
+        if self._is_at_target:
+            why = f"the target {self._target} is reached"
+        elif self._is_out_of_patience:
             why = f"{self._key} has not improved in {self.best.waited} validation(s)"
         else:
             why = "a callback has asked for it"

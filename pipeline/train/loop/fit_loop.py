@@ -53,6 +53,7 @@ from pipeline.train.loop.worker import Worker, host_ranks, input_ranks
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import Split, batching_of, is_stream
+from pipeline.train.run_setup import describe_setup
 from pipeline.train.saving.stateful import Stateful
 from pipeline.train.start_report import describe_updates
 from pipeline.transport.protocol import Tensors
@@ -162,7 +163,7 @@ class FitLoop(Worker):
         first_batch_index = None
         if segments.has(0) and not self.collectives.joined_late:
             first_batch_index = segments.batch_indices(0)[0]
-        self.log.begin(self.batches, first_batch_index)
+        self.log.begin(self.batches, first_batch_index, describe_setup(self.plan, self.task, self.collectives))
         self.log.pause()
         if isinstance(replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
             replicas.log = self.log
@@ -481,7 +482,7 @@ class FitLoop(Worker):
         """Tell the callbacks, and make the validation that was interrupted just before the resumed checkpoint."""
         describe_average(self.plan, info=self.log.info, warning=self.log.warning)
         self.monitor.begin(self.batches)
-        asked = TrainerControl(should_training_stop=self.monitor.is_out_of_patience)
+        asked = TrainerControl(should_training_stop=self.monitor.ends_run)
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:
             self._after_validation(self._run_validation(*self._own_shard()) or {})
             asked = self.monitor.agree(TrainerControl())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from functools import cached_property, partial
+from functools import cached_property
 from threading import RLock
 from time import perf_counter, time
 from typing import Any
@@ -17,7 +17,7 @@ import torch
 from pipeline.checkpointing.divergence import DivergenceCheck
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
-from pipeline.core.actions import Handlers
+from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.attempt import current_attempt
 from pipeline.core.trace import Recorder, shift
 from pipeline.datasets.base import BatchSamples
@@ -39,8 +39,9 @@ from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.live_stats import LiveStats
+from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.progress import LiveProgress
-from pipeline.report.summary import RankReport, peak_memory_bytes
+from pipeline.report.summary import RankReport
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.settings import Settings
@@ -95,6 +96,7 @@ class Worker(ABC):
         self.world.last_worker = plan.spec.last_worker
         self.samples = 0  # trained by this pipeline
         self.seconds = 0.0  # spent on training them
+        self._host_reduce_s = 0.0  # of which it has waited for the replicas' gradients
         self.guard = RLock()  # held while the weights change, and while they are copied
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
@@ -280,6 +282,7 @@ class Worker(ABC):
             samples=self.samples,
             seconds=self.seconds,
             busy_s=self.executor.busy_s,
+            reduce_s=self._reduce_s(),
             versions=self.stage.weights.versions,
             peak_bytes=peak_memory_bytes(str(self.world.device)),
             bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
@@ -287,6 +290,22 @@ class Worker(ABC):
             stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
             spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
         )
+
+    def _reduce_s(self) -> float | None:
+        """Return the time spent waiting for all-reduce, if that joins the replicas; device time on a GPU."""
+        if self.collectives.is_elastic or self.world.num_pipelines == 1:
+            return None
+        return self._host_reduce_s if self.cuda_timer is None else self.cuda_timer.reduce_s()
+
+    def _timing_reduce(self, handlers: Handlers) -> Handlers:
+        reduce = handlers[Op.REDUCE]
+
+        def timed(action: Action) -> None:
+            started = perf_counter()
+            reduce(action)
+            self._host_reduce_s += perf_counter() - started
+
+        return {**handlers, Op.REDUCE: timed}
 
     def _busy_and_blocked_s(self) -> tuple[float, float]:
         return self.executor.busy_s, self.replicas.sync_stats().get("replicas_s", 0.0)
@@ -436,7 +455,7 @@ class Worker(ABC):
             mixer=self.replicas.mixer,
             guard=self.guard,
             ties=self.plan.ties,
-            wrap=partial(_slowed_down, device=device, straggler=straggler),
+            wrap=lambda handlers: self._timing_reduce(_slowed_down(handlers, device=device, straggler=straggler)),
             look_ahead=look_ahead_for(self.world.num_stages),
             clock=self.cuda_timer,
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
