@@ -140,6 +140,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "from_preset": [],
         "preset_notes": [],
         "global_batch": None,
+        "nccl_duplex": False,
     }
 )
 

@@ -217,6 +217,11 @@ class PlacementConfig(Config):
         choices=tuple(BYTES_PER_VALUE),
     )
     backend: str = flag("auto", "communication backend", choices=("auto", "mpi", "gloo", "nccl"))
+    nccl_duplex: bool = flag(
+        False,
+        "give each direction between two GPU stages its own NCCL communicator, whose receives start early; it can "
+        "hang, so try it with heturun doctor --train first",
+    )
     no_shared_memory: bool = flag(False, "use sockets, not shared memory, between the replicas and servers of one host")
     no_encryption: bool = flag(False, "do not encrypt what elastic replicas and servers send to other hosts")
     require_encryption: bool = flag(False, "refuse a job whose tensors would cross hosts unencrypted, or without a key")
