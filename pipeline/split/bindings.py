@@ -238,7 +238,8 @@ def digest(value: Any, names: Collection[str], salt: str = "") -> str:
         if kind is np.ndarray and value.dtype != object:
             return hashlib.sha256(value.tobytes()).hexdigest()
         if kind is CodeType:
-            return repr([value.co_code, value.co_names, [text(constant, 2) for constant in value.co_consts]])
+            lines = list(value.co_lines())  # the plan knows a tensor by the line that makes it
+            return repr([value.co_code, value.co_names, lines, [text(constant, 2) for constant in value.co_consts]])
         parts = [text(part, depth - 1) for part in _parts(value, names)] if depth else []
         return f"{kind.__name__}({','.join(sorted(parts) if issubclass(kind, set | frozenset) else parts)})"
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 
 import torch
 from torch import Tensor, nn
@@ -98,7 +99,9 @@ def outermost_models(modules: Collection[nn.Module], apart_from: Collection[nn.M
 def file_that_differentiates() -> str | None:
     """Return a file of the program that may take gradients which cannot pass through stages, as for a penalty."""
     for name, module in list(sys.modules.items()):
-        file = object.__getattribute__(module, "__dict__").get("__file__") if isinstance(module, type(sys)) else None
+        if not issubclass(type(module), ModuleType):  # cffi's libraries only claim to be modules
+            continue
+        file = object.__getattribute__(module, "__dict__").get("__file__")  # a lazy module would load itself
         if isinstance(file, str) and file.endswith(".py") and is_users_file(file) and not is_ours(name):
             with suppress(OSError):
                 if re.search(rb"create_graph *= *True|autograd\.grad\(", Path(file).read_bytes()):

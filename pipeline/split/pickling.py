@@ -66,7 +66,7 @@ class ModelPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     Attributes:
         residents: id -> the address at which the stages have their own instance of an object.
-        patches: the ids of the functions that have taken the name of what they replace.
+        patches: the ids of the functions that are sent by value, although a stage has one of their name.
         tensors: those that it has replaced with placeholders.
     """
 

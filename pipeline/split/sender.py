@@ -7,14 +7,14 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from time import perf_counter
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.core.program_code import program_packages
+from pipeline.core.program_code import is_users_file, program_packages
 from pipeline.errors import first_line
 from pipeline.models.nested import SCALARS, Node
 from pipeline.models.python_state import HolderKey, Variable, contents_of
@@ -146,7 +146,7 @@ class Sender:
             elif is_equal and (address not in of_state or function is not None or isinstance(value, type | ModuleType)):
                 continue
             elif not is_resident:
-                if function is not None and function.__module__ != function.__globals__.get("__name__"):
+                if function is not None and _is_sent_by_value(function):
                     pickler.patches.add(id(function))
                 updates.append((address, "assign", value))
             elif isinstance(value, dict | list | set):
@@ -223,6 +223,11 @@ class Sender:
 
 def _bindings(variables: Iterable[Variable]) -> dict[Address, Any]:
     return {address: address.value() for address in map(address_of, variables) if address is not None}
+
+
+def _is_sent_by_value(function: FunctionType) -> bool:
+    """Whether a stage may have other code under a function's name: that of a wrapped one, or of an edited file."""
+    return function.__module__ != function.__globals__.get("__name__") or is_users_file(function.__code__.co_filename)
 
 
 def _is_namespace(value: Any) -> bool:

@@ -24,7 +24,7 @@ MODULE = "tests.helpers.own_loop_program"
 QUICK = [
     *("1", "3", "5"),
     *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state", "recomputes_under_autocast"),
-    *("surroundings", "adapters_are_kept_outside_a_frozen_model", "a_larger_frozen_model_is_called_later"),
+    *("surroundings", "adapters_are_kept_outside_a_frozen_model"),
     *("batches_that_fail_on_another_stage_are_skipped", "validation_takes_another_path_midway"),
     *("errors_keep_a_local_class_and_a_file_name", "the_start_patches_what_a_backward_finds_by_its_name"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
@@ -40,10 +40,10 @@ def python(*arguments: str, timeout_s: float = 4 * LIMIT_S) -> subprocess.Comple
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, env=clean_environment(), cwd=ROOT)
 
 
-def problems_of(names: list[str]) -> dict[str, str]:
+def problems_of(names: list[str], count: int | None = None) -> dict[str, str]:
     done = python("tests/split_programs/__main__.py", *names, timeout_s=4 * LIMIT_S + 10 * len(names))
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    assert len(lines) == len(names), done.stderr
+    assert len(lines) == (count or len(names)), done.stderr
     return {line["name"]: line["problem"] for line in lines if line["problem"]}
 
 
@@ -55,6 +55,11 @@ def test_programs_are_equal_or_refused():
 @pytest.mark.timeout(1800)
 def test_further_programs_are_equal_or_refused():
     assert problems_of(LONG) == {}
+
+
+@thorough
+def test_programs_with_two_models_are_equal():
+    assert problems_of(["two_models"], count=3) == {}
 
 
 @pytest.fixture(scope="module")

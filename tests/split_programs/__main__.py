@@ -13,12 +13,16 @@ import peft.tuners.lora.bnb  # noqa: F401  (every forked process would import th
 import torch._dynamo  # noqa: F401
 import transformers.models.llama.modeling_llama  # noqa: F401
 
-from tests.split_programs.habits import HABITS
+from tests.split_programs.habit import HABITS
 from tests.split_programs.loops import draw
 from tests.split_programs.running import verdicts
 
 
 def programs(words: list[str]) -> dict:
+    if words == ["two_models"]:
+        import_module("tests.split_programs.two_models")
+        return HABITS
+    import_module("tests.split_programs.habits")
     chosen = {}
     for word in words:
         if word == "habits":

@@ -15,9 +15,7 @@ import os
 import random
 import signal
 import threading
-from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -26,66 +24,17 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from tests.split_programs.habit import HABITS, batch, habit, plain_loss, train
 from tests.split_programs.loops import CLASSES, WIDTH, Layer, Loop, Net
 
 SETTINGS = {"gain": 1.0}
 
 
-@dataclass(frozen=True)
-class Habit:
-    function: Callable
-    partition: str | None
-    refusal: str | None
-    gpu: bool
-    tolerance: float
-    alone: bool
-    needs: str | None  # a module that is slow to import
-    models: int = 1  # that are cut
-    repeats: bool = False  # whether the stages must repeat its start
-    calls_locally: bool = False  # whether a call runs in the program
-    resume = None
-
-    def __call__(self, folder: Path):
-        return self.function(folder)
-
-
-HABITS: dict[str, Habit | Loop] = {
+HABITS |= {
     # A serving stage must not keep the recomputation's 16-bit casts of its weights past the update.
     "recomputes_under_autocast": Loop(partition="3,2", checkpointing="reentrant", autocast=True, accumulate=4),
     "surroundings": Loop(caches_a_buffer=True, tags_its_inputs=True, changes_a_global=True, validation="no_grad"),
 }
-
-
-def habit(partition="2,3", *, refusal=None, gpu=False, tolerance=1e-5, alone=False, needs=None, **expected):
-    def register(function):
-        HABITS[function.__name__] = Habit(function, partition, refusal, gpu, tolerance, alone, needs, **expected)
-        return function
-
-    return register
-
-
-def batch():
-    return torch.randint(CLASSES, (4,)), torch.randn(4, WIDTH)
-
-
-def plain_loss(model):
-    tokens, features = batch()
-    return F.cross_entropy(model(tokens, features), tokens)
-
-
-def train(model, loss_of=plain_loss, *, between=lambda: None, optimizer=None, steps=2):
-    """Train with accumulation, and call `between` after each backward."""
-    optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    losses = []
-    for _ in range(steps):
-        for _ in range(2):
-            loss = loss_of(model)
-            loss.backward()
-            losses.append(loss.item())
-            between()
-        optimizer.step()
-        optimizer.zero_grad()
-    return {"losses": losses, "weights": {name: value.cpu() for name, value in model.state_dict().items()}}
 
 
 def llama(**options):
@@ -980,32 +929,6 @@ def only_a_prompt_is_trained(folder):
     model = Net().requires_grad_(False)
     train(model, lambda model: model(batch()[0], prompt).square().mean(), optimizer=torch.optim.SGD([prompt], 0.1))
     return prompt
-
-
-def train_through(large, device="cpu"):
-    small = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)).to(device)
-    large.requires_grad_(False).to(device)
-
-    def loss_of(small):
-        tokens, features = (tensor.to(device) for tensor in batch())
-        return F.cross_entropy(large(tokens, small(features)), tokens)
-
-    return train(small, loss_of), {name: value.cpu() for name, value in large.state_dict().items()}
-
-
-@habit(None, models=2)
-def a_larger_frozen_model_is_called_later(folder):
-    return train_through(Net(batch_norm=True, dropout=0.2))
-
-
-@habit(None, models=2, gpu=True)
-def a_larger_frozen_model_waits_for_its_cut(folder):
-    return train_through(Net(), "cuda")
-
-
-@habit("1,1")
-def a_partition_leaves_the_larger_model_whole(folder):
-    return train_through(Net())
 
 
 # --- calls that the stages cannot follow

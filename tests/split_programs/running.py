@@ -30,8 +30,7 @@ from transformers import GenerationMixin
 from pipeline.cluster.secure import channel
 from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
-from pipeline.split import choice, refusal
-from pipeline.split import program as split_program
+from pipeline.split import refusal
 from pipeline.split.lines import accept_stages, dial_program
 from pipeline.split.link import Link
 from pipeline.split.program import Program, receive_and_serve
@@ -161,10 +160,6 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
     else:
         # Half of the programs count as scripts, whose code is sent; the others' is imported.
         sys.modules[__package__].__spec__._initializing = zlib.crc32(folder.parent.name.encode()) % 2 == 1
-        # Other programs in the same file use autograd.grad.
-        split_program.file_that_differentiates = (
-            (lambda: None) if program.models > 1 else choice.file_that_differentiates
-        )
     if program.gpu:
         moves.LARGE_MODULE_BYTES = 4000
         moves.defer_moves_for_split()
