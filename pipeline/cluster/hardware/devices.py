@@ -14,6 +14,7 @@ a GPU of its own (--gpus-per-task) takes that one, whatever index the layout nam
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from dataclasses import dataclass
 from typing import Any, cast
@@ -75,17 +76,24 @@ def cuda_problem(indices: range) -> str:
     remedy = nvidia.wheel_remedy(driver, capabilities)
     if problem := nvidia.wheel_problem(cuda, driver, capabilities):
         return f"{problem}; {remedy}"
+    error = _init_error()
+    for number, known_remedy in nvidia.INIT_REMEDIES.items():
+        if f"Error {number}:" in error:
+            return f"{error}; {known_remedy}"
     if not gpus:
-        return f"{_init_error()}; check that nvidia-smi works; if the driver is too old for CUDA {cuda}, {remedy}"
-    return f"{_init_error()}; driver {driver} fits CUDA {cuda}, so check nvidia-smi and CUDA_VISIBLE_DEVICES"
+        return f"{error}; check that nvidia-smi works; if the driver is too old for CUDA {cuda}, {remedy}"
+    return f"{error}; driver {driver} fits CUDA {cuda}, so check nvidia-smi and CUDA_VISIBLE_DEVICES"
 
 
 def _init_error() -> str:
-    """Return the first sentence of torch's own reason for not initialising CUDA."""
+    """Return why CUDA does not start: its own error if torch quotes one, else the first sentence of torch's."""
     try:
         torch.cuda.init()  # type: ignore[no-untyped-call]
     except (RuntimeError, AssertionError) as error:
-        return one_line(error).partition(". ")[0]
+        message = one_line(error)
+        quoted = re.search(r"Error \d+: .*", message)
+        reason = quoted[0] if quoted else message
+        return reason.partition(". ")[0]
     return "CUDA finds no device"
 
 

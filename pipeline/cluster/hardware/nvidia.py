@@ -18,6 +18,14 @@ WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # not on the PATH of an ssh sess
 MIN_DRIVER = {12: 525, 13: 580}  # CUDA major version -> the oldest driver that runs it
 OLDEST_FOR_CUDA_13 = (7, 5)  # no later CUDA compiles for an older GPU either
 WHEEL_INDEX = "https://download.pytorch.org/whl"
+INIT_REMEDIES = {  # by the number of CUDA's error
+    802: "on a host with NVSwitch, install nvidia-fabricmanager in the driver's version, and run "
+    "`systemctl start nvidia-fabricmanager`",
+    803: "the loaded driver and libcuda have different versions; reboot if the driver was upgraded, and take other "
+    "copies of libcuda, such as cuda/compat, off LD_LIBRARY_PATH",
+    804: "libcuda is newer than the loaded driver, which these GPUs do not allow; reboot if the driver was upgraded, "
+    "or remove the cuda-compat package",
+}
 
 
 class Wheel(NamedTuple):

@@ -103,6 +103,29 @@ def test_unusable_gpus_are_an_error_that_names_the_wheel(host, machine, reason, 
         choose_device(option, placement, rank_info(1))
 
 
+@pytest.mark.parametrize(
+    "error, remedy",
+    [
+        ("Error 802: system not yet initialized", "systemctl start nvidia-fabricmanager"),
+        ("Error 803: system has unsupported display driver / cuda driver combination", "reboot .* LD_LIBRARY_PATH"),
+        ("Error 804: forward compatibility was attempted on non supported HW", "remove the cuda-compat package"),
+        ("Error 101: invalid device ordinal", "check nvidia-smi and CUDA_VISIBLE_DEVICES"),
+    ],
+)
+def test_the_error_with_which_cuda_does_not_start_reaches_the_user(host, monkeypatch, error, remedy):
+    def init():
+        raise RuntimeError(
+            "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling "
+            f"NumCudaDevices() that might have already set an error? {error}"
+        )
+
+    host(4)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "init", init)
+    with pytest.raises(UserError, match=f"cannot be used: {error}; .*{remedy}"):
+        choose_device("cuda", SHAPE, rank_info(1))
+
+
 @pytest.mark.parametrize("machine", [OLD_DRIVER, V100])
 @pytest.mark.parametrize("placement", [SHAPE, ON_GPUS])
 def test_with_unusable_gpus_auto_warns_and_cpus_still_work(host, machine, placement):
