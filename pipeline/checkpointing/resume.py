@@ -71,7 +71,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
         ("data",): "the number of training samples must stay the same; "
         "[other samples](../guides/checkpoints.md#other-data) give a warning",
-        ("image_size", "vocab"): "the samples are then compared only by their number",
+        ("image_size", "fast_decode", "vocab"): "the samples are then compared only by their number",
         ("shuffle",): "unless it is given, the checkpoint's order is kept; another within an epoch gives a warning",
     }
 )

@@ -135,7 +135,7 @@ def _find(
         values = dcp.read_values(resume.folder)
         if values.get("samples", samples) != samples:  # up to 0.2.0, it covered only what drop_last had left
             fingerprint = stored_fingerprint(task.training_data, values["samples"])
-        if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
+        if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "fast_decode", "vocab")):
             run = run_of(Path(resume.folder))
             check_resumed_data(values.get("fingerprint"), fingerprint, directory=resume.folder, run=run)
     is_own = settings.checkpoint is not None and Path(resume.folder).parent == Path(settings.checkpoint)
