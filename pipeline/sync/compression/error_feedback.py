@@ -92,7 +92,10 @@ class ErrorFeedbackCodec(PerParameterCodec):
         named: Sequence[Part] = (),
     ) -> None:
         self._biased = is_biased(compressor)
-        super().__init__(ErrorFeedback(compressor) if self._biased else compressor, x, parts, seed=seed, named=named)
+        if self._biased:
+            super().__init__(compressor, x, parts, seed=seed, named=named, feedback=ErrorFeedback)
+        else:
+            super().__init__(compressor, x, parts, seed=seed, named=named)
         self._zeros = partial(torch.zeros, x.shape, dtype=x.dtype, device=x.device)
         if self._biased and error is not None:
             for part, (residual, *_) in zip(self.parts, self.memories, strict=True):

@@ -35,7 +35,7 @@ class Int8(StatelessCompressor):
             levels, units = _empty_payload(x)
             kernels.nearest_levels(x.numpy(), BLOCK, MAX_LEVEL, levels.numpy(), units.numpy())
             return (levels, units), memory
-        return _encode(x, repeat(None)), memory
+        return encode_blocks(x, repeat(None)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         levels, units = (tensor.to(like.device) for tensor in payload)
@@ -51,14 +51,15 @@ class UnbiasedInt8(RandomCompressor, Int8):
     @override
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         random_bits, after = noise(memory[0], x)
-        return _encode(x, random_bits), (after,)
+        return encode_blocks(x, random_bits), (after,)
 
 
 def _empty_payload(x: Tensor) -> Payload:
     return torch.empty_like(x, dtype=torch.int8), x.new_empty(ceil(x.numel() / BLOCK), dtype=torch.float32)
 
 
-def _encode(x: Tensor, random_bits: Iterable[Tensor | None]) -> Payload:
+def encode_blocks(x: Tensor, random_bits: Iterable[Tensor | None]) -> Payload:
+    """Return the payload of x. `random_bits` has those of each chunk, or None to round it to nearest."""
     levels, units = _empty_payload(x)
     for piece, level, unit, bits in zip(pieces(x), pieces(levels), _units_of(units, x), random_bits, strict=False):
         blocks = _blocks(piece)

@@ -2,12 +2,15 @@
 
 x         | conv1.weight      | bn1.weight | ...       `Part` gives each place; zero padding lies between them
 payload   (bits bits bits ..., scale scale ...)        concatenated: few tensors, however many parameters
+
+On a GPU, the compressors of `joined.py` take many parameters at a time, with the same results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import isfinite
+from typing import NamedTuple
 
 import torch
 from torch import Size, Tensor
@@ -15,10 +18,20 @@ from torch import Size, Tensor
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.joined import JOINED
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import Part
 
 MAX_BUCKET = 1 << 19  # elements per bucket, at most
+MAX_JOINED = 1 << 25  # elements that a GPU compresses at a time; its scratch memory is about four copies of them
+
+
+class _Piece(NamedTuple):
+    """What one call of a compressor takes: a parameter, or on a GPU the concatenation of several `members`."""
+
+    part: Part
+    compressor: Compressor
+    members: tuple[Part, ...]
 
 
 class PerParameterCodec:
@@ -29,8 +42,10 @@ class PerParameterCodec:
         parts: the pieces that are compressed separately; by default the whole vector.
         seed: seeds a random compressor.
         named: the parameters to name in error messages, if `parts` are buckets.
+        feedback: wraps the compressor, as the classes of `error_feedback.py` do.
 
     Attributes:
+        parts: the places of what is compressed in one call.
         memories: each part's compressor state. Restoring the previous list undoes the last `encode`.
     """
 
@@ -42,24 +57,41 @@ class PerParameterCodec:
         *,
         seed: int = 0,
         named: Sequence[Part] = (),
+        feedback: Callable[[Compressor], Compressor] = lambda compressor: compressor,
     ) -> None:
-        self._compressor = compressor
-        self.parts = tuple(parts) or (Part("x", x.shape, 0),)
-        self._named = tuple(named) or self.parts
+        parts = tuple(parts) or (Part("x", x.shape, 0),)
+        self._compressor = feedback(compressor)
+        self._named = tuple(named) or parts
+        self._pieces: list[_Piece] = []
+        join = None if x.is_cpu else JOINED.get(type(compressor))
+        for members in _groups(parts, MAX_JOINED):
+            if join is None or len(members) == 1:
+                self._pieces += [_Piece(member, self._compressor, (member,)) for member in members]
+            else:
+                joined = join(compressor, [member.shape.numel() for member in members], x.device)
+                self._pieces.append(_Piece(_joined_part(members), feedback(joined), tuple(members)))
+        self.parts = tuple(piece.part for piece in self._pieces)
         self.reset(x, seed)
-        trial = [compressor.encode(torch.zeros_like(part_view(x, p)), m)[0] for p, m in self._with_memories()]
-        self._shapes = [tuple(tensor.shape for tensor in payload) for payload in trial]
-        self._on_gpu = [not tensor.is_cpu for tensor in trial[0]]
+
+        self._shapes = []
+        for piece, memory in self._with_memories():
+            trial, _ = piece.compressor.encode(x.new_zeros(piece.part.shape.numel()), memory)
+            self._shapes.append(tuple(tensor.shape for tensor in trial))
+        self._on_gpu = [not tensor.is_cpu for tensor in trial]
 
     def reset(self, x: Tensor, seed: int) -> None:
         """Give every part the compressor's initial state."""
-        self.memories = [
-            self._compressor.init(part_view(x, part).view(part.shape), draw(seed, at))
-            for at, part in enumerate(self.parts)
-        ]
+        self.memories: list[Payload] = []
+        number = 0
+        for piece in self._pieces:
+            states = []
+            for member in piece.members:
+                states.append(self._compressor.init(part_view(x, member).view(member.shape), draw(seed, number)))
+                number += 1
+            self.memories.append(states[0] if len(states) == 1 else _concatenate(states))
 
-    def _with_memories(self) -> list[tuple[Part, Payload]]:
-        return list(zip(self.parts, self.memories, strict=True))
+    def _with_memories(self) -> list[tuple[_Piece, Payload]]:
+        return list(zip(self._pieces, self.memories, strict=True))
 
     def encode(self, x: Tensor) -> Payload:
         """Return the payload of x.
@@ -69,10 +101,10 @@ class PerParameterCodec:
         """
         sums = []
         encoded = []
-        for part, memory in self._with_memories():
-            values = part_view(x, part)
+        for piece, memory in self._with_memories():
+            values = part_view(x, piece.part)
             sums.append(values.sum())  # also loads the part into the cache
-            encoded.append(self._compressor.encode(values, memory))
+            encoded.append(piece.compressor.encode(values, memory))
         if not isfinite(torch.stack(sums).sum()):  # a cheap test first; a sum of finite values can overflow too
             check_finite(x, self._named)
         self.memories = [memory for _, memory in encoded]
@@ -87,11 +119,11 @@ class PerParameterCodec:
         if not x.is_cpu:  # one copy per message, not per parameter; what `encode` leaves on the host stays there
             moved = zip(payload, self._on_gpu, strict=True)
             payload = tuple(tensor.to(x.device, non_blocking=True) if on_gpu else tensor for tensor, on_gpu in moved)
-        for part, part_payload in zip(self.parts, self.cut(payload), strict=True):
-            place = part_view(x, part)
-            decoded = self._compressor.decode(part_payload, place)
+        for piece, part_payload in zip(self._pieces, self.cut(payload), strict=True):
+            place = part_view(x, piece.part)
+            decoded = piece.compressor.decode(part_payload, place)
             place += decoded if weight == 1 else decoded * weight
-            write_back(x, part, place)
+            write_back(x, piece.part, place)
         return x
 
     def cut(self, payload: Payload) -> list[Payload]:
@@ -133,15 +165,34 @@ def buckets(parts: Sequence[Part], least: int = 0, most: int = MAX_BUCKET) -> tu
 
 def _merge(parts: Sequence[Part], most: int) -> list[Part]:
     """Merge the parts into one bucket, or into several if they exceed `most` elements."""
-    filled: list[list[Part]] = [[]]
+    members = [rows for part in parts for rows in _split_rows(part, most)]
+    return [_bucket(group) for group in _groups(members, most)]
+
+
+def _groups(parts: Sequence[Part], most: int) -> list[list[Part]]:
+    """Divide the parts into consecutive groups of at most `most` elements; a larger part is a group by itself."""
+    groups: list[list[Part]] = [[]]
     room = most
-    for member in (rows for part in parts for rows in _split_rows(part, most)):
-        if member.shape.numel() > room and filled[-1]:
-            filled = [*filled, []]
+    for part in parts:
+        if part.shape.numel() > room and groups[-1]:
+            groups.append([])
             room = most
-        filled[-1].append(member)
-        room -= member.shape.numel()
-    return [_bucket(members) for members in filled]
+        groups[-1].append(part)
+        room -= part.shape.numel()
+    return groups
+
+
+def _joined_part(parts: Sequence[Part]) -> Part:
+    """Return the place of the parts' concatenation, with one member for each run of elements without padding."""
+    runs: list[Part] = []
+    for part in parts:
+        for member in part.members if isinstance(part, ParameterBucket) else (part,):
+            count = member.shape.numel()
+            if runs and runs[-1].start + runs[-1].shape.numel() == member.start:
+                runs[-1] = runs[-1]._replace(shape=Size((runs[-1].shape.numel() + count,)))
+            else:
+                runs.append(member._replace(shape=Size((count,))))
+    return _bucket(runs)
 
 
 def _bucket(members: Sequence[Part]) -> Part:
@@ -177,8 +228,7 @@ def write_back(x: Tensor, part: Part, values: Tensor) -> None:
     """Store in x what was written to `values`, the result of `part_view`."""
     if isinstance(part, ParameterBucket):
         pieces = torch.split(values, [member.shape.numel() for member in part.members])
-        for member, piece in zip(part.members, pieces, strict=True):
-            part_view(x, member).copy_(piece)
+        torch._foreach_copy_([part_view(x, member) for member in part.members], pieces)
 
 
 def _concatenate(payloads: Sequence[Payload]) -> Payload:

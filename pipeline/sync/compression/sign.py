@@ -39,3 +39,8 @@ def _signs_of_bytes(dtype: torch.dtype, device: torch.device) -> Tensor:
 def signs(x: Tensor) -> Tensor:
     """Pack one bit per element, 1 where x >= 0: (ceil(n / 8),) uint8."""
     return pack((flags(ge, piece, 0.0) for piece in pieces(x)), 1, x)
+
+
+def unit_signs(bits: Tensor, like: Tensor) -> Tensor:
+    """Unpack `signs` to a new vector of 1 and -1."""
+    return decode_bytes(bits, _signs_of_bytes(like.dtype, like.device), like)

@@ -106,7 +106,7 @@ class Ef21(GradientSynchroniser):
         return super().final_average(x, group)
 
     def _make_codec(self, v: Tensor, seed: int) -> PerParameterCodec:
-        codec = PerParameterCodec(Ef21Feedback(self._compressor), v, self._parts, seed=seed)
+        codec = PerParameterCodec(self._compressor, v, self._parts, seed=seed, feedback=Ef21Feedback)
         for part, (h, *_) in zip(codec.parts, codec.memories, strict=True):
             h.copy_(part_view(v, part))
         return codec
