@@ -80,6 +80,13 @@ class JsonFields:
             raise self.error(f"{key} is {quoted(self[key])}, expected text")
         return str(self[key])
 
+    def switch(self, key: str) -> bool:
+        """Return true or false; an absent one is false."""
+        value = self._raw.get(key)
+        if not isinstance(value, bool | None):
+            raise self.error(f"{key} is {quoted(value)}, expected true or false")
+        return bool(value)
+
     def array(self, key: str) -> list[Any]:
         """Return a list; an absent one is empty."""
         value = self._raw.get(key)
@@ -184,13 +191,18 @@ class TiedSize:
 
 @dataclass(frozen=True)
 class Conditions:
-    """The conditions under which a profile was measured; it is valid only for these."""
+    """The conditions under which a profile was measured; it is valid only for these.
+
+    Attributes:
+        channels_last: the blocks ran in that memory format. In the other one, the times are only a guess.
+    """
 
     model: str
     batch: int
     inputs: str  # of the first block, without the batch, e.g. "3x32x32"
     device: str
     precision: str
+    channels_last: bool = False
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
@@ -405,7 +417,10 @@ def device_values(device: DeviceCosts) -> dict[str, Any]:
         data = asdict(device.data) | {"dtypes": list(device.data.dtypes)}
         data["tied"] = None if data["tied"] is None else list(data["tied"])
         known["data"] = {key: value for key, value in data.items() if value is not None}
-    return {"conditions": asdict(device.conditions), "costs": costs} | {key: known[key] for key in known if known[key]}
+    conditions = asdict(device.conditions)
+    if not device.conditions.channels_last:
+        del conditions["channels_last"]
+    return {"conditions": conditions, "costs": costs} | {key: known[key] for key in known if known[key]}
 
 
 def parse_profile_values(raw: Mapping[str, Any]) -> Profile:
@@ -476,7 +491,12 @@ def _read_conditions(source: JsonFields) -> Conditions:
     if not shapes or any(prod(shape) > MAX_SAMPLE_SIZE for shape in shapes_of(inputs)):
         raise source.error(f"inputs is {quoted(inputs)}, expected the shape of a sample, such as '3x32x32'")
     return Conditions(
-        source.text("model"), source.count("batch"), inputs, source.text("device"), source.text("precision")
+        source.text("model"),
+        source.count("batch"),
+        inputs,
+        source.text("device"),
+        source.text("precision"),
+        channels_last=source.switch("channels_last"),
     )
 
 

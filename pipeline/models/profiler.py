@@ -10,7 +10,7 @@ On a shared machine a core's speed can halve for seconds, which would distort so
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from math import sqrt
@@ -31,7 +31,15 @@ from pipeline.models.dtypes import dtype_name
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes, stored_bytes
-from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
+from pipeline.models.profile_file import (
+    BlockCost,
+    Conditions,
+    DeviceCosts,
+    Profile,
+    TiedSize,
+    profile_of,
+    read_profile_file,
+)
 from pipeline.models.quantised import scale_bytes
 from pipeline.models.replay.batch import count_elements
 from pipeline.models.shared import shared_parameters
@@ -89,6 +97,7 @@ def profile_blocks(
     loss: Callable[[Tensors], Tensor] | None = None,
     make_step: MakeStep | None = None,
     kernels: bool = False,
+    channels_last: bool = False,
 ) -> list[BlockCost]:
     """Measure the median forward and backward time, and the memory, of each block in training mode.
 
@@ -100,6 +109,7 @@ def profile_blocks(
         loss: applied to the last block's outputs, and counted in that block's time.
         make_step: builds the optimiser step, if that is to be timed too.
         kernels: count the internal memory of kernels as workspace.
+        channels_last: give the images and the blocks' weights that memory format, as a stage does.
     """
     if batch < 1 or repeats < 1:
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
@@ -110,6 +120,9 @@ def profile_blocks(
     def measure(
         block: Block, built: nn.Module, module: nn.Module, tensors: Tensors, finish: Callable[[Tensors], Tensor] | None
     ) -> tuple[Tensors, BlockCost]:
+        if channels_last:
+            for parameter in built.parameters():
+                parameter.data = _in_channels_last(parameter.data)
         once = partial(_once, module, tensors, clock, autocast, finish, host_clock)
         memory = partial(_memory, module, tensors, autocast, finish)
         saved_bytes, more = memory()
@@ -126,7 +139,14 @@ def profile_blocks(
         )
 
     with kept_generators(device), model.scratch(device) as blocks:
-        return _measure_blocks(model, blocks, _sample(model, batch, device), autocast, loss, measure)
+        sample = _sample(model, batch, device)
+        if channels_last:
+            sample = tuple(map(_in_channels_last, sample))
+        return _measure_blocks(model, blocks, sample, autocast, loss, measure)
+
+
+def _in_channels_last(tensor: Tensor) -> Tensor:
+    return tensor.to(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor
 
 
 def _measure_blocks(
@@ -498,14 +518,19 @@ def load_profile(
     """
     profile = read_profile_file(path)
     expected = conditions_of(model, batch=batch, device=device, autocast=autocast)
-    candidates = sorted(
-        profile.all_devices, key=lambda device: device.conditions != expected
-    )  # the first that fits, if any
-    for field in fields(Conditions):
-        measured = getattr(candidates[0].conditions, field.name)
-        wanted = getattr(expected, field.name)
-        if measured != wanted:
-            raise _mismatch(path, f"{field.name} {measured}, not {wanted}")
+
+    def differences(entry: DeviceCosts) -> list[str]:
+        found = []
+        for name in ("model", "batch", "inputs", "device", "precision"):
+            measured = getattr(entry.conditions, name)
+            wanted = getattr(expected, name)
+            if measured != wanted:
+                found.append(f"{name} {measured}, not {wanted}")
+        return found
+
+    candidates = sorted(profile.all_devices, key=lambda entry: bool(differences(entry)))  # the first that fits, if any
+    if mismatches := differences(candidates[0]):
+        raise _mismatch(path, mismatches[0])
     measured_blocks = tuple((cost.name, cost.parameter_bytes) for cost in candidates[0].costs)
     if measured_blocks != blocks_and_sizes(model):
         raise _mismatch(path, f"other blocks than {model.name} has here")

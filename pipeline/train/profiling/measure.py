@@ -146,6 +146,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     once = _one_pass(settings, task, device)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
+    conditions = replace(conditions, channels_last=settings.channels_last)
     dtypes = tuple(dtype_name(tensor.dtype) for tensor in task.model.example_inputs())
     optional = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}
     tied = None
@@ -196,6 +197,7 @@ def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[
         warmup=0,
         autocast=AMP[settings.amp],
         loss=task.first_loss(batch, device),
+        channels_last=settings.channels_last,
     )
     if optimizer is GradientStash:  # servers make the updates
         return once

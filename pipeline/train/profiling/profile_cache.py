@@ -7,6 +7,7 @@ from pathlib import Path
 
 import torch
 
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost, Profile
 from pipeline.models.profiler import load_profile
@@ -14,6 +15,8 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.train.plan import AMP, Task, microbatch_size
 from pipeline.train.profiling.device_survey import DeviceSurvey
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 
 class ProfileCache:
@@ -62,4 +65,10 @@ class ProfileCache:
                     raise
                 self._profile = load(coarse)
                 self.model = coarse
+            if self._profile.conditions.channels_last != self._settings.channels_last:
+                measured = "without" if self._settings.channels_last else "with"
+                logger.warning(
+                    f"warning: profile {self.path} was measured {measured} --channels-last, unlike this run, so the "
+                    "stages may be uneven; delete it to measure again"
+                )
         return self._profile
