@@ -6,6 +6,7 @@
 # - Convolutions are initialised by fan-out, as in torchvision, not by fan-in.
 # - The learning rate changes after every step, not after every epoch.
 # - The classifier's bias does not decay.
+# - Training JPEGs are decoded by --fast-decode, whose pixels differ slightly.
 # - bfloat16 where all GPUs have it; else float16 with a dynamic loss scale, not a static one.
 # - Under PipeDream some gradients are one update old, and come from predicted weights.
 # - Synchronisers other than all-reduce are not exact.
@@ -29,6 +30,7 @@ checkpoint-every: 30m
 device: cuda
 amp: auto
 channels-last: true
+fast-decode: true
 extra-in-flight: 2
 predict-weights: true
 overlap-sync: true

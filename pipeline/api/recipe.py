@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
-from pipeline.cluster.world import join_world, report_failures
+from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
@@ -22,6 +22,7 @@ from pipeline.models.criterion import Criterion
 from pipeline.preset_defaults import describe_preset
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import attempt_decisions
+from pipeline.train.attempts.job_identity import options_of_earlier_attempts
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
@@ -86,6 +87,10 @@ def run_recipe(
         if settings.task == "resnet":
             from pipeline.datasets.image_options import with_image_options  # BERT needs no torchvision
 
+            if "fast_decode" in settings.from_preset and (reason := _why_no_fast_decode(settings, splits, world)):
+                log_on_rank_zero(world)(f"preset {settings.preset}: dropped --fast-decode: {reason}")
+                decisions = decisions.add(fast_decode=False)
+                settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
             train(decisions, make_task(settings, splits), world, hooks=_KeepWeights())
@@ -96,6 +101,17 @@ def run_recipe(
                 workers=settings.workers or 0,
                 disp_batches=settings.disp_batches,
             )
+
+
+def _why_no_fast_decode(settings: Settings, splits: datasets.Splits, world: World) -> str:
+    """Return why the run cannot follow its preset's --fast-decode, or ""."""
+    from pipeline.datasets.image_options import NEEDS_OF_FAST_DECODE, allows_fast_decode
+
+    if not allows_fast_decode(splits.train):
+        return NEEDS_OF_FAST_DECODE
+    if options_of_earlier_attempts(settings, world).get("--fast-decode") is False:
+        return "the job was started without it"
+    return ""
 
 
 class _KeepWeights(RunHooks):

@@ -18,6 +18,8 @@ from pipeline.datasets.transforms import Chain, Image, RandomResizedCrop, Resize
 from pipeline.errors import UserError
 from pipeline.loading.seeding import seeded_for_loading
 
+NEEDS_OF_FAST_DECODE = "it needs image files that are larger than thumbnails"
+
 
 @dataclass(frozen=True)
 class Policy:
@@ -106,10 +108,19 @@ def _with_val_crop(val: Split, config: ImageConfig, dataset: str) -> Split:
     return _with_steps(val, (ResizeAndCrop(resize, size), *steps))
 
 
+def allows_fast_decode(train: Split) -> bool:
+    """Return whether these are image files that are cropped at random."""
+    if not (isinstance(train.inputs, Images) and isinstance(train.inputs.read, EncodedImages)):
+        return False
+    transform = train.inputs.transform
+    return isinstance(transform, Chain) and isinstance(transform.steps[0], RandomResizedCrop)
+
+
 def _with_fast_decode(train: Split, dataset: str, *, as_pil: bool) -> Split:
     crop, *steps = _steps(train, "fast_decode", dataset)
+    if not allows_fast_decode(train):
+        raise _not_applicable("fast_decode", dataset, NEEDS_OF_FAST_DECODE)
     assert isinstance(train.inputs, Images)
     files = train.inputs.read
-    if not (isinstance(files, EncodedImages) and isinstance(crop, RandomResizedCrop)):
-        raise _not_applicable("fast_decode", dataset, "it needs image files that are larger than thumbnails")
+    assert isinstance(files, EncodedImages) and isinstance(crop, RandomResizedCrop)
     return _with_steps(train, (DecodedCrop(crop, as_pil=as_pil), *steps), read=Undecoded(files))

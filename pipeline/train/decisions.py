@@ -72,6 +72,9 @@ class Decided(TypedDict, total=False):
     overlap_steps: None
     sync_momentum: str
 
+    # What a preset sets, and the data or the resumed job do not allow.
+    fast_decode: bool
+
 
 @dataclass(frozen=True)
 class Decisions:

@@ -228,6 +228,18 @@ def _probe_request() -> Any:
     return json.loads(Path(os.environ[PROBE]).read_text())
 
 
+def options_of_earlier_attempts(settings: Settings, world: World) -> Mapping[str, Any]:
+    """Return the options, by flag, with which all hosts of a job under --replan must agree; none for a new job."""
+    identity: Identity = {}
+    if PROBE in os.environ:
+        identity = _job_identity()
+    elif settings.attempt is not None and world.control is not None:
+        (text,) = world.control.peek([EARLIER_IDENTITY])
+        identity = json.loads(text or "{}")
+    options: Mapping[str, Any] = identity.get("options", {})
+    return options
+
+
 def _job_identity() -> Identity:
     return json.loads(_probe_request()["identity"]) or {}
 
