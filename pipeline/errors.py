@@ -95,6 +95,10 @@ class UserError(ValueError):
         return shorten_message(super().__str__())
 
 
+class TrainingDiverged(UserError):
+    """The loss is no longer finite. A restart would not mend that, so the launcher makes none."""
+
+
 class DamagedSample(UserError):
     """A sample's bytes were read, but cannot be decoded."""
 

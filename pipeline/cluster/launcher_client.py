@@ -23,6 +23,7 @@ from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.secure import channel
 from pipeline.cluster.version_check import version_info
 from pipeline.core.clock_offset import HostClock, estimate_offset
+from pipeline.core.error_report import ErrorReport
 
 CONNECT_S = 20.0
 ACK_S = 5.0  # timeout for the launcher to acknowledge a failure
@@ -30,6 +31,7 @@ PROGRESS_EVERY_S = 0.1
 CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
+FIRST_STEP = "first step"  # key: this process has made one, so its start has succeeded
 FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may go on for any time
 SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
 SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
@@ -46,6 +48,7 @@ EXPORTED = "exported"  # key: this worker has written the final weights into its
 FINDING = "finding "  # before a digest: the result of a trial at start-up
 EARLIER_FINDING = "earlier finding "  # the same, from an earlier attempt
 SPLIT_PROGRAM = "split program"  # key: the address at which the program awaits its stages; "" once it has ended
+NO_SUCCESSOR = "none: "  # before the reason why the workers must do without a coordinator that still runs
 JOURNAL_VARIABLE = "HETURUN_JOURNAL"  # the directory of the coordinator's journal
 
 
@@ -55,7 +58,7 @@ def export_folder(attempt: int) -> str:
 
 
 def successor_key(number: int) -> str:
-    """Return the key of the successor of coordinator `number`: its "number address", or "" if there will be none."""
+    """Return the key of the successor of coordinator `number`: its "number address", else "" or `NO_SUCCESSOR`."""
     return f"coordinator after {number}"
 
 
@@ -93,6 +96,7 @@ class LauncherClient:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error
         self._rank = rank
         self.on_push = on_push
+        self.on_lost: Callable[[], None] = lambda: None  # called on the receiver thread if the launcher goes away
         self._lost_s = lost_s
         self._lock = threading.Lock()
         self._replies: dict[int, Queue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
@@ -153,7 +157,8 @@ class LauncherClient:
             self._unacked_progress = self._last_request
             self._progress_at = now
             number = self._last_request
-        self._send({"type": "progress", "done": done, "total": total, "text": text, "number": number})
+        with suppress(ConnectionError):  # a job that has lost its launcher still has to save
+            self._send({"type": "progress", "done": done, "total": total, "text": text, "number": number})
 
     def elastic(self, min_replicas: int) -> None:
         """Declare that the job now survives the loss of a pipeline as long as `min_replicas` pipelines remain.
@@ -167,15 +172,19 @@ class LauncherClient:
                 f"the launcher did not confirm within {self._lost_s:g} s that the job is elastic"
             ) from None
 
-    def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None:
+    def failed(
+        self, message: str, *, secondary: bool, status: int | None = None, error: ErrorReport | None = None
+    ) -> None:
         """Report why this process is about to exit; blocks until acknowledged, so the report precedes the exit.
 
         Args:
             secondary: the failure only follows from the loss of another process.
             status: the intended exit status, which counts even if the process hangs or is killed instead.
+            error: the exception that `message` shows.
         """
+        report = {"type": "failed", "message": message, "secondary": secondary, "status": status, "error": error}
         try:
-            self._request({"type": "failed", "message": message, "secondary": secondary, "status": status}, ACK_S)
+            self._request(report, ACK_S)
         except Empty:
             raise ConnectionError(f"the launcher did not confirm rank {self._rank}'s error in {ACK_S:g} s") from None
 
@@ -240,10 +249,13 @@ class LauncherClient:
                 self._dispatch(message)
         finally:
             with self._lock:
+                is_lost = self.open  # and not closed by this process
                 self.open = False
                 self._gone = True
                 for waiting in self._replies.values():
                     waiting.put(None)
+            if is_lost:
+                self.on_lost()
 
     def _dispatch(self, message: channel.ControlMessage) -> None:
         if message.get("type") == "status_request":

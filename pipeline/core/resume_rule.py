@@ -13,13 +13,55 @@ A job never resumes by itself from a directory that holds another run. The launc
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from enum import Enum, auto
+from pathlib import PurePath
+from typing import NamedTuple
 
 from pipeline.core.attempt import current_attempt
 
 CHECKPOINT_DIRECTORY = "checkpoint directory"  # key under which the workers publish one, once it is theirs
 RESTART_VARIABLE = "HETURUN_RESTART"  # under --max-restarts: those of the earlier attempts, as a JSON list
+LAST_SAVE = "last save"  # key: a `Save`
+ADVICE = "advice"  # key: a warning that names a checkpoint to go back to, which is kept
+KEPT_FOR_ADVICE = 3  # such checkpoints in a directory: the first and the latest
+SHARED_DIRECTORY = "shared directory"  # key: not empty once all hosts have seen the same --checkpoint directory
+
+
+class Save(NamedTuple):
+    """A checkpoint that a job has written or, with `is_resumed`, resumes. `run` is "" for a Trainer's."""
+
+    path: str
+    step: int
+    run: str = ""
+    is_resumed: bool = False
+
+    def is_among(self, runs: Mapping[str, str]) -> bool:
+        """Return whether it is in its directory, has been set aside as damaged, or has given way to a later one.
+
+        Args:
+            runs: the names in the directory, each with the run of its manifest; "" if it has none that can be read.
+
+        >>> save = Save("ck/step-00000040", 40, "7a")
+        >>> save.is_among({"step-00000030": "7a"}), save.is_among({"damaged-step-00000040": ""})
+        (False, True)
+        """
+        kind, _, _ = PurePath(self.path).name.partition("-")  # "step", or a Trainer's "checkpoint"
+        for name, run in runs.items():
+            match = re.match(rf"(?:damaged-)?{re.escape(kind)}-(\d+)", name)
+            is_same_run = not self.run or run in ("", self.run)
+            if match is not None and int(match[1]) >= self.step and is_same_run:
+                return True
+        return False
+
+    def to_json(self) -> str:
+        return json.dumps(self)
+
+    @classmethod
+    def from_json(cls, text: str) -> Save:
+        path, step, run, is_resumed = json.loads(text)
+        return cls(str(path), int(step), str(run), bool(is_resumed))
 
 
 class Resume(Enum):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from pipeline.errors import UserError
+from pipeline.errors import TrainingDiverged
 
 MAX_NON_FINITE = 3  # consecutive non-finite losses that count as divergence
 
@@ -34,7 +34,7 @@ class DivergenceCheck:
         """Check an update's loss, and return a warning or None.
 
         Raises:
-            UserError: --nan stop, and too many losses in a row are not finite.
+            TrainingDiverged: --nan stop, and too many losses in a row are not finite.
         """
         if math.isfinite(loss):
             self._bad = 0
@@ -48,7 +48,7 @@ class DivergenceCheck:
             if self._recover():
                 self.reset()
                 return None
-            raise UserError(
+            raise TrainingDiverged(
                 f"{text}: the training has diverged; give a lower --learning-rate, a longer warm-up or "
                 "--clip-grad-norm, or continue with --nan warn"
             )

@@ -14,11 +14,11 @@ import os
 import shutil
 import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain, compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pipeline.core.attempt import Attempt, current_attempt
 from pipeline.core.extra_arguments import COLUMNS
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
@@ -34,6 +34,7 @@ from pipeline.core.trace import (
     write_chrome_trace,
 )
 from pipeline.errors import UserError
+from pipeline.report.job_totals import Totals
 from pipeline.report.peak_memory import peak_memory_bytes as peak_memory_bytes  # released under this name
 from pipeline.report.plots import Curve, draw_accuracy_over_bytes, draw_losses, draw_timeline
 
@@ -103,13 +104,17 @@ class RankReport:
         return cls(**{**values, "stretches": intervals, "spans": tuple(spans_from_values(values["spans"]))})
 
 
-def totals(reports: Sequence[RankReport]) -> dict[str, float]:
-    """Return the job's totals. All stages of a pipeline see the same samples, so only one of them counts."""
+def totals(reports: Sequence[RankReport], job: Totals | None = None) -> dict[str, float]:
+    """Return the job's totals. All stages of a pipeline see the same samples, so only one of them counts.
+
+    Args:
+        job: what it has trained over all its attempts.
+    """
     speeds: dict[int, float] = {}
     for report in reports:
         speeds[report.pipeline] = max(speeds.get(report.pipeline, 0.0), report.samples_per_s)
     count = max(1, len(reports))
-    return {
+    summed = {
         "samples_per_s": sum(speeds.values()),
         "seconds": max((report.seconds for report in reports), default=0.0),
         "busy": sum(report.busy for report in reports) / count,
@@ -117,9 +122,17 @@ def totals(reports: Sequence[RankReport]) -> dict[str, float]:
         "peak_bytes": sum(report.peak_bytes for report in reports),
         "bytes_sent": sum(report.bytes_sent for report in reports),
     }
+    if job is not None:
+        summed["samples"] = job.trained_samples
+        summed["attempts"] = job.attempt
+        if _was_interrupted(reports, job):
+            summed["seconds"] = job.trained_s
+    return summed
 
 
-def summary_table(reports: Sequence[RankReport], *, compact: bool = False, without: Sequence[str] = ()) -> Table:
+def summary_table(
+    reports: Sequence[RankReport], *, compact: bool = False, without: Sequence[str] = (), job: Totals | None = None
+) -> Table:
     """Return a table with a row per worker, and one for the whole job; if `compact`, it has no frame."""
     from rich.table import Table
 
@@ -129,7 +142,7 @@ def summary_table(reports: Sequence[RankReport], *, compact: bool = False, witho
         table.pad_edge = False
         table.collapse_padding = True
     shown = [column not in without for column in _COLUMNS]
-    for column, total in compress(zip(_COLUMNS, _total_cells(reports), strict=True), shown):
+    for column, total in compress(zip(_COLUMNS, _total_cells(reports, job), strict=True), shown):
         heading = column.split()[-1] if compact else column
         table.add_column(heading, footer=total, justify="left" if column == "device" else "right")
     for report in _ordered(reports):
@@ -175,24 +188,31 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
     return f"weights lacked at most {lacked:g} updates of another pipeline; the bound is {allowed:g}"
 
 
-def relaunches_text(attempt: Attempt | None) -> str:
-    """Say that the reports cover only the last attempt of a job with --replan, if it has had others."""
-    if attempt is None or not attempt.relaunches:
+def whole_job_text(reports: Sequence[RankReport], job: Totals | None) -> str:
+    """Say what the whole job has trained, if the reports cover only a part of that."""
+    if job is None or not _was_interrupted(reports, job):
         return ""
+    attempts = "1 attempt" if job.attempt == 1 else f"{job.attempt} attempts"
     return (
-        f"relaunches: {attempt.relaunches}; the table leaves out the {attempt.trained_s:.0f} s trained before the last"
+        f"the whole job has trained {job.trained_samples} samples in {job.trained_s:.1f} s and {attempts}; each row "
+        "covers the time since that worker's last start"
     )
 
 
-def summary_text(reports: Sequence[RankReport], width: int = FILE_WIDTH) -> str:
+def _was_interrupted(reports: Sequence[RankReport], job: Totals) -> bool:
+    return job.attempt > 1 or any(report.mixing is not None and report.mixing["lost"] for report in reports)
+
+
+def summary_text(reports: Sequence[RankReport], width: int = FILE_WIDTH, *, job: Totals | None = None) -> str:
     """Return the table as plain text. To fit `width` it loses its frame, and then its least important columns."""
     from rich.console import Console
 
     text = io.StringIO()
     plain: dict[str, Any] = {"color_system": None, "force_terminal": False, "force_jupyter": False}
     console = Console(file=text, width=width, height=25, markup=False, emoji=False, **plain)
-    narrower = (summary_table(reports, compact=True, without=_DISPENSABLE[:n]) for n in range(len(_DISPENSABLE) + 1))
-    for table in chain([summary_table(reports)], narrower):
+    table_of = partial(summary_table, reports, job=job)
+    narrower = (table_of(compact=True, without=_DISPENSABLE[:n]) for n in range(len(_DISPENSABLE) + 1))
+    for table in chain([table_of()], narrower):
         if console.measure(table, options=console.options.update_width(10 * FILE_WIDTH)).maximum <= width:
             break
     console.print(table)
@@ -215,6 +235,7 @@ def write_reports(
     validations: Curve,
     reached: Curve = (),
     plots: bool = True,
+    job: Totals | None = None,
 ) -> list[Path]:
     """Write summary.txt, summary.json, trace.json and the plots into `out`, then log the table.
 
@@ -224,21 +245,22 @@ def write_reports(
     Args:
         reached: (bytes exchanged between replicas, accuracy) at each validation.
         plots: whether to draw any.
+        job: what it has trained over all its attempts.
 
     Raises:
         UserError: a file cannot be written.
     """
     out = Path(out)
-    lines = (mixing_text(reports), staleness_text(reports), relaunches_text(current_attempt(os.environ)))
+    lines = (mixing_text(reports), staleness_text(reports), whole_job_text(reports, job))
     notes = [line for line in lines if line]
-    text = summary_text(reports) + "".join(f"{line}\n" for line in notes)
-    writers = _files(reports, text, curve, validations, reached)
+    text = summary_text(reports, job=job) + "".join(f"{line}\n" for line in notes)
+    writers = _files(reports, text, curve, validations, reached, job)
     if not plots:
         writers = {name: write for name, write in writers.items() if not name.endswith(".png")}
     written, failed = _write_files(out, writers)
     notes += ["written: " + ", ".join(map(str, written))] if written else []
     width = terminal_width(reports)
-    logger.info(summary_text(reports, width or FILE_WIDTH).rstrip("\n"))
+    logger.info(summary_text(reports, width or FILE_WIDTH, job=job).rstrip("\n"))
     for line in notes:
         logger.info(textwrap.fill(line, width, break_long_words=False, break_on_hyphens=False) if width else line)
     if failed is not None:
@@ -247,13 +269,13 @@ def write_reports(
 
 
 def _files(
-    reports: Sequence[RankReport], text: str, curve: Curve, validations: Curve, reached: Curve
+    reports: Sequence[RankReport], text: str, curve: Curve, validations: Curve, reached: Curve, job: Totals | None
 ) -> dict[str, Callable[[Path], Any]]:
     """Return the function that writes each output file, by file name."""
     spans = [span for report in _ordered(reports) for span in report.spans]
     values = {
         "format": SUMMARY_FORMAT,
-        "totals": totals(reports),
+        "totals": totals(reports, job),
         "ranks": [_without_spans(report) for report in _ordered(reports)],
         "curve": list(curve),
         "validations": list(validations),
@@ -317,8 +339,8 @@ def _cells(report: RankReport) -> list[str]:
     ]
 
 
-def _total_cells(reports: Sequence[RankReport]) -> list[str]:
-    whole = totals(reports)
+def _total_cells(reports: Sequence[RankReport], job: Totals | None) -> list[str]:
+    whole = totals(reports, job)
     return [
         "all",
         "",

@@ -429,6 +429,8 @@ class TrainingLog:
             self._own_writer.write("pipeline", self._means(self._epoch_sums))
         sums = self._listeners.total(self._epoch_sums)
         update = self._step_schedule.updates_after(batches)
+        if not self._listeners.in_step:  # a pipeline that was lost has taken its sums with it
+            extra = {"samples": float(max(sums.get("samples", 0), self.totals.of_epoch().trained_samples)), **extra}
         self.log.epoch(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
             update=update,

@@ -22,6 +22,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.checkpointing.last_save import report_first_step
 from pipeline.cluster.signals import current_watch
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
@@ -185,6 +186,7 @@ class FitLoop(Worker):
                         continue
                     self.on_sync_point(replicas.segment)
                     replicas.next_segment()
+            report_first_step(self.world)  # if no step was left, what fails from here on is no obstacle to a start
             self._finish()
         except JobOver:
             self.job_ended = True
@@ -233,6 +235,7 @@ class FitLoop(Worker):
         if self._average is not None:
             self._average.after_update(assignment.update(microbatch))
         self.replicas.after_update(assignment, microbatch)
+        report_first_step(self.world)
         self.checkpoints.poll()
         if self.world.is_last_stage:  # only it has a loss
             batch_index = assignment.batch_index(batch)

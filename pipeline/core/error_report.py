@@ -1,0 +1,72 @@
+"""What a worker tells the launcher about the exception that ends it. Does not import torch."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from pipeline.errors import PeerLost, TooFewReplicas, UserError, one_line
+
+GPU_ERROR = re.compile(r"(?:CUDA|HIP) error: .*|Cuda failure .*")  # in the words of torch, and of NCCL
+
+
+class ErrorReport(NamedTuple):
+    """The cause of a failure.
+
+    Attributes:
+        message: the one line that names it.
+        classes: the names of the exception's class and of its base classes; none for a native crash.
+    """
+
+    message: str
+    classes: tuple[str, ...] = ()
+
+    def is_a(self, *names: str) -> bool:
+        """Return whether the exception is an instance of a class with one of these names."""
+        return any(name in self.classes for name in names)
+
+    @property
+    def line(self) -> str:
+        """The error as the user is told it.
+
+        >>> ErrorReport("7", ("KeyError", "LookupError")).line
+        'KeyError: 7'
+        """
+        if not self.classes or self.is_a(UserError.__name__):
+            return self.message
+        if not self.message:
+            return self.classes[0]
+        return f"{self.classes[0]}: {self.message}"
+
+
+def report_of(error: BaseException) -> ErrorReport:
+    """Describe an exception, or the GPU error that has led to it."""
+    gpu_error = find_gpu_error(error)
+    if gpu_error is not None:
+        return gpu_error
+    if isinstance(error, UserError):
+        return ErrorReport(one_line(error), _class_names(error))
+    first_line, _, _ = str(error).strip().partition("\n")
+    return ErrorReport(first_line, _class_names(error))
+
+
+def find_gpu_error(error: BaseException) -> ErrorReport | None:
+    """Return the earliest error of this process's GPU in a chain of exceptions.
+
+    Such an error sticks, so the code that cleans up after it raises further ones, among them the loss of a peer.
+    """
+    earliest = None
+    seen = set()
+    link: BaseException | None = error
+    while link is not None and id(link) not in seen:
+        seen.add(id(link))
+        may_quote_a_peer = isinstance(link, PeerLost | TooFewReplicas)
+        match = GPU_ERROR.search(str(link))
+        if match is not None and not may_quote_a_peer:
+            earliest = ErrorReport(match[0].strip(), _class_names(link))
+        link = link.__cause__ or link.__context__
+    return earliest
+
+
+def _class_names(error: BaseException) -> tuple[str, ...]:
+    return tuple(kind.__name__ for kind in type(error).__mro__ if issubclass(kind, BaseException))
