@@ -2,106 +2,84 @@
 
     apt-get install dataset-fashion-mnist
     python bench/sample_efficiency.py --text wiki.test.raw
+    cp out/sample-efficiency/sample_efficiency.csv pipeline/planning/ && make tables
 
 A run's sample efficiency is the number of samples with which a complete synchronous run reaches its final validation
-loss, over its own samples. The optimisers, the accumulation and the batches in flight are those of the two presets on
-4 stages x 4 pipelines. Repeating the command resumes it.
+loss, over its own samples. The runs are those of `examples/algorithms.py`, on one thread. The optimisers, the
+accumulation and the batches in flight are those of the two presets on 4 stages x 4 pipelines.
+
+Repeating the command resumes it. To measure a setting again, delete its lines from runs.jsonl.
 """
 
 from __future__ import annotations
 
 import argparse
-import hashlib
+import csv
 import json
 import math
-import re
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))
+import torch
 
-from bench.forked_jobs import fork_server, forking_environment, wait_for_server  # noqa: E402
-from pipeline.cli import parse_bert, parse_resnet  # noqa: E402
-from pipeline.preset_defaults import as_typed  # noqa: E402
-from pipeline.settings import Settings  # noqa: E402
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-UPDATES = 500
+from bench.efficiency_run import Setting, final_loss
+from bench.efficiency_tasks import TASKS
+from pipeline.cluster.malloc_tuning import keep_freed_memory
+
+UPDATES = {1: 2000, 4: 500}  # by the number of stages
+TUNING_UPDATES = 200
 SHORTER = (0.75, 0.5, 0.25, 0.125)  # lengths of the synchronous runs, relative to the run that is measured
 LONGER = (1.5, 2.0, 3.0)
-OPTIMIZER_FIELDS = "optimizer momentum adam_betas adam_eps weight_decay no_decay_norm_bias clip_grad_norm lr_schedule"
-JOB_TIMEOUT_S = 1800
 
-
-class Model(NamedTuple):
-    """A small model: the preset that it stands for, its own global batch, and the rate at which tuning starts."""
-
-    preset: Settings
-    global_batch: int
-    first_rate: float
-
-
-MODELS = {
-    "transformer": Model(parse_bert(["--preset", "bert-wikipedia"]), 32, 7e-3),
-    "resnet": Model(parse_resnet(["--preset", "resnet50-imagenet"]), 64, 0.05),
-}
-
-
-class Variant(NamedTuple):
-    """A way to train. `flags` may name the preset's {extra_in_flight}.
-
-    Attributes:
-        accumulates: whether a pipeline's share of an update is divided into the preset's number of batches.
-        slowdown: of the last pipeline.
-        batch_divisor: makes the global batch smaller. The variant then gets a rate of its own.
-        is_main: whether it runs on both models, with three seeds.
-    """
-
-    stages: int = 1
-    pipelines: int = 1
-    flags: str = "--microbatches 1"
-    accumulates: bool = False
-    slowdown: int = 1
-    batch_divisor: int = 1
-    is_main: bool = False
-
-
-SYNCHRONOUS = Variant()
-PIPEDREAM = "--pipeline pipedream --extra-in-flight {extra_in_flight}"
-PRESETS = f"{PIPEDREAM} --predict-weights"
-PARTIAL_REDUCE = "--preduce --overlap-sync"
-# A replica of one stage gets the same gradient from one batch as from several accumulated ones.
-VARIANTS = {
-    "the presets' schedule": Variant(4, 1, PRESETS, accumulates=True, is_main=True),
-    "with partial reduce and a slow pipeline": Variant(
-        4, 4, f"{PRESETS} {PARTIAL_REDUCE}", accumulates=True, slowdown=3, is_main=True
-    ),
-    "PipeDream with accumulation": Variant(4, 1, PIPEDREAM, accumulates=True),
-    "PipeDream without accumulation": Variant(4, 1, PIPEDREAM),
-    "1F1B": Variant(4, 1, "--pipeline 1f1b --microbatches 4"),
-    "2BW": Variant(4, 1, "--pipeline 2bw --microbatches 4"),
-    "HetPipe": Variant(4, 4, "--pipeline hetpipe --overlap-sync --extra-in-flight {extra_in_flight}", accumulates=True),
-    "blocking partial reduce": Variant(1, 4, "--pipeline dp --preduce"),
-    "overlapped partial reduce": Variant(1, 4, f"--pipeline dp {PARTIAL_REDUCE}"),
-    "AD-PSGD": Variant(1, 4, "--pipeline dp --adpsgd"),
-    "local SGD": Variant(1, 4, "--pipeline dp --local-sgd --local-steps 3"),
-    "all-reduce of int8": Variant(1, 4, "--pipeline dp --sync ef_sgd --compressor int8"),
-    "PowerSGD": Variant(1, 4, "--pipeline dp --sync powersgd"),
-    "synchronous, at an eighth of the batch": Variant(batch_divisor=8),
-}
-
-
-class Outcome(NamedTuple):
-    """A job's final validation loss, and its first pipeline's updates per average; 0 without any."""
-
-    loss: float
-    updates_per_round: float
+SYNCHRONOUS = Setting()
+PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, replicas=4)
+PRESETS = PIPEDREAM._replace(predict_weights=1)
+HETPIPE = PIPEDREAM._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2)
+WITH_THREE_SEEDS = (
+    PRESETS._replace(sync="preduce", updates_per_round=1),
+    PRESETS._replace(sync="preduce", updates_per_round=1, slowdown=3),
+    Setting(sync="preduce", replicas=4, updates_per_round=3),
+    Setting(sync="preduce", replicas=16, updates_per_round=3),
+    Setting(sync="preduce", replicas=4, updates_per_round=3, slowdown=3),
+)
+# In the order of measurement, so that an unfinished table has the rows that are needed most.
+FIRST = (
+    PRESETS,
+    *WITH_THREE_SEEDS[:2],
+    PRESETS._replace(sync="adpsgd", updates_per_round=1),
+    PRESETS._replace(sync="local_sgd", updates_per_round=4),
+    HETPIPE,
+    PIPEDREAM,
+    PIPEDREAM._replace(accumulate=1),
+    Setting("2bw", stages=4, replicas=4),
+    *WITH_THREE_SEEDS[2:],
+    Setting(sync="preduce", replicas=16, updates_per_round=3, slowdown=3),
+    Setting(sync="preduce", replicas=16, updates_per_round=1),
+    Setting(sync="local_sgd", replicas=16, updates_per_round=4),
+    Setting(sync="ef_sgd", replicas=16),
+    Setting(sync="powersgd", replicas=16),
+    Setting(sync="preduce", replicas=4, updates_per_round=1),
+    Setting(sync="preduce", replicas=16, updates_per_round=1, slowdown=3),
+    Setting(sync="preduce", replicas=4, updates_per_round=1, slowdown=3),
+)
+LAST = (
+    Setting(sync="local_sgd", replicas=16, updates_per_round=16),
+    PRESETS._replace(sync="preduce", updates_per_round=3),
+    PRESETS._replace(sync="preduce", updates_per_round=3, slowdown=3),
+    PRESETS._replace(sync="adpsgd", updates_per_round=1, slowdown=3),
+    PRESETS._replace(sync="preduce"),
+    Setting(sync="local_sgd", replicas=4, updates_per_round=4),
+    Setting(sync="preduce", replicas=4),
+    Setting(sync="adpsgd", replicas=4, updates_per_round=1),
+    Setting(sync="adpsgd", replicas=16, updates_per_round=1),
+    Setting(sync="preduce", replicas=16),
+)
+COLUMNS = ("model", *Setting._fields, "efficiency", "lowest", "highest", "seeds", "updates", "learning_rate", "loss")
 
 
 def sample_efficiency(loss: float, synchronous_loss: Callable[[float], float]) -> float:
@@ -127,111 +105,99 @@ def tuned_rate(loss_at: Callable[[float], float], rate: float) -> float:
 
 
 class Study:
-    """The jobs of one model. Each has a directory in `out` that is named after its command, and runs once."""
+    """The runs of one model. Each is made once, and its loss is appended to the file `runs`."""
 
-    def __init__(self, name: str, data: Path, out: Path, environment: Mapping[str, str]) -> None:
+    def __init__(self, name: str, data: Path, runs: Path) -> None:
         self._name = name
-        self._model = MODELS[name]
-        self._data = data
-        self._out = out
-        self._environment = environment
+        self._task = TASKS[name]
+        self._data = self._task.data(data)
+        self._runs = runs
+        self._losses = {}
+        for line in runs.read_text().splitlines():
+            run = json.loads(line)
+            if run["model"] == name:
+                self._losses[Setting(**run["setting"]), run["updates"], run["rate"], run["seed"]] = run["loss"]
 
-    def row(self, variant: Variant, seeds: Sequence[int]) -> str:
-        """Return a variant's cells of the table."""
-        synchronous_rate = tuned_rate(lambda rate: self.run(SYNCHRONOUS, rate).loss, self._model.first_rate)
-        rate = synchronous_rate
-        if variant.batch_divisor > 1:
-            rate = tuned_rate(lambda rate: self.run(variant, rate).loss, synchronous_rate / 2)
-        outcomes = []
-        efficiencies = []
-        for seed in seeds:
+    def row(self, setting: Setting, seeds: int) -> dict[str, object]:
+        """Return a setting's row of the table. HetPipe gets the better of its staleness 0 and 1."""
+        updates = UPDATES[setting.stages]
+        if setting.sync == "hetpipe":
+            candidates = [setting._replace(staleness=staleness) for staleness in (0, 1)]
+            setting = min(candidates, key=lambda each: self.loss(each, updates, self.rate(each)))
+        rate = self.rate(setting)
+        losses = [self.loss(setting, updates, rate, seed) for seed in range(seeds)]
+        efficiencies = [self.efficiency(loss, updates, seed) for seed, loss in enumerate(losses)]
 
-            def synchronous_loss(length: float, seed: int = seed) -> float:
-                return self.run(SYNCHRONOUS, synchronous_rate, seed=seed, length=length).loss
+        row = {"model": self._name, **setting._asdict(), "seeds": seeds, "updates": updates}
+        row |= {"learning_rate": f"{rate:g}", "loss": f"{statistics.median(losses):.4f}"}
+        if not any(map(math.isnan, efficiencies)):
+            for column, statistic in (("efficiency", statistics.median), ("lowest", min), ("highest", max)):
+                row[column] = f"{statistic(efficiencies):.2f}"
+        return row
 
-            outcomes.append(self.run(variant, rate, seed=seed))
-            efficiencies.append(sample_efficiency(outcomes[-1].loss, synchronous_loss))
-        efficiency = f"{statistics.median(efficiencies):.2f}"
-        if len(seeds) > 1:
-            efficiency += f" ({min(efficiencies):.2f} to {max(efficiencies):.2f})"
-        loss = statistics.median(outcome.loss for outcome in outcomes)
-        span = statistics.median(outcome.updates_per_round for outcome in outcomes)
-        return f"{variant.stages}x{variant.pipelines} | {rate:g} | {span:.1f} | {loss:.3f} | {efficiency}"
+    def efficiency(self, loss: float, updates: int, seed: int) -> float:
+        rate = self.synchronous_rate(updates)
+        return sample_efficiency(loss, lambda length: self.loss(SYNCHRONOUS, round(length * updates), rate, seed))
 
-    def run(self, variant: Variant, rate: float, *, seed: int = 0, length: float = 1.0) -> Outcome:
-        samples = round(length * UPDATES) * self._model.global_batch
-        arguments = [self._name, str(self._data), str(samples), str(variant.slowdown), *self._flags(variant)]
-        arguments += ["--learning-rate", f"{rate:g}", "--seed", str(seed)]
-        directory = self._out / hashlib.sha256(" ".join(arguments).encode()).hexdigest()[:12]
-        is_new = not (directory / "done").exists()
-        if is_new:
-            started = time.monotonic()
-            self._launch(arguments, directory, workers=variant.stages * variant.pipelines)
-            (directory / "done").write_text(f"{time.monotonic() - started:.0f} s\n")
+    def synchronous_rate(self, updates: int) -> float:
+        return tuned_rate(lambda rate: self.loss(SYNCHRONOUS, updates, rate), self._task.first_rate)
 
-        events = map(json.loads, (directory / "metrics.jsonl").read_text().splitlines())
-        loss = [event["loss"] for event in events if event["event"] == "validation"][-1]
-        first_rank = json.loads((directory / "summary.json").read_text())["ranks"][0]
-        counts = first_rank["mixing"] or {}
-        rounds = sum(count for name, count in counts.items() if name.startswith("groups_of_"))
-        rounds -= counts.get("groups_of_1", 0)
-        updates = first_rank["samples"] * variant.pipelines / self._model.global_batch
-        if is_new:
-            print(f"{directory}: {samples} samples, rate {rate:g}, seed {seed}: loss {loss:.4f}", file=sys.stderr)
-        return Outcome(loss, updates / rounds if rounds else 0.0)
+    def rate(self, setting: Setting) -> float:
+        """Return the synchronous rate, its half or its double: whichever of these is best in a short run."""
+        short_rate = self.synchronous_rate(TUNING_UPDATES)
+        factor = min((1, 0.5, 2), key=lambda factor: self.loss(setting, TUNING_UPDATES, factor * short_rate))
+        return factor * self.synchronous_rate(UPDATES[setting.stages])
 
-    def _flags(self, variant: Variant) -> list[str]:
-        preset = self._model.preset
-        accumulate = preset.global_batch // (4 * preset.batch_size) if variant.accumulates else 1
-        batch_size = self._model.global_batch // (variant.batch_divisor * variant.pipelines * accumulate)
-        fields = [field for field in OPTIMIZER_FIELDS.split() if field in preset.from_preset]
-        flags = [
-            *(as_typed(field, getattr(preset, field)) for field in fields),
-            f"--warmup-ratio {preset.warmup_ratio or preset.warmup_epochs / preset.epochs:.3f}",
-            f"--batch-size {batch_size} --accumulate {accumulate}",
-            f"--placement {variant.stages}x{variant.pipelines}",
-            "--partition 1,1,1,1" if variant.stages > 1 else "",
-            variant.flags.format(extra_in_flight=preset.extra_in_flight),
-        ]
-        return " ".join(flags).split()
+    def loss(self, setting: Setting, updates: int, rate: float, seed: int = 0) -> float:
+        key = (setting, updates, rate, seed)
+        if key not in self._losses:
+            started = time.process_time()
+            self._losses[key] = final_loss(self._task, self._data, setting, updates=updates, rate=rate, seed=seed)
+            run = {"model": self._name, "setting": setting._asdict(), "updates": updates, "rate": rate, "seed": seed}
+            run |= {"loss": self._losses[key], "cpu_s": round(time.process_time() - started)}
+            with self._runs.open("a") as file:
+                print(json.dumps(run), file=file)
+        return self._losses[key]
 
-    def _launch(self, arguments: Sequence[str], directory: Path, *, workers: int) -> None:
-        directory.mkdir(parents=True, exist_ok=True)
-        command = [sys.executable, str(ROOT / "bench/efficiency_job.py"), *arguments]
-        command += ["--device=cpu", "--out=.", "--metrics=metrics.jsonl", "--no-plots", "--disp-batches=400"]
-        if workers > 1:
-            command = [sys.executable, "-m", "heturun", "-w", str(workers), "--launcher", "threads", *command]
-        log = directory / "log.txt"
-        with log.open("w") as output:
-            job = subprocess.run(
-                command, cwd=directory, env=self._environment, stdout=output, stderr=output, timeout=JOB_TIMEOUT_S
-            )
-        if job.returncode:
-            sys.exit(f"a job ended with status {job.returncode}; see {log}")
+
+def write_table(path: Path, rows: Iterable[dict[str, object]]) -> None:
+    with path.open("w", newline="") as file:
+        writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
+
+
+def measure(studies: Sequence[Study], table: Path) -> None:
+    """Measure all settings on all models, and write the table again after each setting."""
+    plan = [(setting, 1) for setting in FIRST]
+    plan += [(setting, 3) for setting in WITH_THREE_SEEDS]
+    plan += [(setting, 1) for setting in LAST]
+    rows = {}
+    for setting, seeds in plan:
+        for study in studies:
+            rows[setting, study] = study.row(setting, seeds)
+            print(*(rows[setting, study].get(column) for column in COLUMNS), flush=True)
+        write_table(table, rows.values())
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, required=True, help="about 1 MB of text, such as WikiText-2's test split")
     parser.add_argument("--images", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only the rows whose first cell matches")
-    parser.add_argument("--seeds", type=int, default=3, help="of the presets' rows")
     parser.add_argument("--out", type=Path, default=Path("out/sample-efficiency"))
     options = parser.parse_args()
-    data = {"transformer": options.text.resolve(), "resnet": options.images.resolve()}
+    data = {"transformer": options.text, "resnet": options.images}
     for path in data.values():
         if not path.exists():
             parser.error(f"{path} does not exist; --help says what data are needed")
 
-    print("| | layout | rate | updates per round | loss | sample efficiency |\n|---|---|---:|---:|---:|---:|")
-    with tempfile.TemporaryDirectory() as temporary, fork_server(Path(temporary, "fork")):
-        wait_for_server(Path(temporary, "fork"))
-        for name in MODELS:
-            study = Study(name, data[name], options.out.resolve(), forking_environment(Path(temporary, "fork")))
-            for label, variant in VARIANTS.items():
-                if re.search(options.only, f"{name}: {label}") and (variant.is_main or name == "transformer"):
-                    seeds = range(options.seeds if variant.is_main else 1)
-                    print(f"| {name}: {label} | {study.row(variant, seeds)} |", flush=True)
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    keep_freed_memory()
+    options.out.mkdir(parents=True, exist_ok=True)
+    runs = options.out / "runs.jsonl"
+    runs.touch()
+    measure([Study(name, path, runs) for name, path in data.items()], options.out / "sample_efficiency.csv")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from tests.helpers.stale_loop import StaleLoop
+from examples import algorithms
 
 WIDTH = 6
 BATCH_SIZE = 4  # of each of two pipelines
@@ -88,40 +88,31 @@ def plain_sgd(model_class, batch_size=2 * BATCH_SIZE):
     return model
 
 
-def stale_sgd(model_class, schedule):
-    def losses(batch, stale_model):
-        return [stale_model(**batch)["loss"]]
+class ScaledSign(algorithms.Int8):
+    """Error feedback with another compressor."""
 
-    model = model_class()
-    stages = [list(model.layers[:2]), list(model.layers[2:])]
-    loop = StaleLoop(model, stages, torch.optim.SGD(model.parameters(), LEARNING_RATE), schedule)
-    loop.train_until_drained(partial(losses, batch) for batch in batches(2 * BATCH_SIZE))
-    return model
+    def compress(self, values):
+        return scaled_sign(values)
 
 
-def local_sgd(model_class, local_steps):
-    replicas = [model_class(), model_class()]
-    data = iter(batches(BATCH_SIZE))
-    for update in range(1, UPDATES + 1):
-        for replica in replicas:
-            sgd_step(replica, next(data))
-        if update % local_steps == 0:
-            average(replicas)
-    return replicas[0]
+def in_stages(model, stages):
+    """Return the parameters of each of so many equal stages."""
+    length = len(model.layers) // stages
+    return [list(model.layers[first : first + length].parameters()) for first in range(0, len(model.layers), length)]
 
 
-def error_feedback_sgd(model_class):
-    model = model_class()
-    errors = [[torch.zeros_like(parameter) for parameter in model.parameters()] for _ in range(2)]
-    data = iter(batches(BATCH_SIZE))
-    for _ in range(UPDATES):
-        gradients = [gradients_of(model, next(data)) for _ in range(2)]
-        for replica in range(2):
-            for parameter, gradient, error in zip(model.parameters(), gradients[replica], errors[replica], strict=True):
-                sent = scaled_sign(gradient + error)
-                error += gradient - sent
-                parameter.data -= LEARNING_RATE * sent / 2
-    return model
+def two_by_two(model_class, in_flight=(1, 1), local_steps=None, sync=algorithms.AllReduce):
+    """Train two pipelines of two stages with `examples/algorithms.py`."""
+    module = model_class()
+    data = batches(BATCH_SIZE)
+    model = algorithms.Model(in_stages(module, 2), lambda index: module(**data[index])["loss"])
+    recipe = algorithms.Recipe(optimizer=torch.optim.SGD, learning_rate=lambda _: LEARNING_RATE, in_flight=in_flight)
+    cluster = algorithms.Cluster(model, slowdowns=(1, 1), batches=len(data), accumulate=1)
+    if local_steps:
+        algorithms.train(model, recipe, cluster.updates, cluster.averaging(algorithms.local_sgd(cluster, local_steps)))
+    else:
+        algorithms.train(model, recipe, cluster.updates, sync())
+    return module
 
 
 def choco_sgd(model_class):
@@ -157,10 +148,10 @@ ALGORITHMS = {
     "interleaved": Algorithm("--pipeline interleaved"),
     "zb-h1": Algorithm("--pipeline zb-h1"),
     "1f1b-v": Algorithm("--pipeline 1f1b-v"),
-    "pipedream": Algorithm("--pipeline pipedream --partition 2,2", partial(stale_sgd, schedule="pipedream")),
-    "2bw": Algorithm("--pipeline 2bw --partition 2,2 --microbatches 2", partial(stale_sgd, schedule="2bw")),
-    "local_sgd": Algorithm("--local-sgd --local-steps 4", partial(local_sgd, local_steps=4)),
-    "ef_sgd": Algorithm("--sync ef_sgd --compressor sign", error_feedback_sgd),
+    "pipedream": Algorithm("--pipeline pipedream --partition 2,2", partial(two_by_two, in_flight=(2, 1))),
+    "2bw": Algorithm("--pipeline 2bw --partition 2,2 --microbatches 2", partial(two_by_two, in_flight=(2, 2))),
+    "local_sgd": Algorithm("--local-sgd --local-steps 4", partial(two_by_two, local_steps=4)),
+    "ef_sgd": Algorithm("--sync ef_sgd --compressor sign", partial(two_by_two, sync=ScaledSign)),
     "parallel_choco": Algorithm(
         f"--sync parallel_choco --compressor sign --consensus-stepsize {CONSENSUS_STEPSIZE}", choco_sgd
     ),

@@ -1,20 +1,22 @@
-"""Train a small model in a scenario, and compare it with a plain loop that replays the recorded batches and groups."""
+"""Train a small model in a scenario, and replay its recorded batches and averages with `examples/algorithms.py`."""
 
 from __future__ import annotations
 
+import json
 import os
 import time
+from collections import Counter
 from dataclasses import dataclass
-from functools import cache
+from itertools import accumulate
 from pathlib import Path
 from unittest import mock
 
 import torch
-from torch import nn
 
 import heturun
-from pipeline.selfcheck.replay import History, Replay
-from tests.helpers.algorithms_script import BATCH_SIZE, WIDTH, Deep, scaled_sign
+from examples import algorithms
+from pipeline.selfcheck.replay import History
+from tests.helpers.algorithms_script import BATCH_SIZE, WIDTH, Deep, in_stages
 
 RANKS = 4
 PAUSES = "random:probability=1,seconds=0.005"  # so that a run outlasts several rounds in the background
@@ -55,6 +57,8 @@ class Job:
     accumulate: int = 1
     clip_grad_norm: float | None = None
     overflows: tuple[int, ...] = ()
+    in_flight: tuple[int, ...] | None = None  # by stage, if not PipeDream's default
+    predict_weights: bool = False
 
     @property
     def pipelines(self):
@@ -74,6 +78,10 @@ class Job:
         names = ["optimizer", "learning_rate", "weight_decay", "warmup_steps", "accumulate", "clip_grad_norm"]
         if self.optimizer == "sgd":
             names.append("momentum")
+        if self.in_flight:
+            flags += f" --in-flight {self.in_flight[0]}"
+        if self.predict_weights:
+            flags += " --predict-weights"
         environment = {
             "HETURUN_EVENT_LOG": str(Path("events").resolve()),
             "HETURUN_ARGS": f"--placement {self.stages}x{self.pipelines}",
@@ -96,93 +104,79 @@ class Job:
 
     def histories(self):
         def read(pipeline, stage):
-            return History.parse(Path(f"events/p{pipeline}.s{stage}.i0.jsonl").read_text())
+            return History.parse(event_log(pipeline, stage))
 
         return [[read(pipeline, stage) for stage in range(self.stages)] for pipeline in range(self.pipelines)]
 
+    def recorded_updates(self):
+        """Return, by pipeline, the batches of each update."""
+        return [[event["batches"] for event in events(pipeline, 0, "update")] for pipeline in range(self.pipelines)]
 
-class JobReplay(Replay):
-    """Every worker has a torch optimiser, clips by the lagged rule, and skips a gradient that is not finite."""
+    def recorded_averaging(self):
+        """Return the synchroniser that averages as the workers did."""
+        model = self.model_class()
+        names = {parameter: name for name, parameter in model.named_parameters()}
+        averages = {}
+        for stage, parameters in enumerate(in_stages(model, self.stages)):
+            sizes = {names[parameter]: parameter.numel() for parameter in parameters}
+            for pipeline in range(self.pipelines):
+                averages[pipeline, stage] = recorded_averages(pipeline, stage, sizes)
+        return algorithms.Averaging(averages)
 
-    def __init__(self, job, histories):
-        batches = list(torch.utils.data.DataLoader(job.rows(), BATCH_SIZE))
-        super().__init__(job.model_class(), batches, histories, learning_rate=job.learning_rate)
-        self.job = job
-        self.skipped = 0
-        self.clipped = 0
-        self.shapes = [(WIDTH, WIDTH), (WIDTH,)] * (len(self.model.layers) // job.stages)
-        self.gradient = cache(self.gradient)
-        self.optimizer = cache(self.optimizer)
+    def replay(self, sync, updates=None):
+        """Return the final weights of `examples/algorithms.py` under a synchroniser, by name."""
+        module = self.model_class()
+        batches = list(torch.utils.data.DataLoader(self.rows(), BATCH_SIZE))
+        model = algorithms.Model(in_stages(module, self.stages), lambda index: module(**batches[index])["loss"])
+        recipe = algorithms.Recipe(
+            optimizer=self._optimizer_of,
+            learning_rate=self._rate_after,
+            in_flight=self.in_flight or range(self.stages, 0, -1),
+            predicts_weights=self.predict_weights,
+            max_norm=self.clip_grad_norm,
+        )
+        algorithms.train(model, recipe, updates or self.recorded_updates(), sync)
+        return dict(module.state_dict())
 
-    def by_parameter(self, vector):
-        parts = vector.split([torch.Size(shape).numel() for shape in self.shapes])
-        return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]
+    def _optimizer_of(self, parameters):
+        matrices = {"params": parameters[0::2], "weight_decay": self.weight_decay}
+        biases = {"params": parameters[1::2], "weight_decay": 0.0}
+        if self.optimizer == "adamw":
+            return torch.optim.AdamW([matrices, biases])
+        return torch.optim.SGD([matrices, biases], momentum=self.momentum)
 
-    def optimizer(self, pipeline, stage):
-        parameters = [nn.Parameter(torch.zeros(shape, dtype=torch.float64)) for shape in self.shapes]
-        groups = [
-            {"params": parameters[0::2], "weight_decay": self.job.weight_decay},
-            {"params": parameters[1::2], "weight_decay": 0.0},
-        ]
-        if self.job.optimizer == "adamw":
-            return parameters, torch.optim.AdamW(groups)
-        return parameters, torch.optim.SGD(groups, momentum=self.job.momentum)
-
-    def lagged_norm(self, pipeline, stage, update):
-        gradients = [self.gradient(pipeline, stage, update)]
-        for other in set(range(self.stages)) - {stage}:
-            known = [self.gradient(pipeline, other, earlier) for earlier in range(1, update - self.stages + 1)]
-            gradients += [gradient for gradient in known if gradient.isfinite().all()][-1:]
-        return torch.cat(gradients).norm()
-
-    def change(self, pipeline, stage, update):
-        job = self.job
-        weights = self.weights(pipeline, stage, update - 1)
-        gradient = self.gradient(pipeline, stage, update)
-        if not gradient.isfinite().all():
-            self.skipped += 1
-            return torch.zeros_like(weights)
-        norm = self.lagged_norm(pipeline, stage, update) if job.clip_grad_norm else None
-        if norm is not None and norm > job.clip_grad_norm:
-            self.clipped += 1
-            gradient = gradient * job.clip_grad_norm / (norm + 1e-6)
-
-        parameters, optimizer = self.optimizer(pipeline, stage)
-        nn.utils.vector_to_parameters(weights.clone(), parameters)
-        for parameter, part in zip(parameters, self.by_parameter(gradient.clone()), strict=True):
-            parameter.grad = part
-        last_batch = self.histories[pipeline][stage].updates[update - 1][-1]
-        job_step = last_batch // (job.pipelines * job.accumulate) + 1
-        for group in optimizer.param_groups:
-            group["lr"] = job.learning_rate * min(1, job_step / max(1, job.warmup_steps))
-        optimizer.step()
-        return nn.utils.parameters_to_vector(parameters).detach() - weights
+    def _rate_after(self, batch):
+        step = batch // (self.pipelines * self.accumulate) + 1
+        return self.learning_rate * min(1, step / max(1, self.warmup_steps))
 
 
-class CombiningReplay(JobReplay):
-    """All replicas use the mean of their compressed gradients, with error feedback; an overflow changes nothing."""
+def event_log(pipeline, stage):
+    return Path(f"events/p{pipeline}.s{stage}.i0.jsonl").read_text()
 
-    def __init__(self, job, histories, compress=scaled_sign):
-        super().__init__(job, histories)
-        self.compress = compress
-        self.residuals = {}
-        self.combined = cache(self.combined)
 
-    def gradient(self, pipeline, stage, update):
-        return self.combined(stage, update)
+def events(pipeline, stage, kind):
+    return [event for event in map(json.loads, event_log(pipeline, stage).splitlines()) if event["event"] == kind]
 
-    def combined(self, stage, update):
-        gradients = [Replay.gradient(self, pipeline, stage, update) for pipeline in range(self.job.pipelines)]
-        if not sum(gradients).isfinite().all():
-            return sum(gradients)
-        messages = []
-        for pipeline, gradient in enumerate(gradients):
-            corrected = gradient + self.residuals.get((pipeline, stage), 0)
-            messages.append(
-                torch.cat([self.compress(part).double().flatten() for part in self.by_parameter(corrected)])
-            )
-            self.residuals[pipeline, stage] = corrected - messages[-1]
-        return sum(messages) / len(messages)
+
+def recorded_averages(pipeline, stage, sizes):
+    """Return a worker's averages. `sizes` has the stage's parameters, by name and in order."""
+    offsets = dict(zip(sizes, accumulate(sizes.values(), initial=0), strict=False))
+    meetings = Counter()  # all members have their common averages in the same order
+    averages = []
+    for event in events(pipeline, stage, "round"):
+        start = 0
+        stop = sum(sizes.values())
+        if ranges := event.get("weights"):  # of a part: (parameter, first element, stop)
+            start = offsets[ranges[0][0]] + ranges[0][1]
+            stop = offsets[ranges[-1][0]] + ranges[-1][2]
+        elif ranges is not None:  # the part is only padding
+            continue
+        group = (tuple(event["members"]), start, stop)
+        meetings[group] += 1
+        name = (group, meetings[group])
+        members = len(event["members"])
+        averages.append(algorithms.Average(name, members, slice(start, stop), event["step"], event["applied"]))
+    return averages
 
 
 def largest_difference(weights, expected):

@@ -1,4 +1,4 @@
-"""Synchronisers in real processes, against a plain loop that replays the batches and groups that timing gave them."""
+"""Synchronisers in real processes, against `examples/algorithms.py`, which replays what timing decided."""
 
 from __future__ import annotations
 
@@ -11,20 +11,15 @@ from unittest import mock
 
 import pytest
 
+from examples import algorithms
 from pipeline.checkpointing import dcp
-from pipeline.selfcheck.replay import History, fault_in
+from pipeline.selfcheck.replay import fault_in
 from pipeline.stage.stage import Stage
+from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.train.saving.stateful import LossScaleState
 from tests.conftest import quick, thorough
-from tests.helpers.replayed_jobs import (
-    PAUSES,
-    CombiningReplay,
-    Job,
-    JobReplay,
-    OverflowingAdditive,
-    from_all_ranks,
-    largest_difference,
-)
+from tests.helpers.algorithms_script import ScaledSign
+from tests.helpers.replayed_jobs import PAUSES, Job, OverflowingAdditive, from_all_ranks, largest_difference
 from tests.helpers.scenarios import scenario
 
 ROUNDING = 1e-6
@@ -41,20 +36,21 @@ RECIPES = {  # those of ResNet-50 and BERT in float16, each with one overflow
 }
 
 
-def assert_follows(result, replay):
-    assert largest_difference(result.weights, replay.final_weights()) < ROUNDING
-    assert bool(replay.skipped) == bool(replay.job.overflows)
-    assert bool(replay.clipped) == bool(replay.job.clip_grad_norm)
+def assert_follows(result, job, make_sync, updates=None):
+    """Assert that the replay has the job's weights, and would not have them without any feature of its recipe."""
+    assert largest_difference(result.weights, job.replay(make_sync(), updates)) < ROUNDING
+    for feature in ("overflows", "clip_grad_norm", "in_flight", "predict_weights"):
+        if getattr(job, feature):
+            without_feature = replace(job, **{feature: getattr(Job, feature)})
+            assert largest_difference(result.weights, without_feature.replay(make_sync(), updates)) > 10 * ROUNDING
 
 
 def assert_averages_as_recorded(job, flags):
     result = job.train(f"{flags} --hetero {PAUSES}+slow:pipeline=1,factor=2")
     if result.is_main:
-        histories = job.histories()
-        assert fault_in(histories, batches=job.batches) == ""
-        assert_follows(result, JobReplay(job, histories))
-        without_rounds = [[History(history.updates, []) for history in stages] for stages in histories]
-        assert largest_difference(result.weights, JobReplay(job, without_rounds).final_weights()) > 10 * ROUNDING
+        assert fault_in(job.histories(), batches=job.batches) == ""
+        assert_follows(result, job, job.recorded_averaging)
+        assert largest_difference(result.weights, job.replay(algorithms.Synchroniser())) > 10 * ROUNDING
 
 
 @quick
@@ -79,12 +75,26 @@ def test_a_float16_recipe_skips_only_the_update_that_overflows(sync, recipe):
 
 
 @scenario("2x2")
-@pytest.mark.parametrize("recipe", RECIPES)
-def test_residuals_see_neither_an_overflow_nor_the_loss_scale(recipe):
-    job = RECIPES[recipe]
-    result = job.train("--sync ef_sgd --compressor sign")
+def test_the_presets_schedule_predicts_weights_between_background_rounds():
+    job = replace(RECIPES["adamw"], in_flight=(3, 1), predict_weights=True)
+    assert_averages_as_recorded(job, AVERAGING["overlapped_preduce"])
+
+
+@scenario("2x2")
+def test_the_presets_schedule_on_four_stages():
+    job = replace(RECIPES["sgd"], stages=4, in_flight=(6, 4, 2, 1), predict_weights=True)
+    result = job.train("")
     if result.is_main:
-        assert_follows(result, CombiningReplay(job, job.histories()))
+        assert_follows(result, job, algorithms.AllReduce, [[range(first, first + 8) for first in range(0, 96, 8)]])
+
+
+@scenario("2x2")
+@pytest.mark.parametrize(("recipe", "compressor"), [("sgd", "sign"), ("adamw", "sign"), ("sgd", "int8")])
+def test_residuals_see_neither_an_overflow_nor_the_loss_scale(recipe, compressor):
+    job = RECIPES[recipe]
+    result = job.train(f"--sync ef_sgd --compressor {compressor}")
+    if result.is_main:
+        assert_follows(result, job, {"sign": ScaledSign, "int8": algorithms.Int8}[compressor])
 
 
 @thorough(except_cases=["powersgd"])
@@ -109,8 +119,7 @@ def test_a_float16_recipe_under_all_reduce_has_the_same_rate_and_batch(recipe):
     result = job.train("")
     if result.is_main:
         updates = [[list(range(first + pipeline, first + 16, 2)) for first in range(0, 96, 16)] for pipeline in (0, 1)]
-        histories = [[History(indices, [])] * job.stages for indices in updates]
-        assert_follows(result, CombiningReplay(job, histories, compress=lambda gradient: gradient))
+        assert_follows(result, job, algorithms.AllReduce, updates)
 
 
 @thorough(except_cases=["2-adamw"])
@@ -123,7 +132,24 @@ def test_hetpipes_servers_get_the_mean_of_the_updates_that_did_not_overflow(stag
         job = replace(job, model_class=OverflowingAdditive, weight_decay=0.0)
     result = job.train("--pipeline hetpipe --check-staleness")
     if result.is_main:
-        assert_follows(result, JobReplay(job, job.histories()))
+        assert_follows(result, job, lambda: algorithms.HetPipe(wave=2, accumulate=job.accumulate, staleness=1))
+
+
+@scenario("2x2")
+def test_hetpipe_pulls_the_wave_of_both_pipelines_and_keeps_its_unpushed_updates():
+    """The batches suffice for one wave each. The last pushes wait for all pulls, so that these contain nothing else."""
+    flush = HetPipe.flush
+
+    def flush_together(*arguments, **keywords):
+        from_all_ranks("finished", "")
+        return flush(*arguments, **keywords)
+
+    job = Job(batches=31, momentum=0.5)
+    with mock.patch.object(HetPipe, "flush", flush_together):
+        result = job.train("--pipeline hetpipe --wave 12 --staleness 0")
+    if result.is_main:
+        assert_follows(result, job, lambda: algorithms.HetPipe(wave=12, accumulate=1, staleness=0))
+        assert largest_difference(result.weights, job.replay(algorithms.Synchroniser())) > 10 * ROUNDING
 
 
 @scenario("2x2")

@@ -1,10 +1,13 @@
-"""The arithmetic of bench/sample_efficiency.py."""
+"""The arithmetic of bench/sample_efficiency.py, and its short cuts."""
 
 import math
 
 import pytest
+import torch
 
-from bench.sample_efficiency import sample_efficiency, tuned_rate
+from bench.efficiency_run import Setting, StackedModel, final_loss
+from bench.efficiency_tasks import TASKS, Samples
+from bench.sample_efficiency import PRESETS, sample_efficiency, tuned_rate
 
 
 def loss_after(length):
@@ -23,3 +26,34 @@ def test_no_efficiency_is_extrapolated():
 @pytest.mark.parametrize("start", [0.0125, 0.1, 0.8])
 def test_tuning_finds_the_best_rate_from_either_side(start):
     assert tuned_rate(lambda rate: abs(math.log(rate / 0.11)), start) == 0.1
+
+
+def loss_after_four_updates(name, setting):
+    torch.manual_seed(0)
+    samples = Samples(torch.randn(100, 14, 14), torch.randint(10, (100,)))
+    if name == "transformer":
+        samples = Samples(*torch.randint(128, (2, 100, 24)))
+    task = TASKS[name]
+    return final_loss(task, (samples, samples), setting, updates=4, rate=task.first_rate, seed=0)
+
+
+@pytest.mark.parametrize("name", TASKS)
+def test_passes_that_are_differentiated_together_train_as_single_ones_do(name, monkeypatch):
+    setting = PRESETS._replace(sync="preduce", replicas=2, accumulate=4, updates_per_round=1)
+    together = loss_after_four_updates(name, setting)
+    differentiate = StackedModel.differentiate
+
+    def one_by_one(model, passes):
+        for each in passes:
+            differentiate(model, [each])
+
+    monkeypatch.setattr(StackedModel, "differentiate", one_by_one)
+    assert loss_after_four_updates(name, setting) == pytest.approx(together, abs=1e-5)
+
+
+def test_replicas_that_average_after_every_step_of_sgd_have_the_synchronous_loss():
+    synchronous = loss_after_four_updates("resnet", Setting())
+    blocking = loss_after_four_updates("resnet", Setting(sync="preduce", replicas=4))
+    late = loss_after_four_updates("resnet", Setting(sync="preduce", replicas=4, updates_per_round=3))
+    assert blocking == pytest.approx(synchronous, abs=1e-5)
+    assert late != pytest.approx(synchronous, abs=1e-4)

@@ -1,0 +1,558 @@
+"""heturun's algorithms in plain PyTorch, in one process. Run by itself, this file trains the digits under each.
+
+A model is cut into stages, and several pipelines each hold a replica of every stage. A *worker* is one stage of one
+pipeline, and its weights are one flat vector. Each worker runs the program that it would run on a GPU of its own, as a
+generator: where it would wait for another worker, it yields the condition that it waits for.
+
+    Worker           PipeDream: weight stashing, accumulation, weight prediction and clipping
+    AllReduce        the replicas average their gradients; Int8 compresses them, with error feedback
+    Averaging        the replicas average their weights, as partial_reduce, adpsgd or local_sgd arrange it
+    HetPipe          the replicas push their updates to a server
+
+On a cluster, timing decides which pipeline takes a batch and who averages when. Here these decisions are data. So they
+can come from `Cluster`, or from the event log of a real job, which then ends with the same weights.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+T = TypeVar("T")
+Waiting = Generator[Callable[[], bool], None, T]  # yields the conditions that it waits for, and returns a T
+Updates = Sequence[Sequence[int]]  # of one pipeline: the indices of each update's batches
+
+MAX_GROUP = 8  # of a partial reduce
+IN_TRANSIT = 1 / 6  # of the weights that a long round reads in a tick, those that are not back by its end
+
+
+# --- the model and the recipe
+
+
+@dataclass
+class Pass:
+    """One batch's way through a pipeline: the weights with which each stage ran its forward, then their gradients."""
+
+    pipeline: int
+    update: int
+    batch: int
+    weights: dict[int, Tensor] = field(default_factory=dict)
+    gradients: Sequence[Tensor] = ()
+
+
+class Model:
+    """A module in stages. `stages` lists the parameters of each, and `loss(batch)` runs the module on a batch."""
+
+    def __init__(self, stages: Sequence[Sequence[Tensor]], loss: Callable[[int], Tensor]) -> None:
+        self.stages = stages
+        self.loss = loss
+
+    def load(self, weights: Sequence[Tensor]) -> None:
+        for parameters, vector in zip(self.stages, weights, strict=True):
+            nn.utils.vector_to_parameters(vector, parameters)
+
+    def differentiate(self, passes: Sequence[Pass]) -> None:
+        """Give each pass its gradients. They are taken at the weights of its forwards: that is weight stashing."""
+        for each in passes:
+            self.load([each.weights[stage] for stage in range(len(self.stages))])
+            parameters = [parameter for stage in self.stages for parameter in stage]
+            gradients = iter(torch.autograd.grad(self.loss(each.batch), parameters))
+            each.gradients = [flatten([next(gradients) for _ in stage]) for stage in self.stages]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """How each pipeline trains.
+
+    Attributes:
+        optimizer: creates the optimiser of a stage's parameters.
+        learning_rate: of the update that ends with this batch.
+        in_flight: by stage, the batches between forward and backward. PipeDream has (4, 3, 2, 1) on four stages. With
+            one batch per update, (1, 1, 1, 1) has the arithmetic of GPipe and 1F1B, and (2, 2, 2, 2) that of 2BW.
+    """
+
+    optimizer: Callable[[Sequence[Tensor]], torch.optim.Optimizer]
+    learning_rate: Callable[[int], float]
+    in_flight: Sequence[int]
+    predicts_weights: bool = False
+    max_norm: float | None = None
+
+
+def flatten(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([tensor.detach().flatten() for tensor in tensors])
+
+
+# --- PipeDream (Narayanan et al., 2019)
+
+
+class Worker:
+    """One stage of one pipeline. Forwards and backwards alternate, and the pipeline is never flushed:
+
+    stage 0 of 3    F0 F1 F2 B0 U F3 B1 U F4 B2 U        U: an update, here after every batch
+    stage 1         F0 F1 B0 U F2 B1 U F3 B2 U
+    stage 2         F0 B0 U F1 B1 U F2 B2 U
+    """
+
+    def __init__(self, job: Job, pipeline: int, stage: int) -> None:
+        self.job = job
+        self.pipeline = pipeline
+        self.stage = stage
+        self.weights = flatten(job.model.stages[stage])
+        self.parameters = self.by_parameter(self.weights)
+        self.optimizer = job.recipe.optimizer(self.parameters)
+        self.stashed: dict[bool, Tensor] = {}  # what forwards use until the weights change: a copy, or a prediction
+        self.last_step = torch.zeros_like(self.weights)
+        self.forwards = 0
+        self.updates = 0
+        self.squared_norms = [0.0]  # of the gradient of update 1, 2 and so on
+
+    def by_parameter(self, vector: Tensor) -> list[Tensor]:
+        """Return views of a flat vector, in the shapes of the stage's parameters."""
+        parameters = self.job.model.stages[self.stage]
+        pieces = vector.split([parameter.numel() for parameter in parameters])
+        return [piece.view_as(parameter) for piece, parameter in zip(pieces, parameters, strict=True)]
+
+    def run(self) -> Waiting[None]:
+        updates = self.job.updates[self.pipeline]
+        unstarted = deque[tuple[int, int]]()
+        for update, batches in enumerate(updates):
+            unstarted.extend((update, batch) for batch in batches)
+        in_flight = deque[Pass]()
+        for batches in updates:
+            accumulated = []
+            for _ in batches:
+                while unstarted and len(in_flight) < self.job.recipe.in_flight[self.stage]:
+                    yield from self.job.sync.before_forward(self)
+                    in_flight.append(self.forward(*unstarted.popleft()))
+                accumulated.append(in_flight.popleft())  # the backward
+            yield from self.update(accumulated)
+            yield from self.job.sync.after_update(self)
+        yield from self.job.sync.finish(self)
+
+    def forward(self, update: int, batch: int) -> Pass:
+        """Stash the weights for a batch. If it starts before the previous update, predict it (Kosson et al., 2021)."""
+        predicts = self.job.recipe.predicts_weights and update > self.updates
+        if predicts not in self.stashed:
+            self.stashed[predicts] = self.weights + self.last_step if predicts else self.weights.clone()
+        started = self.job.passes.setdefault(batch, Pass(self.pipeline, update, batch))
+        started.weights[self.stage] = self.stashed[predicts]
+        self.forwards += 1
+        return started
+
+    def update(self, passes: Sequence[Pass]) -> Waiting[None]:
+        """Step with the mean gradient of these batches, unless that has overflowed."""
+        yield lambda: bool(passes[-1].gradients)
+        gradient = passes[0].gradients[self.stage] / len(passes)
+        for later in passes[1:]:
+            gradient.add_(later.gradients[self.stage], alpha=1 / len(passes))
+        gradient = yield from self.job.sync.combine(self, gradient)
+
+        self.updates += 1
+        self.stashed.clear()
+        squared_norm = float(gradient.dot(gradient))
+        if not math.isfinite(squared_norm):
+            self.squared_norms.append(self.squared_norms[-1])
+            self.last_step.zero_()
+            return
+        self.squared_norms.append(squared_norm)
+        if self.job.recipe.max_norm is not None:
+            norm = yield from self.lagged_norm()
+            gradient = gradient * min(1.0, self.job.recipe.max_norm / (norm + 1e-6))
+
+        for parameter, piece in zip(self.parameters, self.by_parameter(gradient), strict=True):
+            parameter.grad = piece
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.job.recipe.learning_rate(passes[-1].batch)
+        self.last_step.copy_(self.weights)
+        self.optimizer.step()
+        torch.sub(self.weights, self.last_step, out=self.last_step)
+
+    def lagged_norm(self) -> Waiting[float]:
+        """Return the norm of all stages' gradients. Those of the others are a few updates old, so that none waits."""
+        stages = self.job.workers[self.pipeline]
+        others = [worker for worker in stages if worker is not self]
+        known = max(0, self.updates - len(stages))
+        yield lambda: all(worker.updates >= known for worker in others)
+        return math.sqrt(self.squared_norms[-1] + sum(worker.squared_norms[known] for worker in others))
+
+    def add(self, correction: Tensor, part: slice = slice(None)) -> None:
+        """Change the weights. Batches in flight keep those that they have stashed."""
+        self.weights[part] += correction
+        self.stashed.clear()
+
+
+class Job:
+    """Runs all workers in turn, each until it has to wait."""
+
+    def __init__(self, model: Model, recipe: Recipe, updates: Sequence[Updates], sync: Synchroniser) -> None:
+        self.model = model
+        self.recipe = recipe
+        self.updates = updates
+        self.sync = sync
+        self.passes: dict[int, Pass] = {}  # those without gradients yet, by batch
+        self.workers: list[list[Worker]] = []  # by pipeline and stage
+        for pipeline in range(len(updates)):
+            self.workers.append([Worker(self, pipeline, stage) for stage in range(len(model.stages))])
+
+    def run(self) -> None:
+        conditions: dict[Waiting[None], Callable[[], bool]] = {}
+        for stages in self.workers:
+            conditions |= {worker.run(): lambda: True for worker in stages}
+        while conditions:
+            runnable = [program for program, is_met in conditions.items() if is_met()]
+            for program in runnable:
+                try:
+                    conditions[program] = next(program)
+                except StopIteration:
+                    del conditions[program]
+            if not runnable:
+                complete = [each for each in self.passes.values() if len(each.weights) == len(self.model.stages)]
+                if not complete:
+                    raise RuntimeError("all workers wait for each other; their averages do not match")
+                self.model.differentiate([self.passes.pop(each.batch) for each in complete])
+
+
+def train(model: Model, recipe: Recipe, updates: Sequence[Updates], sync: Synchroniser) -> None:
+    """Train one pipeline for each item of `updates`, and leave the mean of their weights in the model."""
+    job = Job(model, recipe, updates, sync)
+    job.run()
+    means = []
+    for replicas in zip(*job.workers, strict=True):
+        means.append(torch.stack([worker.weights for worker in replicas]).mean(0))
+    model.load(means)
+
+
+# --- synchronisers
+
+
+@dataclass
+class Mean:
+    """The mean of one tensor from each member of a group. It has a value once all have offered theirs."""
+
+    offers: list[Tensor] = field(default_factory=list)
+    value: Tensor | None = None
+
+    def wait(self) -> Waiting[Tensor]:
+        while self.value is None:
+            yield lambda: self.value is not None
+        return self.value
+
+
+class Synchroniser:
+    """What the workers call. This base class lets every pipeline train alone."""
+
+    def __init__(self) -> None:
+        self.open_means = defaultdict[Hashable, Mean](Mean)
+
+    def offer(self, worker: Worker, name: Hashable, members: int, tensor: Tensor) -> Mean:
+        """Contribute to the mean that so many replicas of the worker's stage take under this name."""
+        mean = self.open_means[worker.stage, name]
+        mean.offers.append(tensor)
+        if len(mean.offers) == members:
+            mean.value = torch.stack(mean.offers).mean(0)
+            del self.open_means[worker.stage, name]
+        return mean
+
+    def before_forward(self, worker: Worker) -> Waiting[None]:
+        yield from ()
+
+    def combine(self, worker: Worker, gradient: Tensor) -> Waiting[Tensor]:
+        """Return the gradient with which the worker updates."""
+        yield from ()
+        return gradient
+
+    def after_update(self, worker: Worker) -> Waiting[None]:
+        yield from ()
+
+    def finish(self, worker: Worker) -> Waiting[None]:
+        yield from ()
+
+
+class AllReduce(Synchroniser):
+    """All replicas update with the mean of their gradients (Li et al., 2020)."""
+
+    def combine(self, worker: Worker, gradient: Tensor) -> Waiting[Tensor]:
+        return self.offer(worker, worker.updates, len(worker.job.workers), gradient).wait()
+
+
+class Int8(AllReduce):
+    """Gradients travel as bytes, and what the rounding loses is added to the next (Karimireddy et al., 2019)."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.residuals: dict[Worker, Tensor] = {}
+
+    def combine(self, worker: Worker, gradient: Tensor) -> Waiting[Tensor]:
+        corrected = gradient + self.residuals.get(worker, 0)
+        sent = flatten([self.compress(piece.flatten()) for piece in worker.by_parameter(corrected)])
+        mean = yield from super().combine(worker, sent)
+        if mean.sum().isfinite():  # otherwise all replicas skip this update
+            self.residuals[worker] = corrected - sent
+        return mean
+
+    def compress(self, values: Tensor) -> Tensor:
+        """Round each block of 256 values to whole multiples of 1/127 of its largest."""
+        blocks = F.pad(values.float(), (0, -len(values) % 256)).view(-1, 256)
+        units = (blocks.abs().amax(1, keepdim=True) / 127).clamp(min=1e-30)
+        return ((blocks * units.reciprocal()).round() * units).flatten()[: len(values)].to(values.dtype)
+
+
+class Average(NamedTuple):
+    """One worker's side of an average of a part of its weights.
+
+    It reads the part after its update `read`, and adds the correction after update `added`: the same one if the average
+    blocks. All members have the same `name` for it.
+    """
+
+    name: Hashable
+    members: int
+    part: slice
+    read: int
+    added: int
+
+
+class Averaging(Synchroniser):
+    """Each replica updates with its own gradient, and averages its weights with others while it trains on.
+
+        when a part is read        offer = weights + the corrections that are not added yet
+        when the mean is back      weights += mean of the members' offers - offer
+
+    A group's corrections add up to zero, so the mean of all replicas is preserved, however late they are added.
+    `averages` has each worker's, by pipeline and stage, in the order of reading.
+    """
+
+    def __init__(self, averages: Mapping[tuple[int, int], Sequence[Average]]) -> None:
+        super().__init__()
+        self.unread = defaultdict(deque, {place: deque(planned) for place, planned in averages.items()})
+        self.travelling = defaultdict[Worker, list[tuple[Average, Tensor, Mean]]](list)
+
+    def after_update(self, worker: Worker) -> Waiting[None]:
+        return self.average_until(worker, worker.updates)
+
+    def finish(self, worker: Worker) -> Waiting[None]:
+        return self.average_until(worker, math.inf)
+
+    def average_until(self, worker: Worker, update: float) -> Waiting[None]:
+        unread = self.unread[worker.pipeline, worker.stage]
+        travelling = self.travelling[worker]
+        while True:
+            for average, offer, mean in travelling:
+                if average.added <= update:
+                    worker.add((yield from mean.wait()) - offer, average.part)
+            travelling[:] = [entry for entry in travelling if entry[0].added > update]
+            if not unread or unread[0].read > update:
+                return
+            average = unread.popleft()
+            weights = worker.weights
+            for earlier, offer, mean in travelling:
+                if earlier.part.start < average.part.stop and average.part.start < earlier.part.stop:
+                    weights = weights.clone()
+                    weights[earlier.part] += (yield from mean.wait()) - offer
+            offer = weights[average.part].clone()
+            travelling.append((average, offer, self.offer(worker, average.name, average.members, offer)))
+
+
+class HetPipe(Synchroniser):
+    """Each pipeline pushes the sum of a wave of updates to a server, and pulls its weights (Park et al., 2020).
+
+    A pipeline runs at most `staleness` waves ahead of the slowest. A wave is `wave` updates of `accumulate` batches.
+    """
+
+    def __init__(self, *, wave: int, accumulate: int, staleness: int) -> None:
+        super().__init__()
+        self.wave = wave
+        self.accumulate = accumulate
+        self.staleness = staleness
+        self.server: dict[int, Tensor] = {}  # by stage
+        self.without_unpushed: dict[Worker, Tensor] = {}  # the worker's weights, less the updates since its last push
+        self.pushed_waves = defaultdict[Worker, float](int)
+        self.pulled_waves = defaultdict[Worker, float](int)  # those of all pipelines that its weights contain
+
+    def clock(self, worker: Worker) -> float:
+        """Return how many waves of the worker's stage every pipeline has pushed."""
+        return min(self.pushed_waves[stages[worker.stage]] for stages in worker.job.workers)
+
+    def push(self, worker: Worker) -> None:
+        self.server[worker.stage] += (worker.weights - self.without_unpushed[worker]) / len(worker.job.workers)
+        self.without_unpushed[worker] = worker.weights.clone()
+
+    def pull(self, worker: Worker) -> None:
+        worker.add(self.server[worker.stage] - self.without_unpushed[worker])
+        self.without_unpushed[worker] = self.server[worker.stage].clone()
+        self.pulled_waves[worker] = self.clock(worker)
+
+    def before_forward(self, worker: Worker) -> Waiting[None]:
+        if worker.forwards == 0:
+            self.server.setdefault(worker.stage, worker.weights.clone())
+            self.without_unpushed[worker] = worker.weights.clone()
+        finished_batches = worker.forwards + 1 - worker.job.recipe.in_flight[0]
+        needed = finished_batches // (self.wave * self.accumulate) - self.staleness
+        if self.pulled_waves[worker] < needed:
+            yield lambda: self.clock(worker) >= needed
+            self.pull(worker)
+
+    def after_update(self, worker: Worker) -> Waiting[None]:
+        yield from ()
+        if worker.updates % self.wave == 0:
+            self.push(worker)
+            self.pushed_waves[worker] += 1
+            if self.staleness > 0:  # the reply to the push
+                self.pull(worker)
+
+    def finish(self, worker: Worker) -> Waiting[None]:
+        self.push(worker)
+        self.pushed_waves[worker] = math.inf
+        yield lambda: self.clock(worker) == math.inf
+        self.pull(worker)
+
+
+# --- who trains which batch, and who averages when
+
+
+class Cluster:
+    """Pipelines that take batches on demand. Time counts in ticks, and pipeline p makes an update in `slowdowns[p]`."""
+
+    def __init__(self, model: Model, *, slowdowns: Sequence[int], batches: int, accumulate: int) -> None:
+        self.sizes = [sum(parameter.numel() for parameter in stage) for stage in model.stages]
+        self.slowdowns = slowdowns
+        self.updates: list[list[range]] = [[] for _ in slowdowns]
+        self.ticks = 0
+        unused = range(batches)
+        while unused:
+            self.ticks += 1
+            for pipeline in self.updating(self.ticks):
+                if unused:
+                    self.updates[pipeline].append(unused[:accumulate])
+                    unused = unused[accumulate:]
+
+    def updating(self, tick: int) -> list[int]:
+        """Return the pipelines that end an update at this tick."""
+        return [pipeline for pipeline, slowdown in enumerate(self.slowdowns) if tick % slowdown == 0]
+
+    def averaging(self, rounds: Iterator[Round]) -> Averaging:
+        """Translate rounds from ticks into each worker's updates."""
+        averages = defaultdict[tuple[int, int], list[Average]](list)
+        for name, each in enumerate(rounds):
+            for stage, size in enumerate(self.sizes):
+                part = slice(round(size * each.part[0]), round(size * each.part[1]))
+                for pipeline in each.members:
+                    read = each.start // self.slowdowns[pipeline]
+                    added = math.ceil(each.end / self.slowdowns[pipeline])
+                    averages[pipeline, stage].append(Average(name, len(each.members), part, read, added))
+        return Averaging(averages)
+
+
+class Round(NamedTuple):
+    """These pipelines read a part of their weights, given in fractions, at tick `start`, and have its mean by `end`."""
+
+    members: Sequence[int]
+    start: int
+    end: int
+    part: tuple[float, float] = (0, 1)
+
+
+def partial_reduce(cluster: Cluster, span: int, generator: random.Random) -> Iterator[Round]:
+    """Pipelines that are ready average in groups (Miao et al., 2021). A round takes `span` ticks; with 0, it blocks.
+
+    The age of an average costs much, and its frequency little. So in a long round, each part of the weights is read
+    just before it travels. A slow pipeline attends long rounds between its updates too.
+    """
+    for start in range(1, cluster.ticks, max(1, span)):
+        ready = cluster.updating(start) if span <= 1 else list(range(len(cluster.slowdowns)))
+        generator.shuffle(ready)
+        groups = math.ceil(len(ready) / MAX_GROUP)
+        for group in range(groups):
+            members = ready[group::groups]
+            if span <= 1:
+                yield Round(members, start, start + span)
+                continue
+            for elapsed in range(span):
+                tick = start + elapsed
+                late = (elapsed + 1 - IN_TRANSIT) / span
+                yield Round(members, tick, tick + 1, (elapsed / span, late))
+                yield Round(members, tick, tick + 2, (late, (elapsed + 1) / span))
+
+
+def adpsgd(cluster: Cluster, generator: random.Random) -> Iterator[Round]:
+    """After its update, each even pipeline averages with a random odd one, in the background (Lian et al., 2018)."""
+    passive = range(1, len(cluster.slowdowns), 2)
+    for tick in range(1, cluster.ticks):
+        for pipeline in cluster.updating(tick):
+            if pipeline not in passive:
+                yield Round((pipeline, generator.choice(passive)), tick, tick + 1)
+
+
+def local_sgd(cluster: Cluster, local_steps: int) -> Iterator[Round]:
+    """All pipelines wait for an average after every few updates (Stich, 2019), so they run at one pace."""
+    for tick in range(local_steps, cluster.ticks, local_steps):
+        yield Round(range(len(cluster.slowdowns)), tick, tick)
+
+
+# --- the digits on 4 stages x 4 pipelines
+
+
+def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, float]:
+    """Train a perceptron for 20 epochs; return its held-out loss and accuracy. The last pipeline may be slow."""
+    from sklearn.datasets import load_digits
+
+    torch.manual_seed(0)
+    digits = load_digits()
+    images = torch.tensor(digits.data, dtype=torch.float32) / 8 - 1
+    labels = torch.tensor(digits.target)
+    trained, held_out = torch.randperm(len(labels)).split(1536)
+    batches = torch.cat([trained[torch.randperm(len(trained))] for _ in range(20)]).split(8)
+    layers = nn.Sequential(*(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(3)), nn.Linear(64, 10))
+    model = Model(
+        [list(layer.parameters()) for layer in layers],
+        lambda index: F.cross_entropy(layers(images[batches[index]]), labels[batches[index]]),
+    )
+    recipe = Recipe(
+        optimizer=lambda parameters: torch.optim.SGD(parameters, momentum=0.8),
+        learning_rate=lambda index: 0.1 * (1 - index / len(batches)),
+        in_flight=(1, 1, 1, 1) if schedule == "1F1B" else (4, 3, 2, 1),
+        predicts_weights=schedule == "PipeDream with prediction",
+    )
+    cluster = Cluster(model, slowdowns=(1, 1, 1, slowdown), batches=len(batches), accumulate=4)
+    synchronisers = {
+        "all-reduce": AllReduce(),
+        "int8 with error feedback": Int8(),
+        "partial reduce": cluster.averaging(partial_reduce(cluster, 1, random.Random(0))),
+        "partial reduce, long rounds": cluster.averaging(partial_reduce(cluster, 3, random.Random(0))),
+        "AD-PSGD": cluster.averaging(adpsgd(cluster, random.Random(0))),
+        "local SGD": cluster.averaging(local_sgd(cluster, 4)),
+        "HetPipe": HetPipe(wave=2, accumulate=4, staleness=1),
+    }
+    train(model, recipe, cluster.updates, synchronisers[sync])
+    logits = layers(images[held_out]).detach()
+    is_correct = logits.argmax(1) == labels[held_out]
+    return float(F.cross_entropy(logits, labels[held_out])), float(is_correct.float().mean())
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    print(f"{'schedule':28}{'synchroniser':30}slowdown   loss  accuracy")
+    for schedule, sync, slowdown in (
+        ("1F1B", "all-reduce", 1),
+        ("PipeDream", "all-reduce", 1),
+        ("PipeDream", "HetPipe", 1),
+        ("PipeDream with prediction", "all-reduce", 1),
+        ("PipeDream with prediction", "int8 with error feedback", 1),
+        ("PipeDream with prediction", "local SGD", 1),
+        ("PipeDream with prediction", "AD-PSGD", 3),
+        ("PipeDream with prediction", "partial reduce", 3),
+        ("PipeDream with prediction", "partial reduce, long rounds", 3),
+    ):
+        loss, accuracy = train_digits(schedule, sync, slowdown=slowdown)
+        print(f"{schedule:28}{sync:30}{slowdown:8}{loss:7.3f}{accuracy:10.1%}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
