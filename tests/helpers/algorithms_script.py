@@ -92,7 +92,7 @@ class ScaledSign(algorithms.Int8):
     """Error feedback with another compressor."""
 
     def compress(self, values):
-        return scaled_sign(values)
+        return scaled_sign(values).double()
 
 
 def in_stages(model, stages):
