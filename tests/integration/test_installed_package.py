@@ -146,7 +146,8 @@ def project(installed: Installation, tmp_path: Path) -> Path:
 def test_the_wheel_has_the_packages_and_the_project_files_and_nothing_else(wheel: Path, checkout: Path) -> None:
     modules = {str(path.relative_to(ROOT)) for top in ("heturun", "pipeline") for path in (ROOT / top).rglob("*.py")}
     templates = {f"{TEMPLATES}/{path}" for path in project_files(ROOT)}
-    assert set(wheel_contents(wheel)) == modules | templates | {"heturun/py.typed", "pipeline/py.typed"}
+    data = {"heturun/py.typed", "pipeline/py.typed", "pipeline/planning/sample_efficiency.csv"}
+    assert set(wheel_contents(wheel)) == modules | templates | data
     assert run("git", "status", "--porcelain", cwd=checkout) == "", "the build left files in the checkout"
 
 
