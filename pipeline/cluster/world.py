@@ -200,6 +200,7 @@ class World:
         self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
+        self.uses_duplex = False  # whether its transfers follow --nccl-duplex; set by choose_transport()
         self.mixes_vendors = False  # whether its peers have both NVIDIA and AMD GPUs; set by connect()
         self.uses_relay = False  # whether torch.distributed crosses hosts through the relay; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
@@ -440,27 +441,30 @@ class World:
 
     # --- groups
 
-    def group(self, ranks: Sequence[int], backend: str = "gloo", **arguments: Any) -> Any:
+    def group(self, ranks: Sequence[int], backend: str = "gloo", *, max_sms: int = 0, **arguments: Any) -> Any:
         """Create a process group. All ranks of the job must create all groups, in the same order.
 
         Args:
+            max_sms: if not 0, the most SMs that a kernel of this NCCL group may take.
             arguments: further ones of `dist.new_group`.
         """
         arguments.setdefault("timeout", timedelta(seconds=self.timeout_s))
         if backend == "gloo":
             backend = self._gloo_backend()
         if "nccl" in backend:
-            arguments |= self._nccl_arguments()
+            arguments |= self._nccl_arguments(max_sms)
         return dist.new_group(list(ranks), backend=backend, **arguments)
 
-    def _nccl_arguments(self) -> dict[str, Any]:
+    def _nccl_arguments(self, max_sms: int) -> dict[str, Any]:
         """Return the arguments with which an NCCL group connects at its first use, on this rank's GPU.
 
         Since torch 2.15, it would connect at once, on the GPU whose number is LOCAL_RANK.
         """
         options: Any = dist.ProcessGroupNCCL.Options()
+        if max_sms:
+            options.config.max_ctas = max_sms
         if not hasattr(options, "lazy_init"):  # here, a `device_id` would make it connect at once
-            return {}
+            return {"pg_options": options} if max_sms else {}
         options.lazy_init = True
         return {"pg_options": options, "device_id": self.device}
 

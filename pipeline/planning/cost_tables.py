@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS, MEASURED_LAUNCH_COSTS
 from pipeline.core.memory_footprint import NO_FOOTPRINT
+from pipeline.core.nccl_kernels import transfer_cost
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
 from pipeline.planning.links import occupied_links
@@ -266,7 +267,10 @@ class CostTables:
         """Return (i,) seconds in which a micro-batch's input to block i crosses a link that has this many users."""
         source, to = link
         sizes = self.entering if source == to else self._between_hosts
-        on_link_s = _on_line(self.line(source, to), sizes * users)
+        first_s, per_byte_s = self.line(source, to)
+        if self.problem.ordered and source == to and per_byte_s:
+            per_byte_s /= transfer_cost(1 / per_byte_s, is_duplex=self.strategy.nccl_duplex).link_share
+        on_link_s = _on_line((first_s, per_byte_s), sizes * users)
         seconds: Floats = np.maximum(on_link_s, sizes / self.problem.stage_bytes_per_s)
         return seconds
 

@@ -24,7 +24,7 @@ from pipeline.planning.cost_tables import CostTables, Link
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
-from pipeline.planning.steady_time import sharing_a_trip
+from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
 
 Pipelines = tuple[PipelinePlan, ...]
@@ -184,6 +184,11 @@ class LayoutTimes:
             trip_s = sum(passes_s[first : last + 1]) + max(0.0, 2 * sum(messages_s[first:last]) - once_s)
             sharing = sharing_a_trip(in_flight[first], in_flight[last])
             yield PipelineTime(trip_s / sharing, (updates_s[first] + once_s) / sharing)
+        if self.problem.ordered:
+            stages = self._stages(plan.devices, plan.counts)
+            forwards_s = [float(self._costs.forwards[kind, i, j]) for _, kind, i, j in stages]
+            for stage, pace_s in paces_over_nccl(in_flight, passes_s, forwards_s, messages_s, self.strategy):
+                yield PipelineTime(pace_s, 0.0 if stage is None else updates_s[stage])
 
     def _users(self, pipelines: Pipelines) -> list[tuple[int, ...]]:
         """Return, for each pipeline, how many transfers share the link from each stage to the next."""

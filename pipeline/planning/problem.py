@@ -75,7 +75,8 @@ class Strategy:
         combines_hosts: the replicas of a host combine their weights, which then leave it once, through its memory.
         uses_servers: the replicas push to parameter servers, and pull from them.
         in_waves: they do so once for every wave of updates.
-        extra_in_flight, in_flight, predicts_weights: as in `PipelineSpec`.
+        extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
+        nccl_duplex: on GPUs, each direction between two stages has its own communicator.
         allows_early_backwards: a blocking round follows every backward, and the next backward may run beside it.
         shares_counts: replicas that average gradients first average their loss normalisers.
         fragments: the parts of the weights that are exchanged in turn.
@@ -109,6 +110,8 @@ class Strategy:
     in_flight: int = 0
     predicts_weights: bool = False
     shares_counts: bool = False
+    nccl_duplex: bool = False
+    waits_for_transfers: bool = False
 
     @cached_property
     def definition(self) -> Schedule:

@@ -14,23 +14,62 @@ A stage with early backwards (`schedules/passes.py`) has a batch fewer in flight
 is part of no round trip, and delays only its forward. The owner of a tied weight cannot gain in this way, since it
 sends the averaged weight before its next backward. Nor can a stage that sends over NCCL, whose waiting host launches no
 receive.
+
+Over NCCL, a transfer also waits for what both ends have launched before it (`paces_over_nccl`).
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
-from pipeline.planning.problem import MIN_GAIN, Assignment
+from pipeline.planning.problem import MIN_GAIN, Assignment, Strategy
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 MAX_EARLY_BACKWARDS = 8  # stages; bounds the time of a search
+Seconds = TypeVar("Seconds", float, Floats)
 
 
 def sharing_a_trip(first_in_flight: int, last_in_flight: int) -> int:
     """Return the micro-batches that share the round trip between two stages with these numbers in flight."""
     return max(1, first_in_flight - last_in_flight + 1)
+
+
+def paces_over_nccl(
+    in_flight: Sequence[int],
+    passes_s: Sequence[Seconds],
+    forwards_s: Sequence[Seconds],
+    messages_s: Sequence[Seconds],
+    strategy: Strategy,
+) -> Iterator[tuple[int | None, Seconds]]:
+    """Yield lower bounds of the time per batch in the order of `schedules/launch_order.py`.
+
+    Without an extra batch in flight across a boundary, both stages wait for every exchange, unless under --nccl-duplex.
+    With one, the gradient travels beside a forward and the activation beside a backward. With more, they cross
+    beside both.
+
+    Args:
+        messages_s: of the boundary behind each stage but the last.
+
+    Yields:
+        The stage whose updates add to the bound, if any, and the bound.
+    """
+    with_waits_s = list(passes_s)
+    for first, message_s in enumerate(messages_s):
+        second = first + 1
+        extra = in_flight[first] - in_flight[second] - 1
+        if strategy.waits_for_transfers or (extra <= 0 and not strategy.nccl_duplex):
+            with_waits_s[first] = with_waits_s[first] + message_s
+            with_waits_s[second] = with_waits_s[second] + message_s
+        elif extra == 1:
+            yield None, 2 * message_s
+            yield None, message_s + with_waits_s[first] - forwards_s[first]
+            yield None, message_s + forwards_s[second]
+    yield from enumerate(with_waits_s)
 
 
 class SteadyTimes:
@@ -44,6 +83,8 @@ class SteadyTimes:
             [tables.passes(stage, stages)[tables.kinds_of(row)].max(0) for stage, row in enumerate(assignment)]
         )
         self._forwards = np.stack([tables.forwards[tables.kinds_of(row)].max(0) for row in assignment])
+        self._is_ordered = tables.problem.ordered
+        self._strategy = tables.strategy
         self._most_early = 0
         if tables.strategy.allows_early_backwards and len(assignment[0]) > 1 and not tables.problem.ordered:
             self._most_early = min(stages - 1, MAX_EARLY_BACKWARDS)
@@ -83,6 +124,12 @@ class SteadyTimes:
         in_flight = np.subtract(self._in_flight, is_early)
 
         slowest_s: Floats = entering_s.max(0)
+        if self._is_ordered:
+            forwards_s = self._microbatches * self._forwards[stages, starts, ends]
+            paces = paces_over_nccl(self._in_flight, [*passes_s], [*forwards_s], [*entering_s[1:]], self._strategy)
+            for stage, pace_s in paces:
+                own_s = 0.0 if stage is None else updates_s[stage] + waits_s[stage]
+                slowest_s = np.maximum(slowest_s, pace_s + own_s)
         for first in range(len(ends)):
             trip_s = between_s[first]  # the later stages update while the gradient travels on
             if is_early[first]:

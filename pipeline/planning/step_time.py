@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -21,6 +22,46 @@ from pipeline.schedules.program import programs
 from pipeline.schedules.validator import MessageKey, message_key, simulate
 
 SPREAD_WEIGHT = 1e-3  # of the workers' unequal loads, which decide between partitions of the same time
+Message = tuple[MessageKey, int]  # with its micro-batch
+
+
+class _Transfers:
+    """The links between workers, whose (worker, partition) `clocks` a receive advances.
+
+    Args:
+        is_ordered: whether messages wait for an exchange, which begins once both workers have reached it.
+    """
+
+    def __init__(self, clocks: Floats, *, is_ordered: bool) -> None:
+        self._clocks = clocks
+        self._is_ordered = is_ordered
+        self._free_at = defaultdict[tuple[int, int], Floats](lambda: np.zeros(clocks.shape[1]))
+        self._queued = defaultdict[tuple[int, int], dict[Message, Floats]](dict)
+        self._arrivals: dict[Message, Floats] = {}
+        self._half_done: set[tuple[int, int]] = set()  # (worker, peer) of exchanges that the peer has already run
+
+    def send(self, worker: int, to: int, message: Message, seconds: Floats) -> None:
+        if self._is_ordered:
+            self._queued[worker, to][message] = seconds
+            return
+        self._free_at[worker, to] = np.maximum(self._free_at[worker, to], self._clocks[worker]) + seconds
+        self._arrivals[message] = self._free_at[worker, to]
+
+    def exchange(self, worker: int, peer: int) -> None:
+        """Carry the queued messages of both directions side by side; they all arrive with the last."""
+        if (worker, peer) in self._half_done:
+            self._half_done.remove((worker, peer))
+            return
+        self._half_done.add((peer, worker))
+        there = self._queued.pop((worker, peer), {})
+        back = self._queued.pop((peer, worker), {})
+        pair = min(worker, peer), max(worker, peer)
+        start = np.max([self._free_at[pair], self._clocks[worker], self._clocks[peer]], axis=0)
+        self._free_at[pair] = start + np.maximum(sum(there.values()), sum(back.values()))
+        self._arrivals |= dict.fromkeys((*there, *back), self._free_at[pair])
+
+    def receive(self, worker: int, message: Message) -> None:
+        self._clocks[worker] = np.maximum(self._clocks[worker], self._arrivals.pop(message))
 
 
 class StepTimes:
@@ -34,13 +75,13 @@ class StepTimes:
     def __init__(self, problem: Problem, strategy: Strategy, rows: Assignment, *, replicas: int = 0) -> None:
         self._problem = problem
         self._rows = rows
-        spec = strategy.spec(len(rows))
-        self._spec = spec
-        by_worker = programs(strategy.definition, spec, range(spec.microbatches))
-        # The spans are in causal order.
-        self._spans = simulate({(0, worker): iter(actions) for worker, actions in enumerate(by_worker)})
         tables = CostTables(problem, strategy)
         self._tables = tables
+        spec = replace(strategy.spec(len(rows)), ordered=problem.ordered and not strategy.nccl_duplex)
+        self._spec = spec
+        by_worker = programs(strategy.definition, spec, range(spec.microbatches))
+        by_place = {(0, worker): iter(actions) for worker, actions in enumerate(by_worker)}
+        self._spans = simulate(by_place, blocking=spec if spec.ordered else None)  # in causal order
         kinds = [
             max((problem.devices[device][1] for device in row), key=lambda k: problem.kinds[k].batch_s) for row in rows
         ]
@@ -79,23 +120,22 @@ class StepTimes:
         starts = ends - counts.T
         clocks, loads = np.zeros((2, spec.workers, len(counts)))
         durations = [self._durations(stage, starts[stage], ends[stage]) for stage in range(spec.stages)]
-        link_free = defaultdict[tuple[int, int], Floats](lambda: np.zeros(len(counts)))
-        arrivals: dict[tuple[MessageKey, int], Floats] = {}
+        transfers = _Transfers(clocks, is_ordered=spec.ordered)
         for _, worker, action, _, _ in self._spans:
             traits = action.op.traits
             stage = action.stage_on(worker)
             if action.op in durations[stage]:
                 clocks[worker] += durations[stage][action.op]
                 loads[worker] += durations[stage][action.op]
+            elif traits.is_exchange:
+                transfers.exchange(worker, action.peer)
             elif traits.hop:
                 key = message_key((0, worker), action)
-                link = (worker, spec.worker_of(stage + traits.hop))
                 if traits.sends:
-                    message_s = self._messages(*link)[starts[key[2]]]
-                    link_free[link] = np.maximum(link_free[link], clocks[worker]) + message_s
-                    arrivals[key, action.microbatch] = link_free[link]
+                    to = spec.worker_of(stage + traits.hop)
+                    transfers.send(worker, to, (key, action.microbatch), self._messages(worker, to)[starts[key[2]]])
                 else:
-                    clocks[worker] = np.maximum(clocks[worker], arrivals.pop((key, action.microbatch)))
+                    transfers.receive(worker, (key, action.microbatch))
         for stage in range(spec.stages):
             clocks[spec.worker_of(stage)] += self._updates[stage, starts[stage], ends[stage]]
         return clocks.max(0) + self._tied_seconds(ends), loads

@@ -211,6 +211,8 @@ def _read_strategy(raw: Any) -> Strategy:
         allows_early_backwards="allows_early_backwards" in strategy and strategy["allows_early_backwards"] is True,
         predicts_weights="predicts_weights" in strategy and strategy["predicts_weights"] is True,
         shares_counts="shares_counts" in strategy and strategy["shares_counts"] is True,
+        nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,
+        waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,
         fragments=_count(strategy, "fragments"),
         gathered=strategy.number("gathered", most=LARGEST_COUNT),
         allows_shares=strategy["allows_shares"] is True,

@@ -12,24 +12,53 @@ computations. All compute the same sequence of events, and each keeps its own pa
 every send blocks until it is received, so the programs cannot deadlock, whatever the real costs. Receives are launched
 together with their sends, ahead of the actions that use them.
 
+A transfer starts only after the computations that precede it, so it is hidden only by those that lie between its
+exchange and its use. Where further batches are in flight, messages therefore get a nominal delay (`nominal_delay`):
+
+    stage 0    F5 XS B3 XR F6 XS B4 XR         gradient 4 travels during F6
+    stage 1    F4 XR B4 XS F5 XR B5 XS         activation 5 travels during B4
+
 The programs are read one action at a time, in the same sequence on every worker, so a feed may end unannounced.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from pipeline.core.actions import Action, Op
 from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program
+from pipeline.schedules.pipedream import pipedream_window
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 WorkerAction = tuple[int, Action]  # (worker, action)
 NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2, Op.BACKWARD_INPUTS: 1, Op.BACKWARD_WEIGHTS: 1}
 URGENT = frozenset(op.traits.sends for op in Op if op.traits.sends and op.traits.hop)  # channels between neighbours
 _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, (True, True): Op.EXCHANGE_BOTH}
+
+
+def nominal_delay(spec: PipelineSpec, source: int, to: int) -> int:
+    """Return the nominal time from the exchange of an activation or its gradient to its use.
+
+    Each extra batch in flight across a boundary adds a forward and a backward to its round trip. A single one is
+    divided, so that each direction travels beside one pass. Otherwise the delays are whole batches, and both directions
+    cross in one exchange, which is also fastest if no pass can run beside it.
+
+    >>> spec = PipelineSpec(stages=3, in_flight=6)
+    >>> [nominal_delay(spec, *ends) for ends in ((0, 1), (1, 0), (1, 2), (2, 1))]
+    [3, 3, 2, 1]
+    """
+    if spec.depth == spec.stages:
+        return 0
+    first = min(source, to)
+    extra = pipedream_window(first, spec) - pipedream_window(first + 1, spec) - 1
+    is_activation = source < to
+    if extra == 1 and not spec.waits_for_transfers:
+        return NOMINAL_COST[Op.BACKWARD if is_activation else Op.FORWARD]
+    batches = (extra + is_activation) // 2
+    return batches * (NOMINAL_COST[Op.FORWARD] + NOMINAL_COST[Op.BACKWARD])
 
 
 @dataclass
@@ -42,7 +71,8 @@ class _OrderedWorker:
     busy_until: int = 0
     norm_sent: int = -1  # the micro-batch of its last lagged norm
     queued: dict[int, list[str]] = field(default_factory=dict)  # peer -> channels of messages not yet launched
-    arrived: Counter[Partner] = field(default_factory=Counter)  # launched messages that it has not yet used
+    # Launched messages that it has not yet used, each as the time from which it may.
+    arrivals: dict[Partner, deque[int]] = field(default_factory=lambda: defaultdict(deque))
     peak_arrived: Counter[Partner] = field(default_factory=Counter)
 
     @property
@@ -55,7 +85,14 @@ class _OrderedWorker:
         at = self.at._replace(microbatch=self.at.microbatch - origin)
         norm_sent = None if self.norm_sent < 0 else self.norm_sent - origin
         queued = frozenset((peer, tuple(channels)) for peer, channels in self.queued.items())
-        return at, max(0, self.busy_until - now), norm_sent, queued, frozenset(self.arrived.items())
+        arrivals = frozenset(
+            (partner, tuple(max(0, time - now) for time in times)) for partner, times in self.arrivals.items()
+        )
+        return at, max(0, self.busy_until - now), norm_sent, queued, arrivals
+
+    def wakes_at(self) -> list[int]:
+        """Return the times at which its computation ends, and at which its next messages arrive."""
+        return [self.busy_until, *(times[0] for times in self.arrivals.values() if times)]
 
     def step(self) -> Iterator[WorkerAction]:
         """Emit the current action, and only then read the next one."""
@@ -120,7 +157,7 @@ class VirtualPipeline:
                 if moved:
                     break
             else:
-                later = [worker.busy_until for worker in self.workers if worker.busy_until > self._now]
+                later = [time for worker in self.workers for time in worker.wakes_at() if time > self._now]
                 if not later:
                     break
                 self._now = min(later)
@@ -130,13 +167,13 @@ class VirtualPipeline:
             raise DeadlockError(", ".join(stuck))
 
     def _send_and_receive(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
-        """Queue the sends, and complete the receives whose messages have been launched."""
+        """Queue the sends, and complete the receives whose messages have arrived."""
         for worker in free:
             while worker.at is not None and (partner := self._spec.partner(worker.at, worker.number)) is not None:
                 if worker.at.op.traits.sends:
                     worker.queued.setdefault(partner.worker, []).append(partner.channel)
-                elif worker.arrived[partner]:
-                    worker.arrived[partner] -= 1
+                elif worker.arrivals[partner] and worker.arrivals[partner][0] <= self._now:
+                    worker.arrivals[partner].popleft()
                 else:
                     break
                 yield from worker.step()
@@ -148,15 +185,20 @@ class VirtualPipeline:
                     continue
                 there = one.queued.pop(other.number)
                 back = other.queued.pop(one.number, [])
-                other.arrived.update(Partner(one.number, channel) for channel in there)
-                one.arrived.update(Partner(other.number, channel) for channel in back)
-                one.peak_arrived |= one.arrived
-                other.peak_arrived |= other.arrived
+                self._launch(one, other, there)
+                self._launch(other, one, back)
                 pair = min(one.number, other.number), max(one.number, other.number)
                 number = self._exchanges[pair]
                 self._exchanges[pair] += 1
                 yield one.number, Action(_EXCHANGES[True, bool(back)], number, other.number)
                 yield other.number, Action(_EXCHANGES[bool(back), True], number, one.number)
+
+    def _launch(self, sender: _OrderedWorker, receiver: _OrderedWorker, channels: Sequence[str]) -> None:
+        for channel in channels:
+            delay = nominal_delay(self._spec, sender.number, receiver.number) if channel in URGENT else 0
+            partner = Partner(sender.number, channel)
+            receiver.arrivals[partner].append(self._now + delay)
+            receiver.peak_arrived[partner] = max(receiver.peak_arrived[partner], len(receiver.arrivals[partner]))
 
     def _between_computations(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
         """Run loads, updates and replica actions; no exchange is placed between two consecutive ones."""

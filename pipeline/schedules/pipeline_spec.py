@@ -66,6 +66,7 @@ class PipelineSpec:
         ties: the links that carry tied parameters; `tie` is shorthand for a single one.
         ties_sent_before: whether the caller sends the tied weights before the program, which then sends none.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
+        waits_for_transfers: whether no computation can start beside those transfers (`core/nccl_kernels.py`).
         by_section: whether the replicas have other partitions, so that a reduction may depend on any of their workers.
     """
 
@@ -91,6 +92,7 @@ class PipelineSpec:
     ties: tuple[TieLink, ...] = ()
     ties_sent_before: bool = False
     ordered: bool = False
+    waits_for_transfers: bool = False
     by_section: bool = False
 
     def __post_init__(self) -> None:

@@ -142,9 +142,9 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
 
 def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:
     """Return the evaluation program: 1F1B with acknowledgements for backwards, so that no worker runs far ahead."""
-    whole = replace(spec, microbatches=len(feed))
+    whole = replace(spec, microbatches=len(feed), extra_in_flight=0, in_flight=0)
     return _in_launch_order(
-        lambda other: with_transfers(one_forward_one_backward(other, whole, feed), other, spec), spec, worker
+        lambda other: with_transfers(one_forward_one_backward(other, whole, feed), other, spec), whole, worker
     )
 
 

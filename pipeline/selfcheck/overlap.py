@@ -4,50 +4,31 @@ transfers      ==    ==    ==                  three short runs with enough batc
 computation    ####  ####  ####                that needs a computation twice as long as the transfers
 both           ####  ####  ####    100 %
                ==####==####==####    0 %
-
-Over NCCL the first needs one communicator per direction. With HETURUN_NO_NCCL_DUPLEX=1 the result is the second.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from itertools import pairwise
 from math import ceil
 from statistics import median
-from time import perf_counter
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
+from pipeline.schedules.config import MAX_IN_FLIGHT
 from pipeline.selfcheck.asynchronous import PipeDream
 from pipeline.selfcheck.experiment import BATCH_SIZE, fit_with_sgd
+from pipeline.selfcheck.timing import TIMED_STEPS, note_forward, now, seconds_between, seconds_per_forward
 
 GPU_MESSAGE_BYTES = 128 << 20  # 10 ms over PCIe, several times what the host needs for a step
 CPU_MESSAGE_BYTES = 2 << 20
 GPU_SIDE = 1024  # of the matrices whose products are the computation
 CPU_SIDE = 128
-TIMED_STEPS = 10
 TIMED_PRODUCTS = 20
 MIN_OVER_HOST = 1.5  # a step with transfers over an empty one; below it, the host's launches set the pace
 CLASSES = 2
-_forward_times = deque[Any](maxlen=TIMED_STEPS + 1)  # of this rank's stage; the model must have no state of its own
-
-
-def _now(device: torch.device) -> Any:
-    """Return the present moment on the device's clock: an event on a GPU, else seconds."""
-    if device.type != "cuda":
-        return perf_counter()
-    make_event: Any = torch.cuda.Event  # typed in some versions of torch only
-    return torch.cuda.current_stream(device).record_event(make_event(enable_timing=True))
-
-
-def _seconds_between(start: Any, end: Any) -> float:
-    if isinstance(start, float):
-        return float(end - start)
-    end.synchronize()
-    return float(start.elapsed_time(end)) / 1e3
 
 
 class BusyLayer(nn.Module):
@@ -62,7 +43,7 @@ class BusyLayer(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        _forward_times.append(_now(inputs.device))
+        note_forward(inputs.device)
         matrix = inputs.new_ones(self._side, self._side)
         for _ in range(self._products):
             matrix @ matrix
@@ -100,17 +81,18 @@ class Overlap(PipeDream):
         moments = []
         for _ in range(1 + TIMED_PRODUCTS):
             matrix @ matrix
-            moments.append(_now(self.device))
-        return median(_seconds_between(start, end) for start, end in pairwise(moments))
+            moments.append(now(self.device))
+        return median(seconds_between(start, end) for start, end in pairwise(moments))
 
     def _step_s(self, *, width: int, products: int, side: int) -> float:
         """Return this stage's seconds from one forward to the next, once the pipeline is full."""
         widths = [width] * (self.num_stages - 1) + [CLASSES]
         model = nn.Sequential(*(BusyLayer(width=outputs, products=products, side=side) for outputs in widths))
-        steps = 2 * self.num_stages + 2 + TIMED_STEPS
+        in_flight = min(3 * self.num_stages - 2, MAX_IN_FLIGHT)  # a whole batch lies between an exchange and its use
+        steps = in_flight + 4 + TIMED_STEPS
         rows = [(torch.zeros(1), torch.zeros(1))] * (steps * self.global_batch_size)
-        fit_with_sgd(model, rows, loss=_loss, partition=[1] * self.num_stages, check=False)
-        return _seconds_between(_forward_times[0], _forward_times[-1]) / TIMED_STEPS
+        fit_with_sgd(model, rows, loss=_loss, partition=[1] * self.num_stages, in_flight=in_flight, check=False)
+        return seconds_per_forward()
 
 
 def describe_overlap(transfers_s: float, computation_s: float, both_s: float) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import permutations
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 
 from pipeline.cluster.world import World
 from pipeline.core.actions import Op
+from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import Durations, EmulatedDevice, EmulatedHost
@@ -172,9 +174,9 @@ def with_emulated_links(transport: Transport, settings: Settings, world: World) 
 
 
 def emulates_nccl(plan: RunPlan, world: World) -> bool:
-    """Return whether workers without NCCL stand for GPUs whose hosts stall, and then launch none of its transfers."""
+    """Return whether workers without NCCL stand for GPUs that have it, and so follow its order."""
     settings = plan.settings
-    if not (settings.emulates_profile and settings.hetero) or world.num_stages == 1 or plan.spec.ordered:
+    if not settings.emulates_profile or world.num_stages == 1 or plan.spec.ordered:
         return False
     return runs_over_nccl(settings, world.placement, emulated_profile(settings))
 
@@ -192,6 +194,7 @@ def with_emulated_nccl(transport: Transport, plan: RunPlan, task: Task, world: W
         who=WorkerId(world.stage, world.pipeline, stages_per_worker=plan.spec.stages_per_worker),
         device=world.device,
         timeout_s=world.timeout_s,
+        duplex=uses_duplex(plan.settings.nccl_duplex, os.environ),
     )
     return nccl, replace(task, emulated_timing=replace(task.emulated_timing, host=host))
 

@@ -21,6 +21,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.log import get_logger, logging_rank, set_log_level
+from pipeline.core.nccl_kernels import order_communicators, uses_duplex
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
 from pipeline.core.tested_versions import warn_if_untested
@@ -47,6 +48,7 @@ from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.registry import is_elastic
 from pipeline.train.attempts.attempt_settings import check_task
 from pipeline.train.attempts.workload_report import report_workload
+from pipeline.train.checks.batch_norm import warn_of_cudnn_batch_norm
 from pipeline.train.checks.data import check_same_data, stored_fingerprint
 from pipeline.train.checks.encryption import check_encryption
 from pipeline.train.checks.output_paths import check_outputs_writable, rank_outputs
@@ -181,6 +183,8 @@ def open_worker(
         )
     worker = kind(plan, task, collectives, transport, slowdowns)
     worker.checkpoints.use_snapshots(snapshots)
+    if world.uses_duplex and world.pipeline == 0:
+        warn_of_cudnn_batch_norm((block for _, block in worker.stage.modules), f"stage {world.stage}")
     if world.device.type == "cpu":
         keep_large_blocks()
     return worker, machine
@@ -198,6 +202,7 @@ def open_transport(plan: RunPlan, world: World) -> Transport:
         stages_per_worker=per_worker,
         edges_of=edges_of,
         reserved=plan.spec.reserved_transfers(world.stage),
+        duplex=plan.settings.nccl_duplex,
     )
 
 
@@ -453,6 +458,8 @@ def set_up_device(settings: Settings, world: World) -> None:
     if world.device.type == "cuda":
         torch.cuda.set_device(world.device)
         configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)
+        if uses_duplex(settings.nccl_duplex, os.environ):
+            order_communicators(os.environ)
 
 
 def with_activation_compression(

@@ -11,13 +11,14 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Mapping
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from pipeline.core.extra_arguments import is_switched_on
 from pipeline.core.gpu_setup_errors import starting_nccl
+from pipeline.core.nccl_kernels import DUPLEX_MAX_SMS, DUPLEX_REMEDY, uses_duplex
 from pipeline.errors import UserError
-from pipeline.transport.device_wait import DUPLEX_REMEDY, NO_NCCL_DUPLEX, DeviceWaiter
+from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import Transport, WorkerId
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ def choose_transport(
     stages_per_worker: int = 1,
     edges_of: Mapping[int, Collection[Edge]] = MappingProxyType({}),
     reserved: Mapping[int, int] = MappingProxyType({}),
+    duplex: bool = False,
 ) -> Transport:
     """Create the transport between the workers of `world`'s pipeline. All ranks of the job must call it.
 
@@ -47,13 +49,15 @@ def choose_transport(
         stages_per_worker: stages per worker.
         edges_of: the `edges` of each pipeline, if they differ.
         reserved: this worker's `PipelineSpec.reserved_transfers`, for NCCL.
+        duplex: --nccl-duplex, which all ranks must give alike.
 
     Raises:
         UserError: the backend cannot work with this layout or launcher.
     """
     name = resolve_backend(backend, world)
     who = WorkerId(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), stages_per_worker)
-    peers = _nccl_peers(world, edges, edges_of) if name == "nccl" else {}
+    peers = _nccl_peers(world, edges, edges_of, duplex=duplex) if name == "nccl" else {}
+    world.uses_duplex = bool(peers) and uses_duplex(duplex, os.environ)
     if world.num_stages == 1:
         from pipeline.transport.local import local_transports
 
@@ -79,12 +83,7 @@ def choose_transport(
 
 def device_waiter(world: World) -> DeviceWaiter:
     """Return a waiter for this worker's GPU, with the job's timeout."""
-    is_duplex = _wants_duplex() and needs_launch_order("auto", world)
-    return DeviceWaiter(str(WorkerId(world.stage, world.pipeline)), world.timeout_s, is_duplex)
-
-
-def _wants_duplex() -> bool:
-    return not is_switched_on(os.environ, NO_NCCL_DUPLEX)
+    return DeviceWaiter(str(WorkerId(world.stage, world.pipeline)), world.timeout_s, world.uses_duplex)
 
 
 def needs_launch_order(backend: str, world: World) -> bool:
@@ -127,24 +126,29 @@ def _mpi(world: World, who: WorkerId) -> Transport:
     )
 
 
-def _nccl_peers(world: World, own: Collection[Edge], edges_of: Mapping[int, Collection[Edge]]) -> dict[int, NcclPeer]:
-    """Create two NCCL groups for every pair of workers with an edge, in the same order on all ranks.
+def _nccl_peers(
+    world: World, own: Collection[Edge], edges_of: Mapping[int, Collection[Edge]], *, duplex: bool
+) -> dict[int, NcclPeer]:
+    """Create the NCCL groups of every pair of workers with an edge, in the same order on all ranks.
 
-    Ranks may differ in `_wants_duplex`, so all create both. A group gets its communicator only when it is used.
+    One host's environment may switch `duplex` off, so the shared group always exists. A group gets its communicator
+    only when it is used.
     """
     from pipeline.transport.nccl import NcclPeer
 
     timeout = timedelta(seconds=WATCHDOG_TIMEOUTS * world.timeout_s)
-    description = f"stages; {DUPLEX_REMEDY}" if _wants_duplex() else "stages"  # the watchdog prints it
     peers = {}
     for pipeline, ranks in world.rows_of_ranks.items():
         for low, high in sorted({(min(source, to), max(source, to)) for source, to, _ in edges_of.get(pipeline, own)}):
             pair = [ranks[low], ranks[high]]
-            forward = world.group(pair, "nccl", timeout=timeout, group_desc=description)
-            backward = world.group(pair, "nccl", timeout=timeout, group_desc=description)
+            new_group = partial(world.group, pair, "nccl", timeout=timeout)
+            shared = new_group(group_desc="stages")
+            by_direction = []
+            if duplex:  # the watchdog prints the description
+                by_direction = [new_group(group_desc=f"stages; {DUPLEX_REMEDY}", max_sms=DUPLEX_MAX_SMS) for _ in pair]
             if pipeline == world.pipeline and world.stage in (low, high):
                 peer = low + high - world.stage
-                peers[peer] = NcclPeer(ranks[peer], forward, backward)
+                peers[peer] = NcclPeer(ranks[peer], shared, by_direction)
     return peers
 
 
@@ -155,5 +159,5 @@ def _nccl(
 
     transport = NcclTransport(host, peers, who=who, device=world.device, timeout_s=world.timeout_s, reserved=reserved)
     with starting_nccl():
-        transport.warm_up(duplex=_wants_duplex())
+        transport.warm_up(duplex=world.uses_duplex)
     return transport

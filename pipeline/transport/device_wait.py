@@ -10,10 +10,9 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
+from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.errors import PeerOverdue
 
-NO_NCCL_DUPLEX = "HETURUN_NO_NCCL_DUPLEX"
-DUPLEX_REMEDY = f"if NCCL hangs, try {NO_NCCL_DUPLEX}=1"
 MAX_POLL_S = 1e-3
 POLL_FRACTION = 1 / 32  # of the time waited so far, so that polling lengthens a wait by about 3 % at most
 

@@ -5,12 +5,12 @@
                the receives are launched
     recv       lets the compute stream wait for the transfer that brings the message
 
-A batch of NCCL operations ends only when all of them have. So each direction between two workers has its own
-communicator, and with it its own stream: a gradient need not wait for the activation that it crosses.
+Two workers share one communicator, and launch what crosses between them as one batch. As in plain PyTorch, a batch
+starts only after the computations that were launched before it. A receive that started sooner would hold its SMs while
+it waits, and cuDNN's channels-last BatchNorm, which needs all SMs at once, could then wait for it for ever.
 
-NCCL allows several communicators if all ranks launch on them in one order. Both ends therefore launch the forward
-direction first, which is that towards the higher worker. The order then holds even if a device runs one transfer at a
-time. Under HETURUN_NO_NCCL_DUPLEX=1, both directions share one batch on one communicator.
+Under --nccl-duplex, each direction has its own communicator, and receives wait for no computation. NCCL then needs one
+launch order on all ranks, so both ends launch the forward direction first, which is that towards the higher worker.
 
 The host waits for headers only, never for a send. No header can be left out, since any message may have new shapes.
 But that of a reserved transfer (`reservations.py`) is read only in `recv`, so a stalled peer holds up no earlier work.
@@ -35,8 +35,9 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.errors import PeerOverdue
-from pipeline.transport.device_wait import DUPLEX_REMEDY, DeviceWaiter
+from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import (
     CHANNELS,
     HOST_CHANNELS,
@@ -62,11 +63,16 @@ POLL_S = 2e-4
 
 
 class NcclPeer(NamedTuple):
-    """Another worker's global rank, and the two-rank groups for transfers towards the higher and the lower worker."""
+    """Another worker's global rank, and the two-rank groups for transfers with it.
+
+    Attributes:
+        shared: carries both directions.
+        by_direction: under --nccl-duplex, those towards the higher and towards the lower worker.
+    """
 
     rank: int
-    forward: dist.ProcessGroup
-    backward: dist.ProcessGroup
+    shared: dist.ProcessGroup
+    by_direction: Sequence[dist.ProcessGroup] = ()
 
 
 class _QueuedMessage(NamedTuple):
@@ -147,12 +153,11 @@ class NcclTransport(BaseTransport):
         self._peers = peers
         self._who = who
         self._device = device
+        self._is_on_gpu = device.type == "cuda"
         self._timeout_s = timeout_s
         self._channels = channels_of(who.stages_per_worker)
         self._duplex_peers: set[int] = set()
-        self._streams: dict[int, Any] = {}  # from which receives are launched, so that they wait for no computation
-        if device.type == "cuda":
-            self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
+        self._receive_streams: dict[int, Any] = {}  # by duplex peer; they wait for no computation
         self._queued = defaultdict[int, list[_QueuedMessage]](list)
         self._policies = defaultdict[int, ReservationPolicy](ReservationPolicy)
         self._policies.update({peer: ReservationPolicy(ahead) for peer, ahead in reserved.items()})
@@ -163,19 +168,19 @@ class NcclTransport(BaseTransport):
         self._launched: deque[_LaunchedBatch] = deque()
         self.bytes_sent = 0
 
-    def warm_up(self, *, duplex: bool = True) -> None:
+    def warm_up(self, *, duplex: bool = False) -> None:
         """Connect all communicators, blocking the host. Every worker calls it before the first step.
 
         Args:
-            duplex: use one communicator per direction, and reservations, with each peer that asks for that too.
+            duplex: use one communicator per direction with each peer that asks for that too.
         """
         for peer in sorted(self._peers):  # all workers visit the pairs in the same order
             self._send_on_host(peer, (torch.tensor([duplex], device="cpu"),))
             (peer_is_duplex,) = self._receive_on_host(peer)
             if duplex and peer_is_duplex:
                 self._duplex_peers.add(peer)
-            else:
-                self._policies[peer] = ReservationPolicy()
+                if self._is_on_gpu:
+                    self._receive_streams[peer] = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
             self.send(peer, HEADER_CHANNEL, 0, (torch.zeros(1, device=self._device),))
             self.exchange(peer, sends=True, receives=True)
             self.recv(peer, HEADER_CHANNEL, 0)
@@ -215,8 +220,8 @@ class NcclTransport(BaseTransport):
         if terms.fits:
             self._send_header(peer, messages, terms, ())
             return tensors
-        if tensors and self._streams:  # the copy's own wait has no deadline
-            waiter = DeviceWaiter(str(self._who), self._timeout_s, is_duplex=True)
+        if tensors and self._is_on_gpu:  # the copy's own wait has no deadline
+            waiter = DeviceWaiter(str(self._who), self._timeout_s, is_duplex=bool(self._duplex_peers))
             waiter.wait_stream(torch.cuda.current_stream(self._device), "a message with new shapes")
         self._send_header(peer, messages, terms, [tensor.cpu() for tensor in tensors])
         return [self._empty(layout).zero_() for layout in policy.reservation.layouts]
@@ -229,10 +234,7 @@ class NcclTransport(BaseTransport):
         inbox = self._inboxes[peer]
         while inbox.num_launched >= inbox.reservation.stop:
             self._receive_header(peer)
-        stream = self._streams.get(peer)
-        if stream is not None and outgoing:
-            stream.wait_stream(torch.cuda.current_stream(self._device))
-        with nullcontext() if stream is None else stream:
+        with self._receive_streams.get(peer, nullcontext()):
             buffers = tuple(map(self._empty, inbox.reservation.layouts))
             works = self._launch_batch(peer, outgoing, buffers, is_forward=is_forward)
         inbox.receives.append(_LaunchedReceive(buffers, works))
@@ -242,8 +244,10 @@ class NcclTransport(BaseTransport):
         self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], *, is_forward: bool
     ) -> Sequence[Any]:
         """Return the unfinished works. They run on the group's own stream, after what the current one has queued."""
-        rank, forward, backward = self._peers[peer]
-        group = forward if is_forward else backward
+        rank, group, by_direction = self._peers[peer]
+        if peer in self._duplex_peers:
+            forward, backward = by_direction
+            group = forward if is_forward else backward
         operations = [
             dist.P2POp(operation, bytes_of(tensor), rank, group)
             for operation, tensors in ((dist.isend, outgoing), (dist.irecv, incoming))
@@ -253,7 +257,7 @@ class NcclTransport(BaseTransport):
         if not operations:
             return ()
         works = dist.batch_isend_irecv(operations)
-        if not self._streams:  # Gloo completes a work only in `wait`
+        if not self._is_on_gpu:  # Gloo completes a work only in `wait`
             for work in works:
                 work.wait()
             return ()
@@ -336,7 +340,7 @@ class NcclTransport(BaseTransport):
             raise self._who.wrong(source, channel, microbatch, number)
         for work in works:
             work.wait()  # the current stream waits, not the host
-        if works and self._streams:
+        if works and source in self._receive_streams:
             current = torch.cuda.current_stream(self._device)
             for buffer in buffers:
                 buffer.record_stream(current)

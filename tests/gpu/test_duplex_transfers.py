@@ -71,7 +71,7 @@ def run_on_gpus(folder, always_loads: bool) -> dict:
     weights = run_all(folder, "cuda", always_loads=always_loads)
     assert not any("host_staging" in place for place in simulated_gpu.counters.pcie)
     has_misfits = any("transport/nccl.py" in place and "D2H" in place for place in simulated_gpu.counters.pcie)
-    assert has_misfits == (os.environ["HETURUN_NO_NCCL_DUPLEX"] == "0"), simulated_gpu.counters.pcie
+    assert has_misfits, simulated_gpu.counters.pcie
     return weights
 
 
@@ -83,12 +83,11 @@ def on_cpus(tmp_path_factory):
 @thorough
 @pytest.mark.integration
 @pytest.mark.xdist_group("simulated_gpu")
-@pytest.mark.parametrize(
-    ("always_loads", "switch"), [(False, "0"), (True, "0"), (False, "1")], ids=["lazy", "always loading", "no duplex"]
-)
-def test_every_schedule_with_tied_weights_has_the_result_of_cpus(tmp_path, on_cpus, always_loads, switch):
+@pytest.mark.parametrize("always_loads", [False, True], ids=["lazy", "always loading"])
+@pytest.mark.parametrize("flags", ["", "--nccl-duplex"], ids=["shared", "duplex"])
+def test_every_schedule_with_tied_weights_has_the_result_of_cpus(tmp_path, on_cpus, always_loads, flags):
     machine = Machine(lazy_loading=True, serial_nccl=True)
-    options = {"machine": machine, "env": {"HETURUN_NO_NCCL_DUPLEX": switch}, "timeout_s": 280}
+    options = {"machine": machine, "env": {"HETURUN_ARGS": flags}, "timeout_s": 280}
     on_gpus = simulated_gpu.run_ranks(WORKERS, run_on_gpus, tmp_path, always_loads, **options)[0]
     assert all(on_gpus.values())
     torch.testing.assert_close(on_gpus, on_cpus)

@@ -502,10 +502,10 @@ def gloo_world(folder: Path) -> World:
             return host
         peers = {}
         for pair in combinations(range(stages), 2):
-            groups = [dist.new_group(list(pair)) for _ in range(2)]
+            group = dist.new_group(list(pair))
             if stage in pair:
                 peer = sum(pair) - stage
-                peers[peer] = NcclPeer(peer, *groups)
+                peers[peer] = NcclPeer(peer, group)
         transport = NcclTransport(host, peers, who=who, device=torch.device("cpu"), timeout_s=timeout_s)
         transport.warm_up()
         return transport

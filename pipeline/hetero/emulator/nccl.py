@@ -1,7 +1,7 @@
 """NCCL between emulated GPUs: the real launch order and headers, and transfers that take the time of their bytes.
 
-A transfer begins when its sender has computed it, the one before it has ended, and the receiver's host has launched it.
-A GPU's host runs ahead, so it is taken to have launched a receive as soon as it last came back from a stall.
+A transfer begins when both ends have reached its exchange, and the one before it on its communicator has ended. Under
+--nccl-duplex, a receive is taken to start with the worker's previous transfer, or when its host came back from a stall.
 
 An emulated host does not really run ahead. Waiting for a header may therefore cost it more than it costs a GPU.
 """
@@ -26,9 +26,12 @@ from pipeline.transport.protocol import Tensors, Transport, WorkerId
 DATA_CHANNEL = "G"  # of the inner transport, beside that of the headers
 
 
-class _Receive(NamedTuple):
+class _Batch(NamedTuple):
+    """A batch on the communicator that a worker receives from; one that only sends has no `buffers`."""
+
     buffers: Sequence[Tensor]
-    launched_at: float
+    sent_bytes: int
+    started_at: float
 
 
 class _Work(NamedTuple):
@@ -40,6 +43,7 @@ class EmulatedNccl(NcclTransport):
 
     Args:
         bytes_per_s: of the link from each other worker.
+        duplex: whether each direction has its own communicator.
     """
 
     def __init__(
@@ -52,12 +56,16 @@ class EmulatedNccl(NcclTransport):
         who: WorkerId,
         device: torch.device,
         timeout_s: float,
+        duplex: bool = False,
     ) -> None:
         super().__init__(inner, {}, who=who, device=device, timeout_s=timeout_s, reserved=reserved)
-        self._duplex_peers.update(bytes_per_s)
+        if duplex:
+            self._duplex_peers.update(bytes_per_s)
         self._emulated_host = host
         self._bytes_per_s = bytes_per_s
-        self._receives = defaultdict[int, deque[_Receive]](deque)
+        self._batches = defaultdict[int, deque[_Batch]](deque)
+        self._last_sent_at = 0.0
+        self._num_launched = defaultdict[int, int](int)
         self._num_sent = defaultdict[int, int](int)
         self._num_received = defaultdict[int, int](int)
         self._link_free_at = defaultdict[int, float](float)
@@ -66,34 +74,41 @@ class EmulatedNccl(NcclTransport):
     def _launch_batch(
         self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], *, is_forward: bool
     ) -> Sequence[_Work]:
+        now = time.perf_counter()
         if outgoing:
             sent_at = torch.tensor([time.time()], dtype=torch.float64)
             self._host.send(peer, DATA_CHANNEL, self._num_sent[peer], (*outgoing, sent_at))
             self._num_sent[peer] += 1
+            self._last_sent_at = now
+        if peer not in self._duplex_peers:
+            self._batches[peer].append(_Batch(incoming, sum(tensor.nbytes for tensor in outgoing), now))
+        elif incoming:
+            self._batches[peer].append(_Batch(incoming, 0, max(self._last_sent_at, self._emulated_host.stalled_until)))
         if not incoming:
             return ()
-        self._receives[peer].append(_Receive(incoming, self._emulated_host.stalled_until))
-        count = self._num_received[peer] + len(self._receives[peer])
-        return (_Work(partial(self._complete, peer, count)),)
+        self._num_launched[peer] += 1
+        return (_Work(partial(self._complete, peer, self._num_launched[peer])),)
 
     def _complete(self, peer: int, count: int) -> None:
         """Wait until the first `count` transfers from a peer have ended."""
         while self._num_received[peer] < count:
-            buffers, launched_at = self._receives[peer].popleft()
-            *tensors, sent_at = self._host.recv(peer, DATA_CHANNEL, self._num_received[peer])
-            self._num_received[peer] += 1
-            for buffer, tensor in zip(buffers, tensors, strict=True):
-                buffer.copy_(tensor)
-            age_s = max(0.0, time.time() - float(sent_at))  # the hosts' clocks may differ
-            began = max(time.perf_counter() - age_s, launched_at, self._link_free_at[peer])
-            self._link_free_at[peer] = began + sum(tensor.nbytes for tensor in tensors) / self._bytes_per_s[peer]
+            buffers, nbytes, began = self._batches[peer].popleft()
+            if buffers:
+                *tensors, sent_at = self._host.recv(peer, DATA_CHANNEL, self._num_received[peer])
+                self._num_received[peer] += 1
+                for buffer, tensor in zip(buffers, tensors, strict=True):
+                    buffer.copy_(tensor)
+                age_s = max(0.0, time.time() - float(sent_at))  # the hosts' clocks may differ
+                began = max(began, time.perf_counter() - age_s)
+                nbytes = max(nbytes, sum(tensor.nbytes for tensor in tensors))
+            self._link_free_at[peer] = max(began, self._link_free_at[peer]) + nbytes / self._bytes_per_s[peer]
         left_s = self._link_free_at[peer] - time.perf_counter()
         if left_s > 0:
             time.sleep(left_s)
 
     @override
     def _overdue(self, problem: str) -> PeerOverdue:
-        return PeerOverdue(problem)  # NCCL's switch is no remedy here
+        return PeerOverdue(problem)  # NCCL's remedy does not apply here
 
     @override
     def _receive_on_host(self, peer: int) -> Tensors:

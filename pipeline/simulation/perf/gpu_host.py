@@ -4,7 +4,7 @@
     device      [ F4 ][  B1  ][ F5 ]  [  B2  ]     an action ends no sooner than its launch
 
 The host runs at most `MAX_QUEUED_FORWARDS` ahead. While it waits for a result of its device, it launches no receive, so
-its neighbours' transfers stand still.
+its neighbours' transfers stand still. A computation takes longer by the share of SMs that transfers hold beside it.
 """
 
 from __future__ import annotations
@@ -12,17 +12,26 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
+from pipeline.simulation.perf.communicator import SharedSms, TransferKernel
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.transport import Lane, TimedPipe
 
 # The shares of a stage's `launch_s`.
 LAUNCH_SHARES = {Op.FORWARD: 0.5, Op.BACKWARD: 0.5, Op.BACKWARD_INPUTS: 0.25, Op.BACKWARD_WEIGHTS: 0.25}
+
+
+class _Transfer(NamedTuple):
+    """A kernel that waits for the computations before it; it sends what they have queued on `outgoing`."""
+
+    kernel: TransferKernel
+    outgoing: Lane | None
 
 
 class GpuHost:
@@ -48,8 +57,12 @@ class GpuHost:
         self._machine = machine
         self._blocking = blocking
         self._is_slowed = job.hetero.slows(place)
-        self._queue = deque[tuple[Action | Lane | None, float]]()  # each with the end of its launch
+        self._queue = deque[tuple[Action | _Transfer | None, float]]()  # each with the end of its launch
         self._queued_forwards = 0
+        self._sms = SharedSms(self._engine)
+        # A receive that overtakes such a pass may hang the job, which leaves nothing to predict.
+        self._needs_all_sms = job.waits_for_transfers and not job.nccl_duplex
+        self._last_kernel: TransferKernel | None = None
         self._launched = VirtualCondition(self._engine)
         self._finished = VirtualCondition(self._engine)
         self.busy_s = 0.0
@@ -63,15 +76,19 @@ class GpuHost:
                 self._finished.notify_all()
                 self._launched.wait()
             work, launched_at = self._queue[0]
-            if isinstance(work, Action):
+            if isinstance(work, Action) and work.op.traits.computes:
+                self._sms.begin_computation(needs_all=self._needs_all_sms and work.op in LAUNCH_SHARES)
+                yield work
+                self._sms.end_computation()
+            elif isinstance(work, Action):
                 yield work
             if launched_at > engine.now:
                 engine.busy_until(launched_at)
             self._queue.popleft()
             if work is None:
                 return
-            if isinstance(work, Lane):
-                work.start_send()
+            if isinstance(work, _Transfer):
+                work.kernel.release([] if work.outgoing is None else work.outgoing.take_queued())
             elif work.op is Op.FORWARD:
                 self._queued_forwards -= 1
                 self._finished.notify_all()
@@ -114,24 +131,37 @@ class GpuHost:
         return self._costs.pass_s + share * self._job.launch_s[action.stage_on(self._place.stage)]
 
     def _exchange(self, action: Action) -> None:
-        """Launch the transfers with a peer, that towards the later worker first, as `transport/nccl.py` does."""
+        """Launch the transfers with a peer, as `transport/nccl.py` does."""
         traits = action.op.traits
         worker = self._place.stage
         outgoing = self._pipe.lane(worker, action.peer)
+        incoming = self._pipe.lane(action.peer, worker)
         if traits.launches_sends:
             outgoing.headers.put()
+        if not self._job.nccl_duplex:
+            if traits.launches_receives:
+                incoming.wait_for_layouts()
+            transfer = _Transfer(self._kernel(outgoing), outgoing if traits.launches_sends else None)
+            self._enqueue(transfer, self._costs.message_s * (traits.launches_sends + traits.launches_receives))
+            return
         if traits.launches_sends and worker < action.peer:
-            self._enqueue(outgoing, self._costs.message_s)
+            self._enqueue(_Transfer(self._kernel(outgoing), outgoing), self._costs.message_s)
         if traits.launches_receives:
-            incoming = self._pipe.lane(action.peer, worker)
             incoming.wait_for_layouts()
             self.busy_s += self._costs.message_s
             self._engine.sleep(self._costs.message_s)
-            incoming.start_receive()
+            self._kernel(incoming).release([])
         if traits.launches_sends and worker > action.peer:
-            self._enqueue(outgoing, self._costs.message_s)
+            self._enqueue(_Transfer(self._kernel(outgoing), outgoing), self._costs.message_s)
 
-    def _enqueue(self, work: Action | Lane | None, launch_s: float, *, pause_s: float = 0.0) -> None:
+    def _kernel(self, lane: Lane) -> TransferKernel:
+        """Launch a kernel on a lane's communicator. Under --nccl-duplex, a GPU's kernels start in that order."""
+        kernel = TransferKernel(lane.communicator, self._place.stage, self._sms, after=self._last_kernel)
+        if self._job.nccl_duplex:
+            self._last_kernel = kernel
+        return kernel
+
+    def _enqueue(self, work: Action | _Transfer | None, launch_s: float, *, pause_s: float = 0.0) -> None:
         launched_at = self._engine.now + pause_s + launch_s
         self._queue.append((work, launched_at))
         self._launched.notify_all()

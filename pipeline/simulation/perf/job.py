@@ -51,8 +51,9 @@ class TimedJob(VirtualJob):
         by_pipeline: each pipeline's own costs, if their partitions or numbers of micro-batches differ.
         server_hosts: the hosts of the parameter servers and of the coordinator.
         pace: (from, to) -> the speed of the link between two hosts.
-        extra_in_flight, in_flight, predicts_weights: as in `PipelineSpec`.
+        extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         launch_costs: given if the workers are GPUs that send over NCCL, and so run the ordered program.
+        nccl_duplex: whether each direction between two such GPUs has its own communicator.
         launch_s: for each model stage, the host's time to launch the kernels of a micro-batch.
         shares_counts: whether a static all-reduce of the loss normalisers begins every update.
         recompute: whether a backward reruns its forward.
@@ -79,7 +80,9 @@ class TimedJob(VirtualJob):
     extra_in_flight: int = 0
     in_flight: int = 0
     predicts_weights: bool = False
+    waits_for_transfers: bool = False
     launch_costs: LaunchCosts | None = None
+    nccl_duplex: bool = False
     launch_s: tuple[float, ...] = ()
     shares_counts: bool = False
     recompute: bool = False
@@ -97,6 +100,7 @@ class TimedJob(VirtualJob):
             extra_in_flight=self.extra_in_flight,
             in_flight=self.in_flight,
             predicts_weights=self.predicts_weights,
+            waits_for_transfers=self.waits_for_transfers,
             **more,
         )
         if self.launch_costs is None or spec.workers == 1:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from typing_extensions import override
 
 from pipeline.core.actions import Action
+from pipeline.core.nccl_kernels import TransferCost, transfer_cost
 from pipeline.placement import Place
 from pipeline.simulation.events.engine import Engine, VirtualTask, current_task
 from pipeline.simulation.events.transport import Edge, Pipe
+from pipeline.simulation.perf.communicator import Communicator, Parcel
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors
@@ -57,21 +59,19 @@ class TimedEdge:
 
 
 class Lane:
-    """One direction between two GPUs. A transfer begins when both ends have launched it and the last one has ended.
+    """One direction between two GPUs.
 
     Attributes:
+        communicator: carries its transfers, and by default those of the other direction too.
         headers: from the sender's host to the receiver's, one for each transfer.
         queued: the messages for the next transfer.
         reserved: how many further transfers a header reserves in the steady state.
     """
 
-    def __init__(self, engine: Engine, headers: TimedEdge, reserved: int) -> None:
-        self._engine = engine
+    def __init__(self, communicator: Communicator, headers: TimedEdge, reserved: int) -> None:
+        self.communicator = communicator
         self.headers = headers
-        self.queued: list[tuple[TimedEdge, Message]] = []
-        self._sends = deque[list[tuple[TimedEdge, Message]]]()
-        self._receives = 0
-        self._is_busy = False
+        self.queued: list[Parcel] = []
         self.reserved = reserved
         self._headers_read = 0
         self._launched = 0
@@ -93,33 +93,11 @@ class Lane:
             self.headers.take()
             self._headers_read += 1
 
-    def start_send(self) -> None:
-        """Send the queued messages as one transfer; the sender's device has computed them."""
-        self._sends.append(self.queued)
+    def take_queued(self) -> list[Parcel]:
+        """Return the messages of the next transfer; the sender's device has computed them."""
+        messages = self.queued
         self.queued = []
-        self._begin()
-
-    def start_receive(self) -> None:
-        """Let one more transfer begin; the receiver's host has launched it."""
-        self._receives += 1
-        self._begin()
-
-    def _begin(self) -> None:
-        if self._sends and self._receives and not self._is_busy:
-            self._receives -= 1
-            self._is_busy = True
-            self._carry(self._sends.popleft(), 0)
-
-    def _carry(self, messages: list[tuple[TimedEdge, Message]], carried: int) -> None:
-        """Put the next message on the link. After the last, all of them arrive."""
-        if carried < len(messages):
-            edge, _ = messages[carried]
-            self._engine.at(edge.due(), partial(self._carry, messages, carried + 1))
-            return
-        for edge, message in messages:
-            edge.deliver(self._engine.now, message)
-        self._is_busy = False
-        self._begin()
+        return messages
 
 
 class LaneEdge(TimedEdge):
@@ -133,7 +111,7 @@ class LaneEdge(TimedEdge):
 
     @override
     def put(self, action: Action | None = None, message: Message = NOTHING) -> None:
-        self._lane.queued.append((self, message))
+        self._lane.queued.append(Parcel(self.due, partial(self.deliver, message=message)))
 
 
 class TimedPipe(Pipe):
@@ -164,10 +142,13 @@ class TimedPipe(Pipe):
             source, to, channel = edge
             nbytes = self._bytes_on(*edge)
             limit = self._limits.get((source, to))
+            is_over_nccl = self._spec.ordered and channel not in HOST_CHANNELS
             due = self._network.way(self._row[source].host, self._row[to].host, nbytes)
+            if is_over_nccl and self._job.nccl_duplex:
+                due = partial(self._with_fewer_sms, due, (source, to), nbytes)
             if limit is not None:
                 due = partial(self._limited, due, (source, to), nbytes / limit)
-            if self._spec.ordered and channel not in HOST_CHANNELS:
+            if is_over_nccl:
                 self._edges[edge] = LaneEdge(self.engine, due, self.lane(source, to))
             else:
                 self._edges[edge] = TimedEdge(self.engine, due)
@@ -178,8 +159,22 @@ class TimedPipe(Pipe):
         if (source, to) not in self._lanes:
             header_due = self._network.way(self._row[source].host, self._row[to].host, 0)
             reserved = self._spec.reserved_transfers(source).get(to, 0)
-            self._lanes[source, to] = Lane(self.engine, TimedEdge(self.engine, header_due), reserved)
+            if (to, source) in self._lanes and not self._job.nccl_duplex:
+                communicator = self._lanes[to, source].communicator
+            else:
+                communicator = Communicator(self.engine, gpu_share=self._transfer_cost(source, to).gpu_share)
+            self._lanes[source, to] = Lane(communicator, TimedEdge(self.engine, header_due), reserved)
         return self._lanes[source, to]
+
+    def _with_fewer_sms(self, due: Callable[[], float], ends: tuple[int, int], nbytes: int) -> float:
+        """Return the arrival time of a transfer whose limited SMs may not fill its link."""
+        speed = self._job.speed_between(*(self._row[end].host for end in ends))
+        return due() + nbytes / speed.bytes_per_s * (1 / self._transfer_cost(*ends).link_share - 1)
+
+    def _transfer_cost(self, source: int, to: int) -> TransferCost:
+        speed = self._job.speed_between(self._row[source].host, self._row[to].host)
+        is_inside_a_host = self._row[source].host == self._row[to].host
+        return transfer_cost(speed.bytes_per_s if is_inside_a_host else 0.0, is_duplex=self._job.nccl_duplex)
 
     def _limited(self, due: Callable[[], float], ends: tuple[int, int], seconds: float) -> float:
         """Return the arrival time under a --hetero bandwidth limit, which all channels of two workers share."""

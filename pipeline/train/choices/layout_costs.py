@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
 
+from pipeline.core.nccl_kernels import uses_duplex, waits_for_transfers
 from pipeline.core.sections import Partitions
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
 from pipeline.placement import Placement
@@ -56,6 +58,8 @@ def strategy_of(settings: Settings) -> Strategy:
         extra_in_flight=settings.extra_in_flight,
         in_flight=settings.in_flight or 0,
         predicts_weights=settings.predict_weights,
+        nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
+        waits_for_transfers=waits_for_transfers(settings.amp, channels_last=settings.channels_last),
         allows_early_backwards=allows_early_backwards(settings),
         shares_counts=shares_counts(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",

@@ -78,13 +78,13 @@ def test_a_missing_file_and_another_number_of_blocks_are_refused(tmp_path):
         make_emulated(settings_with(tmp_path, emulate_blocks=6), stages=1, pipelines=1)
 
 
-def test_a_slowed_gpu_cannot_hide_the_gradients_that_it_receives(tmp_path):
+def test_the_two_directions_between_emulated_gpus_take_turns_on_their_communicator(tmp_path):
     pass_s = 0.01
     transfer_s = 0.03
     costs = tuple(BlockCost(name, pass_s, pass_s, 4096, 64) for name in ("first", "second"))
     link = LinkCost("localhost", "localhost", (1, 4096), (1e-9, transfer_s))
     profile = Profile(Conditions("m", 8, "4", "a card", "float32"), costs, links=(link,))
-    settings = settings_with(tmp_path, profile, in_flight=4, max_steps=20, hetero="slow:stage=0,factor=2")
+    settings = settings_with(tmp_path, profile, extra_in_flight=1, max_steps=20)
     train_in_threads(settings, make_emulated(settings, stages=2, pipelines=1), stages=2)
     emulated_s = json.loads((tmp_path / "out" / "summary.json").read_text())["ranks"][0]["seconds"]
     over_nccl_s = predict(settings, grid(2, 1), profile=None).seconds

@@ -46,8 +46,14 @@ def settings_on(tmp_path):
     ("flags", "costs", "batch_s"),
     [
         ("", {"transfer_s": 0.12}, 0.42),
-        ("--extra-in-flight 1", {"transfer_s": 0.12}, 0.3),
-        ("--in-flight 6", {"transfer_s": 0.4}, 0.4),  # one transfer at a time in each direction
+        ("--extra-in-flight 1", {"transfer_s": 0.08}, 0.3),
+        ("--extra-in-flight 1", {"transfer_s": 0.14}, 0.34),  # a gradient travels only beside a forward
+        ("--extra-in-flight 1", {"transfer_s": 0.25}, 0.5),  # the two directions take turns
+        ("--in-flight 4 --max-steps 300", {"transfer_s": 0.25}, 0.3),
+        ("--in-flight 4 --channels-last --amp fp16", {"transfer_s": 0.12}, 0.42),  # cuDNN's BatchNorm waits
+        ("--in-flight 4 --channels-last --amp bf16", {"transfer_s": 0.12}, 0.3),
+        ("--pipeline 1f1b --microbatches 1", {"transfer_s": 0.12}, 0.84),
+        ("--in-flight 6 --max-steps 300", {"transfer_s": 0.4}, 0.4),  # one transfer at a time in each direction
         ("--extra-in-flight 1", {"launch_s": 0.2}, 0.3),
         ("--extra-in-flight 1", {"launch_s": 0.9}, 0.9),
     ],

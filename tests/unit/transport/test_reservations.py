@@ -27,7 +27,7 @@ class End(EmulatedNccl):
         self.host = EmulatedHost()
         self.sizes = []
         peer = 1 - worker
-        links = {"bytes_per_s": {peer: bytes_per_s}, "reserved": {peer: AHEAD}}
+        links = {"bytes_per_s": {peer: bytes_per_s}, "reserved": {peer: AHEAD}, "duplex": True}
         super().__init__(inner, self.host, who=WorkerId(worker), device=torch.device("cpu"), timeout_s=0, **links)
 
     def _launch_batch(self, peer, outgoing, incoming, *, is_forward):
