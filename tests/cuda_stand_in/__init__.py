@@ -10,9 +10,12 @@ nothing, so this shows counts, memory, devices, order and time; `tests/simulated
 Inside such a process: `occupy(seconds)`, `counts()`, `launches()`, `devices_with_context()`. Without a compiler or a
 fitting torch, the calling test is skipped.
 
-Limits: whatever is read from a device is the float32 1. Copies and collectives take no time, libraries need no
-workspace, and transfers take nothing from the computation. A process has one device's memory and default stream. There
-is no Triton, and none of the driver's own time on the host.
+An NCCL kernel holds SMs from its start, and a computation beside it is slower by their share. cuDNN's channels-last
+BatchNorm is a cooperative kernel, which waits until no NCCL kernel is running. NCCL_LAUNCH_ORDER_IMPLICIT is obeyed.
+
+Limits: whatever is read from a device is the float32 1. Copies and collectives take no time and no SMs, and libraries
+need no workspace. A process has one device's memory and default stream. There is no Triton, and none of the driver's
+own time on the host. Under an ideal host, no kernel overtakes a cooperative one that already has its time.
 """
 
 from tests.cuda_stand_in.hardware import Hardware, run_ranks

@@ -124,7 +124,7 @@ int cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
     properties->pciBusID = index;
     properties->totalGlobalMem = capacity();
     properties->major = 8;
-    properties->multiProcessorCount = 108;
+    properties->multiProcessorCount = GPU_SMS;
     properties->warpSize = 32;
     properties->maxThreadsPerBlock = 1024;
     properties->maxThreadsPerMultiProcessor = 2048;

@@ -21,14 +21,16 @@ class Hardware:
     Attributes:
         memory_bytes: an allocation beyond it fails.
         link_bytes_per_s, latency_s: of each direction between two devices.
+        transfer_sms: of a device's 108, that an NCCL kernel holds unless `max_ctas` is lower; 16 with NVLink.
         matmul_flops: the speed of a plain product of two float32 matrices. No other kernel takes time.
         ideal_host: all work counts as launched at time 0, and the host does not wait for the devices' clock. The times
-            between CUDA events are then exact, however busy the machine is.
+            between CUDA events are then exact, however busy the machine is, if `transfer_sms` is 0.
     """
 
     memory_bytes: int = 40 << 30
     link_bytes_per_s: float = math.inf
     latency_s: float = 0.0
+    transfer_sms: int = 2
     matmul_flops: float = math.inf
     ideal_host: bool = False
 

@@ -9,24 +9,30 @@ namespace {
 constexpr int CUDNN_TYPE_INT64 = 3;
 constexpr int CUDNN_ATTR_ENGINEHEUR_RESULTS = 202;
 constexpr int CUDNN_ATTR_ENGINECFG_ENGINE = 300;
+constexpr int CUDNN_BATCHNORM_SPATIAL_PERSISTENT = 2;  // torch's mode for training in channels-last
 
-struct BlasHandle {
+struct LibraryHandle {
     Handle stream = nullptr;
 };
 
-char opaque;  // what the other handles and descriptors point to
+char opaque;  // what descriptors point to
+
+int normalise(LibraryHandle* handle, int mode) {
+    if (mode == CUDNN_BATCHNORM_SPATIAL_PERSISTENT) enqueue_cooperative(handle->stream);
+    return count(LIBRARY_CALLS);
+}
 
 }  // namespace
 
 extern "C" {
 
-int cublasCreate_v2(BlasHandle** handle) { return answer(handle, new BlasHandle); }
-int cublasSetStream_v2(BlasHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
+int cublasCreate_v2(LibraryHandle** handle) { return answer(handle, new LibraryHandle); }
+int cublasSetStream_v2(LibraryHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
 int cublasGemmStridedBatchedEx() { return count(LIBRARY_CALLS); }
 int cublasSgemmStridedBatched() { return count(LIBRARY_CALLS); }
 int cublasLtMatmul() { return count(LIBRARY_CALLS); }
 
-int cublasSgemm_v2(BlasHandle* handle, int, int, int rows, int columns, int depth) {
+int cublasSgemm_v2(LibraryHandle* handle, int, int, int rows, int columns, int depth) {
     static double flops = setting("STAND_IN_MATMUL_FLOPS");
     Seconds duration = 2.0 * rows * columns * depth / flops;
     if (duration > 0) stand_in_occupy(handle->stream, duration);
@@ -34,7 +40,7 @@ int cublasSgemm_v2(BlasHandle* handle, int, int, int rows, int columns, int dept
 }
 
 // torch 2.16 multiplies float32 matrices with this one.
-int cublasGemmEx(BlasHandle* handle, int, int, int rows, int columns, int depth, Handle, Handle, int type) {
+int cublasGemmEx(LibraryHandle* handle, int, int, int rows, int columns, int depth, Handle, Handle, int type) {
     const int float32 = 0;  // CUDA_R_32F
     return type == float32 ? cublasSgemm_v2(handle, 0, 0, rows, columns, depth) : count(LIBRARY_CALLS);
 }
@@ -45,7 +51,8 @@ int cublasLtMatmulAlgoGetHeuristic(Handle, Handle, Handle, Handle, Handle, Handl
 
 // --- convolutions of any precision, through cuDNN's graph API
 
-int cudnnCreate(Handle* handle) { return answer<Handle>(handle, &opaque); }
+int cudnnCreate(LibraryHandle** handle) { return answer(handle, new LibraryHandle); }
+int cudnnSetStream(LibraryHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
 int cudnnBackendCreateDescriptor(int, Handle* descriptor) { return answer<Handle>(descriptor, &opaque); }
 int cudnnBackendExecute() { return count(LIBRARY_CALLS); }
 
@@ -60,9 +67,9 @@ int cudnnBackendGetAttribute(Handle, int attribute, int type, int64_t room, int6
 
 // --- batch normalisation
 
-int cudnnBatchNormalizationForwardTrainingEx() { return count(LIBRARY_CALLS); }
+int cudnnBatchNormalizationForwardTrainingEx(LibraryHandle* handle, int mode) { return normalise(handle, mode); }
 int cudnnBatchNormalizationForwardInference() { return count(LIBRARY_CALLS); }
-int cudnnBatchNormalizationBackwardEx() { return count(LIBRARY_CALLS); }
+int cudnnBatchNormalizationBackwardEx(LibraryHandle* handle, int mode) { return normalise(handle, mode); }
 
 int cudnnGetBatchNormalizationForwardTrainingExWorkspaceSize(
     Handle, int, int, Handle, Handle, Handle, Handle, Handle, size_t* bytes) {

@@ -1,7 +1,8 @@
 // NCCL's transfers between the two ranks of a communicator, which meet in a mapped file. No data moves.
 //
 // A transfer starts when the streams of both ends have reached it. A group occupies its stream until all its transfers
-// have ended; its two directions run side by side. Collectives are counted, and take no time.
+// have ended; its two directions run side by side. With fewer SMs than the link needs, they are slower by as much.
+// Collectives are counted, and take no time.
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -28,6 +29,17 @@ struct UniqueId {
     char name[128];
 };
 
+// The beginning of ncclConfig_t.
+struct Config {
+    size_t size;
+    unsigned magic;
+    unsigned version;
+    int blocking;
+    int cluster_size;
+    int min_ctas;
+    int max_ctas;  // negative if it is not set
+};
+
 struct Arrival {
     Seconds time;
     size_t bytes;
@@ -49,6 +61,8 @@ struct Communicator {
     long id;
     int rank;
     int size;
+    int sms;
+    double bytes_per_s;
     long launched[2] = {};  // by role
 };
 
@@ -67,6 +81,7 @@ struct Launch {
     long communicator;
     long stream;
     long bytes[2];  // by role
+    long sms;
 };
 
 thread_local int open_groups = 0;
@@ -76,7 +91,7 @@ std::mutex log_mutex;
 std::vector<Launch>& launches = *new std::vector<Launch>;
 
 std::optional<Seconds> end_of(const std::vector<Transfer>& transfers, Seconds start) {
-    static double bytes_per_s = setting("STAND_IN_LINK_BYTES_PER_S");
+    double bytes_per_s = transfers[0].communicator->bytes_per_s;
     static Seconds latency = setting("STAND_IN_LATENCY_S");
     for (const Transfer& transfer : transfers) {
         if (transfer.own_end().total > transfer.number) continue;
@@ -98,9 +113,9 @@ std::optional<Seconds> end_of(const std::vector<Transfer>& transfers, Seconds st
 
 int launch_group() {
     if (open_groups || group.empty()) return SUCCESS;
-    Launch launch = {group[0].communicator->id, reinterpret_cast<long>(group_stream), {}};
+    Launch launch = {group[0].communicator->id, reinterpret_cast<long>(group_stream), {}, group[0].communicator->sms};
     for (const Transfer& transfer : group) launch.bytes[transfer.role] += transfer.bytes;
-    enqueue(group_stream, [transfers = group](Seconds start) { return end_of(transfers, start); });
+    enqueue_transfer(group_stream, launch.sms, [transfers = group](Seconds start) { return end_of(transfers, start); });
     group.clear();
     std::lock_guard lock(log_mutex);
     launches.push_back(launch);
@@ -133,7 +148,7 @@ int ncclGetUniqueId(UniqueId* id) {
 }
 
 // Blocks the host until all ranks have called it.
-int ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id, int rank, Handle) {
+int ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id, int rank, const Config* config) {
     std::string path = std::string(getenv("STAND_IN_DIRECTORY")) + "/nccl-" + id.name;
     int file = open(path.c_str(), O_RDWR | O_CREAT, 0600);
     if (file < 0 || ftruncate(file, sizeof(SharedState))) return SYSTEM_ERROR;
@@ -143,7 +158,13 @@ int ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id, i
     SharedState* shared = static_cast<SharedState*>(memory);
     if (++shared->connected == size) unlink(path.c_str());
     while (shared->connected < size) usleep(1000);
-    return answer(communicator, new Communicator{shared, atol(id.name), rank, size});
+    int sms = setting("STAND_IN_TRANSFER_SMS");
+    double bytes_per_s = setting("STAND_IN_LINK_BYTES_PER_S");
+    if (config && config->max_ctas > 0 && config->max_ctas < sms) {
+        bytes_per_s *= double(config->max_ctas) / sms;
+        sms = config->max_ctas;
+    }
+    return answer(communicator, new Communicator{shared, atol(id.name), rank, size, sms, bytes_per_s});
 }
 
 int ncclCommGetAsyncError(Communicator*, int* error) { return answer(error, SUCCESS); }

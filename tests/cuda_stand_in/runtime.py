@@ -39,6 +39,7 @@ class Launch(NamedTuple):
     stream: int
     sent_bytes: int
     received_bytes: int
+    sms: int
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-// CUDA's streams and events.
+// CUDA's streams and events, and the SMs that their kernels share.
 #include "streams.h"
 
 #include <driver_types.h>
@@ -11,11 +11,13 @@
 #include <mutex>
 #include <set>
 #include <thread>
+#include <utility>
 #include <vector>
 
 namespace {
 
 constexpr Seconds POLL = 1e-3;  // for another process
+constexpr size_t REMEMBERED = 512;  // computations, and NCCL kernels that have their end
 
 struct Queued {
     Seconds launched;
@@ -34,6 +36,22 @@ struct Event {
     Mark mark;
 };
 
+struct Interval {
+    Seconds start;
+    Seconds end;
+};
+
+struct TransferKernel {
+    long number;  // in the order of launch
+    double share;  // of the SMs
+    std::optional<Seconds> start;
+    std::optional<Seconds> end;
+
+    Seconds taken_from(Interval computation) const {
+        return share * std::max(0.0, std::min(*end, computation.end) - std::max(*start, computation.start));
+    }
+};
+
 struct Device {
     std::mutex mutex;
     std::condition_variable has_blocked;
@@ -41,6 +59,12 @@ struct Device {
     std::set<Stream*> used;
     std::set<Stream*> blocked;
     bool is_polled = false;
+    bool has_started = false;  // an NCCL kernel has, which another may have waited for
+    bool is_settled = false;  // nothing but a cooperative kernel can be given its end
+    std::deque<std::shared_ptr<TransferKernel>> transfers;
+    long num_transfers = 0;
+    std::deque<Interval> computations;
+    Seconds lost = 0;  // by computations that already had their end; the next one makes up for it
 };
 
 Device& device = *new Device;  // never destroyed, since torch's threads outlive static objects
@@ -73,6 +97,13 @@ void resolve_all() {
     for (bool has_moved = true; has_moved;) {
         has_moved = false;
         for (Stream* stream : device.blocked) has_moved |= resolve(*stream);
+        has_moved |= std::exchange(device.has_started, false);
+        if (has_moved) continue;
+        for (Stream* stream : device.blocked) {
+            device.is_settled = !has_moved;
+            has_moved |= resolve(*stream);
+            device.is_settled = false;
+        }
     }
     std::erase_if(device.blocked, [](Stream* stream) { return stream->unresolved.empty(); });
 }
@@ -119,6 +150,35 @@ int synchronise(const std::vector<Mark>& marks) {
     return SUCCESS;
 }
 
+Seconds end_of_computation(Seconds start, Seconds duration) {
+    Interval computation = {start, start + duration + std::exchange(device.lost, 0)};
+    for (const auto& transfer : device.transfers) {
+        if (transfer->end) computation.end += transfer->taken_from(computation);
+    }
+    device.computations.push_back(computation);
+    if (device.computations.size() > REMEMBERED) device.computations.pop_front();
+    return computation.end;
+}
+
+// Returns when all SMs are free, from `time` on. The first `earlier` NCCL kernels were launched before the caller, and
+// get the SMs if they can start at the same moment.
+std::optional<Seconds> when_all_sms_are_free(Seconds time, long earlier) {
+    if (!device.is_settled) return std::nullopt;  // the start of an NCCL kernel may still be unknown
+    for (bool has_waited = true; has_waited;) {
+        has_waited = false;
+        for (const auto& transfer : device.transfers) {
+            if (!transfer->start || *transfer->start > time) continue;
+            if (*transfer->start == time && transfer->number >= earlier) continue;
+            if (!transfer->end) return std::nullopt;
+            has_waited |= *transfer->end > time;
+            time = std::max(time, *transfer->end);
+        }
+    }
+    if (!has_ideal_host() && time > now()) return std::nullopt;  // the host may yet launch one that overtakes
+    device.is_settled = false;
+    return time;
+}
+
 }  // namespace
 
 double setting(const char* variable) {
@@ -148,12 +208,39 @@ void enqueue(Handle handle, Operation operation) {
     device.has_blocked.notify_one();
 }
 
+void enqueue_transfer(Handle stream, int sms, Operation operation) {
+    const char* implicit_order = getenv("NCCL_LAUNCH_ORDER_IMPLICIT");
+    bool starts_in_order = implicit_order && atoi(implicit_order);
+    std::unique_lock lock(device.mutex);
+    auto previous = starts_in_order && !device.transfers.empty() ? device.transfers.back() : nullptr;
+    auto kernel = std::make_shared<TransferKernel>(device.num_transfers++, double(sms) / GPU_SMS);
+    device.transfers.push_back(kernel);
+    while (device.transfers.size() > REMEMBERED && device.transfers.front()->end) device.transfers.pop_front();
+    lock.unlock();
+    enqueue(stream, [previous, kernel, operation](Seconds start) -> std::optional<Seconds> {
+        if (previous && !previous->start) return std::nullopt;
+        if (!kernel->start) device.has_started = true;
+        kernel->start = previous ? std::max(start, *previous->start) : start;
+        kernel->end = operation(*kernel->start);
+        if (!kernel->end) return std::nullopt;
+        for (Interval computation : device.computations) device.lost += kernel->taken_from(computation);
+        return kernel->end;
+    });
+}
+
+void enqueue_cooperative(Handle stream) {
+    std::unique_lock lock(device.mutex);
+    long earlier = device.num_transfers;
+    lock.unlock();
+    enqueue(stream, [earlier](Seconds start) { return when_all_sms_are_free(start, earlier); });
+}
+
 extern "C" {
 
 long stand_in_count(int counter) { return counts[counter]; }
 
 void stand_in_occupy(Handle stream, Seconds duration) {
-    enqueue(stream, [duration](Seconds start) { return start + duration; });
+    enqueue(stream, [duration](Seconds start) { return end_of_computation(start, duration); });
 }
 
 int cudaStreamCreateWithFlags(Stream** stream, unsigned) {

@@ -13,6 +13,7 @@
 using Seconds = double;
 using Handle = void*;  // of which the stand-in needs no more than its place among the arguments
 constexpr int SUCCESS = 0;
+constexpr int GPU_SMS = 108;
 
 template <typename Value>
 int answer(Value* output, Value value) {
@@ -31,4 +32,12 @@ int count(Counter counter);
 using Operation = std::function<std::optional<Seconds>(Seconds start)>;
 
 void enqueue(Handle stream, Operation operation);
+
+// An NCCL kernel, which holds `sms` from its start to its end, however long it waits for its peer.
+void enqueue_transfer(Handle stream, int sms, Operation operation);
+
+// A kernel that needs all SMs at once, and so waits for every NCCL kernel that is running.
+void enqueue_cooperative(Handle stream);
+
+// A computation that takes `duration` on all SMs.
 extern "C" void stand_in_occupy(Handle stream, Seconds duration);
