@@ -66,12 +66,14 @@ FLOOR_TRAINER_TESTS := tests/unit/hf_trainer/test_trainer.py tests/unit/hf_train
     tests/integration/test_unchanged_programs.py
 
 STAMP := $(VENV)/.installed
+TRAIN_STAMP := $(VENV)/.installed-for-training
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
 .PHONY: train test test-ci test-all test-unit costs test-floor test-gpu check tables docs search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
-train: bytecode
+train: $(TRAIN_STAMP)
+	@python3 -m compileall -q heturun pipeline
 	heturun -c config/local.yml python3 train_resnet.py $(TRAIN_ARGS)
 
 test: bytecode
@@ -159,13 +161,16 @@ bench: env
 
 env: $(STAMP)
 
-$(STAMP): pyproject.toml
+# Training needs none of the tools and optional libraries of the dev extra, whose installation serves it too.
+$(TRAIN_STAMP): PACKAGE = .
+$(STAMP): PACKAGE = .[dev]
+$(STAMP) $(TRAIN_STAMP): pyproject.toml
 	@test -x $(VENV)/bin/python3 || $(PYTHON) -m venv $(VENV) || \
 	    { echo "make: $(PYTHON) cannot create a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
-	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '.[dev]'
+	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '$(PACKAGE)'
 	@# pip would compile on one core, and also the libraries' own tests. Some libraries ship files that do not compile.
 	@$(VENV)/bin/python3 -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
-	@touch $@
+	@touch $@ $(TRAIN_STAMP)
 
 # pip does not compile an editable install. Under PYTHONDONTWRITEBYTECODE, every process would compile it again.
 bytecode: env
