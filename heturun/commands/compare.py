@@ -1,13 +1,15 @@
-"""Run several training configurations one after another and compare their speed and quality."""
+"""Run several training configurations one after another, or take finished jobs, and compare speed and quality."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import shlex
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +20,7 @@ from heturun.replan.host.stored_job import record_beside
 from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
+from pipeline.core.target import Target
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -25,9 +28,12 @@ if TYPE_CHECKING:
     from heturun.compare.variants import Variant
 
 STEPS = 100
-USAGE = "heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND..."
+USAGE = """heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND...
+       heturun compare DIR... [--target METRIC=VALUE] [--warmup N] [--out DIR]"""
+FOR_DIRECTORIES = ("--target", "--warmup", "--out")
 EPILOG = """Options of `heturun run` may also be given before --. COMMAND may be that of a real run: each trial
-replaces its synchroniser and length, starts afresh, and writes only into its own directory.
+replaces its synchroniser and length, starts afresh, and writes only into its own directory. Each DIR is the --out
+of a finished or running job, or its --metrics file; nothing is trained then.
 
 examples:
   heturun compare -w 4 --run allreduce --run preduce:overlap-sync --run hetpipe:staleness=1 \\
@@ -37,14 +43,17 @@ examples:
   heturun compare -w 8 --max-restarts 99 --run all --hetero all:scale=600 --steps 1500 \\
       -- python3 train_resnet.py --placement 2x4 --emulate 5,10 --batch-size 8
 
-  heturun compare -w 3 --run allreduce --run preduce --target acc=95% --rounds 3 \\
+  heturun compare -w 3 --run allreduce --run preduce --target acc=95% --stop-at-target --rounds 3 \\
       -- python3 train_resnet.py --placement 1x3 --dataset digits --model resnet8 --image-size 8 --epochs 8
+
+  heturun compare out/allreduce out/preduce --target acc=75%
 
 The second example runs every synchroniser without stragglers and under every preset in config/hetero, with five hours
 of each preset compressed into 30 seconds. It takes about two hours, or ten minutes with only two synchronisers.
 
-The output directory gets index.html (the report), table.md, the charts and results.json. Repeating the command resumes
-an interrupted comparison, retries failed runs and adds new runs or rounds. `heturun report DIR` rebuilds the report.
+The output directory gets index.html (the report), table.md, the charts, their data as CSV, and results.json.
+Repeating the command resumes an interrupted comparison, retries failed runs and adds new runs or rounds.
+`heturun report DIR` rebuilds the report.
 """
 
 
@@ -73,6 +82,11 @@ def parser() -> Parser:
         help="report the time, samples and bytes until a validation reaches this, such as acc=88.3%% or loss=2.5; "
         "each round then has its own seed",
     )
+    add(
+        "--stop-at-target",
+        action="store_true",
+        help="end a trial once it has reached --target; its learning rate follows the schedule of the whole run",
+    )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
     add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
@@ -83,12 +97,12 @@ def parser() -> Parser:
 
 def main(argv: Sequence[str]) -> int:
     """Run the trials that have no results yet and write the report; return 0, or 1 if a trial failed."""
+    if _names_directories(argv):
+        return _compare_jobs(argv)
     options, launcher, command = _parse(argv)
 
     from heturun.compare.results import Comparison, plan_trials, resume_comparison
-    from heturun.compare.storage import lock_directory, read_comparison, write_report
-    from heturun.compare.table import aggregate_results, caveats, conclusions, markdown
-    from heturun.compare.target import Target
+    from heturun.compare.storage import lock_directory, read_comparison
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
     from heturun.launch.script_options import ScriptOptions
 
@@ -107,7 +121,13 @@ def main(argv: Sequence[str]) -> int:
         )
     preset = {} if script_options.preset is None else script_options.preset.flags
     requested = Comparison(
-        command=command, launcher=launcher, warmup=options.warmup, steps=steps, target=target, preset=preset
+        command=command,
+        launcher=launcher,
+        warmup=options.warmup,
+        steps=steps,
+        target=target,
+        stops_at_target=options.stop_at_target,
+        preset=preset,
     )
     heteros = expand_heteros(options.hetero, lacking=_lacking(requested, variants[0]))
     trials = plan_trials(variants, heteros, options.rounds)
@@ -120,14 +140,73 @@ def main(argv: Sequence[str]) -> int:
                 print("heturun", shlex.join(comparison.argv(trial, f"{out}/trials/N")))
             return 0
         comparison = _run_trials(comparison, trials, out)
-    aggregates = aggregate_results(comparison.results, target)
-    print(markdown(aggregates, for_terminal=True))
-    if target is not None:
-        print(*conclusions(aggregates), sep="\n")
-    for sentence in caveats(aggregates):
-        print(sentence)
-    print(write_report(out, {"": comparison}))
+    _report(comparison, out)
     return 1 if any(result.why for result in comparison.results) else 0
+
+
+def _report(comparison: Comparison, out: Path) -> None:
+    """Print the table and its notes, write the report, and print its path."""
+    from heturun.compare.notes import Notes
+    from heturun.compare.storage import aggregates_of, write_report
+    from heturun.compare.table import markdown
+
+    aggregates = aggregates_of(comparison)
+    print(markdown(aggregates, for_terminal=True), "", *Notes.of(comparison, aggregates).paragraphs(), sep="\n")
+    print(write_report(out, {"": comparison}))
+
+
+def _names_directories(argv: Sequence[str]) -> bool:
+    """Return whether the arguments are the directories of jobs, rather than runs and a command."""
+    _, words = _split(argv)
+    if not words or "--" in argv or "--run" in flag_values(argv):
+        return False
+    return Path(words[0]).is_dir() or shutil.which(words[0]) is None
+
+
+def _compare_jobs(argv: Sequence[str]) -> int:
+    """Report on the directories of finished or running jobs."""
+    from heturun.compare.storage import RESULTS, load_standalone_runs
+
+    for word in argv:
+        name, _, _ = word.partition("=")
+        if name.startswith("-") and not name[1:].isdecimal() and name not in (*FOR_DIRECTORIES, "-h", "--help"):
+            raise UserError(
+                f"{name} with directories: nothing is trained, so only {', '.join(FOR_DIRECTORIES)} apply; leave it "
+                "out, or give --run and a command after --"
+            )
+    with_places = parser()
+    with_places.add_argument("places", nargs="+", type=Path, help=argparse.SUPPRESS)
+    options = with_places.parse_intermixed_args(argv)
+    if options.warmup < 0:
+        raise UserError(f"--warmup {options.warmup}: expected 0 or more")
+    for place in options.places:
+        if not place.exists():
+            raise UserError(f"{place}: no such file or directory; give the --out directories of jobs")
+        if (place / RESULTS).is_file():
+            raise UserError(f"{place} has a comparison, not a job; heturun report {place} rebuilds its report")
+    if (options.out / RESULTS).is_file():
+        raise UserError(f"--out {options.out} has the report of a comparison of trials; give another --out")
+
+    comparison = load_standalone_runs(options.places, warmup=options.warmup)
+    if options.target is not None:
+        comparison = replace(comparison, target=Target.parse(options.target))
+        _check_target_of_jobs(comparison)
+    _report(comparison, options.out)
+    return 0
+
+
+def _check_target_of_jobs(comparison: Comparison) -> None:
+    """Raise `UserError` if the files of a job cannot tell whether it has reached the target."""
+    assert comparison.target is not None
+    for result in comparison.results:
+        figures = result.figures
+        if not figures.settings and not figures.validations:
+            raise UserError(f"--target needs the metrics of {result.folder}; give the file of that job's --metrics")
+        if figures.validations and comparison.target.metric not in figures.validations[-1].metrics:
+            names = ", ".join(figures.validations[-1].metrics)
+            raise UserError(
+                f"--target {comparison.target}: the validations of {result.folder} have {names}; give one of these"
+            )
 
 
 def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tuple[str, ...]]:
@@ -148,6 +227,10 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
             raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; give another file")
     if not command:
         raise UserError("nothing to run; put the command after --, as in -- python3 train_resnet.py --dataset digits")
+    if options.stop_at_target and options.target is None:
+        raise UserError("--stop-at-target has no target; also give one, such as --target acc=75%")
+    if Path(command[0]).is_dir():
+        raise UserError(f"{command[0]} is a directory, but --run needs a command; compare jobs without --run and --")
     if not options.run:
         raise UserError("nothing to compare; give --run allreduce --run preduce, for example")
     for name, minimum in (("steps", 1), ("warmup", 0), ("rounds", 1)):
@@ -202,17 +285,24 @@ def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
 
 def _check_target(comparison: Comparison) -> None:
     """Raise `UserError` if a finished run lacks the target's metric, so that no further one runs in vain."""
+    from heturun.compare.target import check_metric
+
     for result in comparison.results:
         if comparison.target is not None and not result.why:
-            comparison.target.check(result.figures.validations)
+            check_metric(comparison.target, result.figures.validations)
 
 
 def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
-    """Run the pending trials in order, saving after each so that an interrupted comparison can resume."""
+    """Run the pending trials in order, saving after each so that an interrupted comparison can resume.
+
+    Raises:
+        UserError: the command has a usage error that all trials would meet.
+    """
     from heturun.compare.progress import ProgressDisplay
     from heturun.compare.results import next_trial
     from heturun.compare.runner import exit_on_signal, run_trial, standby_for_trials
     from heturun.compare.storage import save_comparison, write_report
+    from heturun.compare.usage_errors import common_usage_error
 
     failed: list[Trial] = []
     _check_target(comparison)
@@ -226,6 +316,9 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
             while (trial := next_trial(trials, comparison, failed)) is not None:
                 display.begin(trials.index(trial), str(trial))
                 result = run_trial(trial, comparison, out, standby, printed=display.printed)
+                error = common_usage_error(result, trials, comparison)
+                if error is not None:
+                    raise UserError(error)
                 comparison = comparison.with_result(result)
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import shlex
+import struct
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
+from heturun.compare.charts import DPI, VALIDATION
+from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
-from heturun.compare.table import Aggregate, caveats, conclusions, table_cells
+from heturun.compare.table import MISSING, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
 
 STYLE = """
 :root { color-scheme: light dark; --ground: #ffffff; --ink: #24292f; --faint: #66707a; --line: #d9dee3; }
@@ -19,23 +22,25 @@ STYLE = """
 body { max-width: 74rem; margin: 2rem auto; padding: 0 1rem; font: 16px/1.5 system-ui, sans-serif;
        background: var(--ground); color: var(--ink); }
 h1 { font-size: 1.5rem; } h2 { font-size: 1.2rem; margin-top: 2.5rem; }
+h3 { font-size: 1.05rem; margin: 1.8rem 0 .4rem; } ul { margin: 0; } li { overflow-wrap: anywhere; }
 .conclusion { font-size: 1.1rem; }
 .wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .9rem; font-variant-numeric: tabular-nums; }
-th, td { padding: .35rem .7rem; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top; }
+th, td { padding: .35rem .5rem; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top; }
 th.number, td.number { text-align: right; }
 td:last-child:not(.number) { min-width: 18rem; }
-img { max-width: 100%; height: auto; margin: 1rem 0; }
+img { display: block; max-width: 100%; height: auto; margin: 1rem 0; }
 dl, details, pre { color: var(--faint); font-size: .85rem; }
 dt { float: left; clear: left; margin-right: .6rem; font-weight: 600; } dd { margin: 0; }
 pre { white-space: pre-wrap; }
 """
+PIXELS_PER_INCH = 110  # of a chart on the page
 ALT = {
     "target": "The validation metric against training time, with the target as a dashed line",
     "speed": "Bar chart of each run's throughput in samples per second",
-    "costs": "Bar charts of each run's idle time, sync wait, data sent and peak memory",
+    "costs": "Bar charts of each run's idle time, sync wait, data sent between replicas and peak memory",
     "losses": "Training loss against training time",
-    "traffic": "Training loss against data sent by all workers",
+    "traffic": "Training loss against data sent between replicas",
 }
 
 
@@ -47,12 +52,14 @@ class Chart(NamedTuple):
 
 
 class Section(NamedTuple):
-    """One comparison in the report. `charts` has the same keys as `ALT`."""
+    """One comparison in the report. `charts` are named as by `draw_charts`."""
 
     heading: str
     comparison: Comparison
     aggregates: Sequence[Aggregate]
+    notes: Notes
     charts: Mapping[str, Chart]
+    data_files: Sequence[str]
 
 
 def page(sections: Sequence[Section]) -> str:
@@ -71,24 +78,44 @@ def _section(section: Section) -> str:
     meanings = [
         f"<dt>{escape(column.title)}</dt><dd>{escape(column.meaning)}</dd>" for column in columns if column.meaning
     ]
+    meanings.append(f"<dt>{MISSING}</dt><dd>not measured, or not defined for this run</dd>")
+    notes = section.notes
+    charts = section.charts
+    validation_charts = [_chart(name, charts) for name in charts if name.startswith(VALIDATION)]
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
-        *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.aggregates)),
-        *(f"<p>{escape(sentence)}</p>" for sentence in caveats(section.aggregates)),
-        _chart("target", section.charts),
-        _chart("speed", section.charts),
-        _table(section.aggregates),
-        _chart("losses", section.charts),
-        _chart("traffic", section.charts),
-        _chart("costs", section.charts),
+        *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in notes.conclusions),
+        *(f"<p>{escape(sentence)}</p>" for sentence in (*notes.setups, *notes.caveats)),
+        *(_list(heading, lines) for heading, lines in notes.lists.items()),
+        _part("Time to the target", _table(section.aggregates, TARGET_COLUMNS), _chart("target", charts)),
+        _part("The whole runs", _table(section.aggregates, RUN_COLUMNS), _chart("speed", charts)),
+        _part("Validation", *validation_charts),
+        _part("Training loss", _chart("losses", charts), _chart("traffic", charts)),
+        _part("Costs", _chart("costs", charts)),
+        f"<p>The data of the curves are in {' and '.join(section.data_files)}.</p>" if section.data_files else "",
         f"<details><summary>What the columns mean</summary><dl>{''.join(meanings)}</dl></details>",
         _method(section.comparison),
     ]
     return "\n".join(part for part in parts if part)
 
 
-def _table(aggregates: Sequence[Aggregate]) -> str:
-    columns, rows = table_cells(aggregates)
+def _list(heading: str, lines: Sequence[str]) -> str:
+    if not lines:
+        return ""
+    items = "".join(f"<li>{escape(line)}</li>" for line in lines)
+    return f"<h3>{heading}</h3><ul>{items}</ul>"
+
+
+def _part(heading: str, *contents: str) -> str:
+    if not any(contents):
+        return ""
+    return "\n".join([f"<h3>{heading}</h3>", *contents])
+
+
+def _table(aggregates: Sequence[Aggregate], wanted: Sequence[Column]) -> str:
+    columns, rows = table_cells(aggregates, wanted)
+    if not set(columns) & set(wanted):
+        return ""
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(column.title)}</th>" for kind, column in zip(kinds, columns, strict=True))
     body = "\n".join(
@@ -103,7 +130,10 @@ def _chart(name: str, charts: Mapping[str, Chart]) -> str:
         return ""
     light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in charts[name])
     source = f'<source media="(prefers-color-scheme: dark)" srcset="{dark}">'
-    return f'<picture>{source}<img alt="{ALT[name]}" src="{light}"></picture>'
+    alt = ALT.get(name) or f"Validation {name.removeprefix(VALIDATION)} against training time, epochs and data sent"
+    (pixels,) = struct.unpack(">I", charts[name].light[16:20])  # the width in a PNG's header
+    width = pixels * PIXELS_PER_INCH // DPI
+    return f'<picture>{source}<img alt="{escape(alt)}" width="{width}" src="{light}"></picture>'
 
 
 def _method(comparison: Comparison) -> str:
@@ -119,5 +149,7 @@ def _method(comparison: Comparison) -> str:
         summary = f"{rounds} round(s) of the whole command."
     if comparison.target is not None:
         summary += escape(f" Each round has its own seed. The target is {comparison.target}.")
+    if comparison.stops_at_target:
+        summary += " A trial stops there."
     commands = escape("\n".join(lines))
     return f"<details><summary>How it was measured</summary><p>{summary}</p><pre>{commands}</pre></details>"

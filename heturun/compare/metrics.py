@@ -1,7 +1,8 @@
 """Extract a training run's metrics from its --metrics file, its summary.json or its printed log.
 
-The --metrics file reports loss and throughput per window of steps. Throughput is taken from the windows that start
-after the warm-up. Of many windows the last is left out too, in which the pipelines drain and wait for a straggler.
+The --metrics file has the loss and the job's totals after each window of steps. Throughput is taken from the windows
+that start after the warm-up. Of many windows the last is left out too, in which the pipelines drain and wait for a
+straggler.
 """
 
 from __future__ import annotations
@@ -9,14 +10,15 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import harmonic_mean, mean
 from typing import Any, NamedTuple
 
-import numpy as np
-
+from heturun.compare.records import History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
+from pipeline.sync.registry import SYNC_FIELDS, chosen
 
 Curve = Sequence[tuple[float, float]]
 
@@ -24,11 +26,20 @@ SPEED = re.compile(r"Batch \[\d+\]\s+Speed: ([\d.]+) samples/sec")
 EPOCH = re.compile(r"TRAIN\s+loss (\S+).* time ([\d.]+)")
 VALIDATION = re.compile(r"EVAL\s+loss (\S+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
+WARNING = re.compile(r"\b(?:warning|[A-Z]\w*Warning): (.*\S)")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
 OF_UPDATES = ("global_batch", "gradient_age", "weight_lag")  # in the record of a run's start
 MANY_WINDOWS = 10
 RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
-NOT_METRICS = ("epoch", "update", "samples", "format")  # the other numbers of a validation's record
+TOTALS = ("trained_s", "trained_samples", "attempt")  # in every record
+# The other numbers of a validation's record.
+NOT_METRICS = ("epoch", "trained_epochs", "update", "samples", "format", *TOTALS)
+# What the record of the settings has besides those that affect the training.
+NOT_SETTINGS = (
+    *("event", "batches", "from_preset", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
+    *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level"),
+)
+SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "settings", "warnings")  # of results.json
 
 
 class Validation(NamedTuple):
@@ -39,12 +50,15 @@ class Validation(NamedTuple):
         samples: trained by all pipelines.
         sent_bytes: between replicas.
         metrics: by their names without `eval_`.
+        step, epochs: the updates and the epochs until then; None if the file does not tell.
     """
 
     seconds: float
     samples: float
     sent_bytes: float
     metrics: Mapping[str, float]
+    step: int | None = None
+    epochs: float | None = None
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -55,12 +69,16 @@ class RunMetrics:
         samples_per_s, step_s: total throughput and step time, after the warm-up.
         bubble, waited: fractions of the run in which workers were idle, and waited for replicas.
         group: mean size of the averaging group that a replica finds itself in.
+        trained_s, trained_samples: the totals of the whole job.
         sent_bytes, peak_bytes: totals over all workers.
+        replica_bytes: the part of `sent_bytes` that went to replicas or parameter servers.
         validation: the last validation loss.
         curve: (training time in seconds, loss).
         global_batch: samples per update.
         gradient_age: the most updates that a pipeline makes between a batch's forward and its own update.
         weight_lag: how far the servers' weights may lag behind other pipelines, in words.
+        settings: the options in effect, and what start-up has decided.
+        warnings: those in its log, and what else limits its figures.
     """
 
     samples_per_s: float | None = None
@@ -76,25 +94,37 @@ class RunMetrics:
     global_batch: int | None = None
     gradient_age: int | None = None
     weight_lag: str | None = None
+    trained_s: float | None = None
+    trained_samples: float | None = None
+    replica_bytes: float | None = None
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    warnings: Sequence[str] = ()
 
     def to_values(self) -> dict[str, Any]:
         """Return the metrics as results.json stores them."""
-        return {name: value for name, value in vars(self).items() if value is not None or name not in OF_UPDATES}
+        values = dict(vars(self))
+        unknown = vars(RunMetrics())
+        for name in (*OF_UPDATES, *SINCE_FORMAT_3):
+            if values[name] == unknown[name]:
+                del values[name]
+        values["validations"] = [each[:4] if each.step is None else each for each in self.validations]
+        return values
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
         """Rebuild from `to_values` after a JSON round trip."""
         curve = tuple((at, _number(loss)) for at, loss in values["curve"])
         validations = tuple(
-            Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics})
-            for seconds, samples, sent_bytes, metrics in values.get("validations", ())
+            Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics}, *position)
+            for seconds, samples, sent_bytes, metrics, *position in values.get("validations", ())
         )
-        return cls(**{**values, "curve": curve, "validations": validations})
+        warnings = tuple(values.get("warnings", ()))
+        return cls(**{**values, "curve": curve, "validations": validations, "warnings": warnings})
 
 
 def extract_metrics(
     *,
-    events: Iterable[Mapping[str, Any]] = (),
+    events: Iterable[Record] = (),
     summary: Mapping[str, Any] | None = None,
     log: str = "",
     warmup: int,
@@ -109,14 +139,20 @@ def extract_metrics(
         warmup: steps excluded from the throughput; in `log`, the first speed line is excluded instead.
         peaks: combines the workers' peak memory; `max` for threads, which each report the whole process.
     """
+    history = read_history(list(events))
     found: dict[str, Any] = {}
-    for source in (
-        _from_log(log),
-        _from_summary(summary or {}, peaks),
-        _from_events(list(events), warmup),
-    ):  # later sources take precedence
+    warnings: list[str] = []
+    for source in (_from_log(log), _from_summary(summary or {}, peaks), _from_history(history, warmup)):
+        warnings += source.pop("warnings", ())
         found |= {name: value for name, value in source.items() if value is not None}
-    return RunMetrics(**found)
+    if history.attempts > 1:
+        found.pop("sent_bytes", None)  # it is that of the last attempt
+    return RunMetrics(**found, warnings=tuple(warnings))
+
+
+def without_numbers(warning: str) -> str:
+    """Return what a warning has in common with its repeats on other ranks and in other rounds."""
+    return re.sub(r"\d[\d.,]*", "#", warning)
 
 
 def loss_at(curve: Curve, seconds: float) -> float | None:
@@ -130,75 +166,101 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
     return mean(recent) if recent else next((loss for _, loss in reversed(until)), None)
 
 
-def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, Any]:
+def _from_history(history: History, warmup: int) -> dict[str, Any]:
     """Read the --metrics records. Losses under --emulate are meaningless and omitted."""
-    windows = _without_repeats(events, "window")
-    update = 0
-    elapsed_s = 0.0
-    curve = []
-    samples = counted_s = steps = 0.0  # totals after the warm-up
-    for window in windows:
-        seconds = window["step_s"] * max(1, window["update"] - update)
-        drains = window is windows[-1] and len(windows) >= MANY_WINDOWS and counted_s > 0
-        if update >= warmup and not drains:
-            samples += window["samples_per_s"] * seconds
-            counted_s = counted_s + seconds
-            steps = steps + window["update"] - update
-        update = window["update"]
-        elapsed_s = elapsed_s + seconds
-        curve.append((elapsed_s, _number(window.get("loss"))))
-    emulated = any(event.get("emulate") for event in events if event.get("event") == "settings")
-    losses = [event.get("loss") for event in events if event.get("event") == "validation"]
-    start: Mapping[str, Any] = next((event for event in events if event.get("event") == "start"), {})
-    return {
+    windows = history.of_kind("window")
+    settings = history.last("settings")
+    start = history.last("start")
+    found = {
         **{name: start.get(name) for name in OF_UPDATES},
-        "samples_per_s": samples / counted_s if counted_s else None,
-        "step_s": counted_s / steps if steps else None,
-        "curve": () if emulated else tuple(curve) or None,
-        "validation": _number(losses[-1]) if losses else None,
-        "validations": () if emulated else _validations(events),
+        **_speed(windows, warmup, is_whole=bool(start) or not settings.get("batches")),
+        "settings": _settings(settings) or None,
+        "warnings": _describe_attempts(history),
     }
+    counted = history.of_kind("window", "train", "validation")
+    if counted:
+        last = max(counted, key=lambda record: record.get("trained_s", 0.0))
+        found |= {"trained_s": last.get("trained_s"), "trained_samples": last.get("trained_samples")}
+    sent = history.last("sent")
+    if sent and windows and sent["update"] >= windows[-1]["update"]:  # else the job has sent more since
+        found["replica_bytes"] = sent["bytes"]
+    if history.last("validation"):
+        found["validation"] = _number(history.last("validation").get("loss"))
+    if not settings.get("emulate"):
+        found["curve"] = tuple((window["trained_s"], _number(window.get("loss"))) for window in windows) or None
+        found["validations"] = _validations(history)
+    return found
 
 
-def _without_repeats(events: Sequence[Mapping[str, Any]], kind: str) -> list[Mapping[str, Any]]:
-    """Return the records of one kind, less those of steps that a resumed run has repeated."""
-    records: list[Mapping[str, Any]] = []
-    for event in events:
-        if event.get("event") == kind and "update" in event:
-            while records and records[-1]["update"] >= event["update"]:
-                records.pop()
-            records.append(event)
-    return records
+def _speed(windows: Sequence[Record], warmup: int, *, is_whole: bool) -> dict[str, float | None]:
+    """Return the throughput and the step time; `is_whole` if the first window is the job's first."""
+    points = list(windows)
+    if is_whole:
+        points.insert(0, {"update": 0, "trained_s": 0.0, "trained_samples": 0})
+    points = [point for point in points if point["update"] >= warmup]
+    if len(windows) >= MANY_WINDOWS and len(points) > 2:
+        points.pop()
+    if len(points) < 2:
+        return {}
+    first = points[0]
+    last = points[-1]
+    seconds = last["trained_s"] - first["trained_s"]
+    samples = last["trained_samples"] - first["trained_samples"]
+    steps = last["update"] - first["update"]
+    return {"samples_per_s": samples / seconds if seconds else None, "step_s": seconds / steps if steps else None}
 
 
-def _validations(events: Sequence[Mapping[str, Any]]) -> tuple[Validation, ...]:
-    """Return the validations. The time and samples of one that lies inside a window are interpolated."""
-    updates = [0]
-    seconds = [0.0]
-    samples = [0.0]
-    for window in _without_repeats(events, "window"):
-        window_s = window["step_s"] * max(1, window["update"] - updates[-1])
-        updates.append(window["update"])
-        seconds.append(seconds[-1] + window_s)
-        samples.append(samples[-1] + window["samples_per_s"] * window_s)
-    traffic = _without_repeats(events, "sent")
+def _settings(record: Record) -> dict[str, Any]:
+    """Return a run's settings, with one name for the several options that may choose its synchroniser."""
+    settings = {name: value for name, value in record.items() if name not in NOT_SETTINGS}
+    if not settings:
+        return {}
+    return {"synchroniser": chosen(record.get), **settings}
+
+
+def _describe_attempts(history: History) -> list[str]:
+    if history.attempts == 1:
+        return []
+    warning = f"it was started {history.attempts} times; idle time, sync wait and memory are those of the last start"
+    if history.repeated_s:
+        warning += f", and its times leave out {history.repeated_s:,.1f} s of training that had to be repeated"
+    return [warning]
+
+
+def _validations(history: History) -> tuple[Validation, ...]:
+    traffic = history.one_per_update("sent")
+    sent_at = [sent["update"] for sent in traffic]
+    sent_bytes = [0.0, *(sent["bytes"] for sent in traffic)]
+    updates_per_epoch = _updates_per_epoch(history)
     validations = []
-    for record in _without_repeats(events, "validation"):
-        update = record["update"]
-        # A run that stops early has no window for its last steps, which count at the mean speed.
-        stretch = max(1.0, update / max(1, updates[-1]))
+    for record in history.one_per_update("validation"):
+        epochs = record.get("trained_epochs")
+        if epochs is None and updates_per_epoch:
+            epochs = record["update"] / updates_per_epoch
+        metrics = {}
+        for name, value in record.items():
+            if name not in NOT_METRICS and isinstance(value, int | float | None):
+                metrics[name.removeprefix("eval_")] = _number(value)
         validation = Validation(
-            seconds=stretch * float(np.interp(update, updates, seconds)),
-            samples=stretch * float(np.interp(update, updates, samples)),
-            sent_bytes=max((sent["bytes"] for sent in traffic if sent["update"] <= update), default=0.0),
-            metrics={
-                name.removeprefix("eval_"): _number(value)
-                for name, value in record.items()
-                if name not in NOT_METRICS and isinstance(value, int | float | None)
-            },
+            seconds=record["trained_s"],
+            samples=record["trained_samples"],
+            sent_bytes=sent_bytes[bisect_right(sent_at, record["update"])],
+            metrics=metrics,
+            step=record["update"],
+            epochs=epochs,
         )
         validations.append(validation)
     return tuple(validations)
+
+
+def _updates_per_epoch(history: History) -> int | None:
+    """Return the length of an epoch at the start of the run, for files whose validations do not count epochs."""
+    batches = history.last("start").get("iterations")
+    settings = history.of_kind("settings")
+    if not batches or not settings:
+        return None
+    updates: int = math.ceil(batches / settings[0].get("accumulate", 1))
+    return updates
 
 
 def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]], float]) -> dict[str, Any]:
@@ -211,12 +273,25 @@ def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]],
     return {
         "samples_per_s": totals["samples_per_s"],
         "bubble": totals["bubble"],
+        "trained_s": totals["seconds"],
         "sent_bytes": totals["bytes_sent"],
         "peak_bytes": peaks(rank["peak_bytes"] for rank in summary["ranks"]),
         "curve": tuple((at * totals["seconds"] / losses[-1][0], _number(loss)) for at, loss in losses) or None,
         "validation": _number(validations[-1][1]) if validations else None,
-        **_from_mixing([rank for rank in summary["ranks"] if rank["mixing"] and rank["seconds"]]),
+        **_of_replicas([rank for rank in summary["ranks"] if rank["seconds"]]),
     }
+
+
+def _of_replicas(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return what a summary's ranks say about their synchronisation."""
+    mixing = [rank for rank in ranks if rank["mixing"]]
+    if mixing:
+        return _from_mixing(mixing)
+    pipelines = {rank["pipeline"] for rank in ranks}
+    if len(pipelines) == 1:
+        return {"replica_bytes": 0.0}
+    waits = [rank["reduce_s"] / rank["seconds"] for rank in ranks if rank.get("reduce_s") is not None]
+    return {"waited": mean(waits), "group": len(pipelines)} if waits else {}
 
 
 def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -225,8 +300,12 @@ def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     for rank in ranks:
         sizes.update({int(name[len(GROUPS) :]): n for name, n in rank["mixing"].items() if name.startswith(GROUPS)})
     count = sum(sizes.values())
+    sent = [rank["mixing"].get("mixed_bytes") for rank in ranks]
+    lost = sorted({pipeline for rank in ranks for pipeline in rank["mixing"].get("lost", ())})
     return {
-        "waited": mean(replica_seconds(rank["mixing"]) / rank["seconds"] for rank in ranks) if ranks else None,
+        "warnings": [f"pipeline {pipeline} was lost during the run" for pipeline in lost],
+        "replica_bytes": None if None in sent else sum(sent),
+        "waited": mean(replica_seconds(rank["mixing"]) / rank["seconds"] for rank in ranks),
         "group": sum(size * times for size, times in sizes.items()) / count if count else None,
     }
 
@@ -240,7 +319,12 @@ def _from_log(log: str) -> dict[str, Any]:
         elapsed_s += float(seconds)
         curve.append((elapsed_s, float(loss)))
     validations = VALIDATION.findall(log)
+    warnings: dict[str, str] = {}
+    for warning in WARNING.findall(log):
+        if not IDLE.match(warning):  # that one qualifies a conclusion, and stands beside it
+            warnings.setdefault(without_numbers(warning), warning)
     return {
+        "warnings": list(warnings.values()),
         # all windows have the same sample count
         "samples_per_s": harmonic_mean(speeds[1:] or speeds) if speeds else None,
         "curve": tuple(curve) or None,

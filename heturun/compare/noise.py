@@ -9,6 +9,7 @@ from statistics import mean, median
 from heturun.compare.metrics import Curve
 
 ByRound = Mapping[int, float]
+LEAST_ROUNDS = 2  # one shows nothing of the noise
 ENOUGH_ROUNDS = 3
 LEAST_LEAD = 1.05  # over enough rounds, or on emulated devices
 LEAST_LEAD_OF_FEW = 1.2  # real computation varies this much between two runs on a shared machine
@@ -17,11 +18,11 @@ LEAST_LEAD_OF_FEW = 1.2  # real computation varies this much between two runs on
 def is_clearly_larger(values: ByRound, others: ByRound, *, is_emulated: bool = False) -> bool:
     """Return whether speeds or times exceed the others in every common round, and by more than such runs vary.
 
-    >>> is_clearly_larger({1: 110}, {1: 100}), is_clearly_larger({1: 110, 2: 11, 3: 12}, {1: 100, 2: 10, 3: 11})
+    >>> is_clearly_larger({1: 900}, {1: 100}), is_clearly_larger({1: 110, 2: 11, 3: 12}, {1: 100, 2: 10, 3: 11})
     (False, True)
     """
     rounds = values.keys() & others.keys()
-    if not rounds or any(values[number] <= others[number] for number in rounds):
+    if len(rounds) < LEAST_ROUNDS or any(values[number] <= others[number] for number in rounds):
         return False
     lead = median(values[number] / others[number] if others[number] else inf for number in rounds)
     return lead > (LEAST_LEAD if is_emulated or len(rounds) >= ENOUGH_ROUNDS else LEAST_LEAD_OF_FEW)
@@ -33,7 +34,7 @@ def is_clearly_lower_loss(losses: ByRound, others: ByRound, curves: Sequence[Cur
     The mean of several rounds scatters less, so a smaller gap suffices.
     """
     gaps = [others[number] - losses[number] for number in losses.keys() & others.keys()]
-    if not gaps or min(gaps) <= 0:
+    if len(gaps) < LEAST_ROUNDS or min(gaps) <= 0:
         return False
     noise: float = 2 * mean(map(scatter, curves)) / len(gaps) ** 0.5
     return mean(gaps) > noise

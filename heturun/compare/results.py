@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from heturun.compare.metrics import RunMetrics
-from heturun.compare.target import Target
+from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
 from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_label, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
-from pipeline.core.extra_arguments import TRIAL
+from pipeline.core.extra_arguments import TRIAL, TRIAL_TARGET
+from pipeline.core.io.file_format import METRICS_FILE
 from pipeline.core.registry import RegistryEntry, load
+from pipeline.core.target import Target
 from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError
 
@@ -31,11 +32,13 @@ MUST_MATCH = {
     "warmup": "--warmup",
     "steps": "--steps",
     "preset": "content of --preset",
+    "stops_at_target": "choice of --stop-at-target",
 }
 COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
-RESULTS_FORMAT = 2  # adds the target and the validations; a comparison without a target keeps format 1
+# Format 2 adds the target and validations, 3 the totals, settings and warnings. A file has the lowest that holds it.
+RESULTS_FORMAT = 3
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
 
@@ -83,6 +86,7 @@ class Comparison:
         launcher: heturun's own options.
         steps: those after the warm-up; 0 if the command says how long a run is.
         target: with one, each round has its own seed.
+        stops_at_target: whether a trial ends at the first validation that meets it.
         preset: the flags of the command's --preset.
         results: in the order of the trials.
     """
@@ -93,12 +97,21 @@ class Comparison:
     steps: int = 0
     results: tuple[Result, ...] = ()
     target: Target | None = None
+    stops_at_target: bool = False
     preset: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def as_threads(self) -> bool:
         """Whether all workers of a trial are threads of one process."""
         return flag_values(self.launcher).get("--launcher") == "threads"
+
+    @property
+    def has_stopped_a_trial(self) -> bool:
+        """Whether --stop-at-target has ended a trial."""
+        if not self.stops_at_target or self.target is None:
+            return False
+        last_validations = [result.figures.validations[-1] for result in self.results if result.figures.validations]
+        return any(self.target.is_met_by(validation.metrics) for validation in last_validations)
 
     def argv(self, trial: Trial, directory: str) -> list[str]:
         """Return the arguments of the `heturun` command that runs `trial` and writes its output to `directory`."""
@@ -115,9 +128,11 @@ class Comparison:
                 flags += ["--epochs", str(total)]  # `fit` trains one epoch by default, which may have too few steps
         if self.target is not None:
             flags += ["--seed", str(trial.round - 1)]
-        flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/metrics.jsonl"]
+        flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/{METRICS_FILE}"]
 
         launcher = [*self.launcher, f"--env={TRIAL}=1"]
+        if self.stops_at_target:
+            launcher.append(f"--env={TRIAL_TARGET}={self.target}")
         if "--log-dir" in flag_values(launcher):
             launcher += ["--log-dir", f"{directory}/logs"]
         script = find_training_script(self.command, Path())
@@ -140,8 +155,12 @@ class Comparison:
             for result in self.results
         ]  # fmt: skip
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results}
-        if not self.preset:
-            del values["preset"]
+        for name in ("preset", "stops_at_target"):
+            if not values[name]:
+                del values[name]
+        if self.stops_at_target or any(result["figures"].keys() & SINCE_FORMAT_3 for result in results):
+            return values
+        values["format"] = 2
         if self.target is None:
             values["format"] = 1
             del values["target"]
@@ -173,6 +192,7 @@ class Comparison:
             steps=values["steps"],
             results=results,
             target=target,
+            stops_at_target=values.get("stops_at_target", False),
             preset=values.get("preset", {}),
             **commands,
         )
@@ -200,17 +220,22 @@ def resume_comparison(
 ) -> Comparison:
     """Return `stored` after checking that `requested` continues it.
 
-    Variants, scenarios and rounds may be added, and the target may change.
+    Variants, scenarios and rounds may be added, and the target may change unless trials have stopped at it. If all
+    stored trials have failed, the command may be corrected.
 
     Raises:
         UserError: the command, the options or the meaning of a label differ.
     """
+    if stored.results and all(result.why for result in stored.results):
+        return requested
     if (stored.target is None) != (requested.target is None):
         kind = "without" if stored.target is None else "with"
         raise UserError(f"--out {where} has a comparison {kind} --target; give another --out, or remove it")
     for name, option in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
             raise UserError(f"--out {where} has a comparison with another {option}; give another --out, or remove it")
+    if requested.target != stored.target and stored.has_stopped_a_trial:
+        raise UserError(f"--out {where} has trials that stopped at {stored.target}; give another --out, or remove it")
     known = {result.trial.variant.label: result.trial.variant for result in stored.results}
     for variant in variants:
         if known.get(variant.label, variant) != variant:

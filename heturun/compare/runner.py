@@ -18,11 +18,13 @@ from heturun.compare.metrics import IDLE, RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
 from pipeline.cluster.standby.owner import Standby
+from pipeline.core.extra_arguments import TRIAL_PROFILES
 from pipeline.core.trials import CHECKPOINT
 from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
 END_S = 30.0  # time for an interrupted trial to stop its job on all hosts
+COMPILED = "compiled"  # in a trial's directory
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -92,7 +94,10 @@ def run_trial(
     directory = out / "trials" / f"{number:03}"
     log = directory / "log.txt"
     subcommand, *arguments = comparison.argv(trial, str(directory))
-    variables = [f"--env={name}={value}" for name, value in standby.variables.items()]
+    environment = {**standby.variables, TRIAL_PROFILES: str(out / "profiles")}
+    if "--compile" in (*arguments, *comparison.preset):  # with a common cache, only the first trial would compile
+        environment["TORCHINDUCTOR_CACHE_DIR"] = str(directory.absolute() / COMPILED)
+    variables = [f"--env={name}={value}" for name, value in environment.items()]
     try:
         directory.mkdir(parents=True)
         status = run_heturun([subcommand, *variables, *arguments], log, printed=printed)
@@ -100,13 +105,14 @@ def run_trial(
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     finally:
         shutil.rmtree(directory / CHECKPOINT, ignore_errors=True)  # only a restart of this trial needed it
+        shutil.rmtree(directory / COMPILED, ignore_errors=True)
     why = ""
     figures = RunMetrics()
     output = log.read_text(encoding="utf-8", errors="replace")
     if status:
         why = f"status {status}: {last_line(output)}"
     else:
-        figures = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
+        figures = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads, has_finished=True)
         why = "" if figures.samples_per_s else f"the run succeeded but reported no throughput; see {log}"
     idle = next(iter(IDLE.findall(output)), "")
     return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(directory), idle=idle)

@@ -2,7 +2,9 @@
 
 OUT/results.json    all metrics; an interrupted comparison resumes from it
     index.html      the self-contained report
-    table.md, target.png, speed.png, costs.png, losses.png, traffic.png
+    table.md, target.png, speed.png, validation-METRIC.png, losses.png, traffic.png, costs.png
+    validation.csv, losses.csv
+    profiles/       the measurements of the blocks that the trials share
     trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/
 """
 
@@ -11,18 +13,21 @@ from __future__ import annotations
 import fcntl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from heturun.compare.charts import DARK, LIGHT, draw_charts
+from heturun.compare.csv_files import csv_files
 from heturun.compare.html_report import Chart, Section, page
 from heturun.compare.metrics import RunMetrics, extract_metrics
+from heturun.compare.notes import Notes
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
-from heturun.compare.table import aggregate_results, caveats, markdown
+from heturun.compare.table import Aggregate, aggregate_results, markdown
 from heturun.compare.variants import Variant
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import describe_parse_error, to_json
-from pipeline.core.io.file_format import SUMMARY_FORMAT, FormatError, check_format
+from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
@@ -31,6 +36,7 @@ RESULTS = "results.json"
 PAGE = "index.html"
 SUMMARY = "summary.json"
 LOCK = ".lock"
+UNFINISHED = "it has not finished, so its figures are those so far"
 LOGS = (".log", ".txt", ".out")
 
 
@@ -56,24 +62,46 @@ def lock_directory(out: Path) -> Iterator[None]:
         yield
 
 
-def read_run(place: Path, *, warmup: int, threads: bool = False) -> RunMetrics:
-    """Read a run's metrics from its output directory or from a single file. `threads`: its workers were threads.
+def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: bool = False) -> RunMetrics:
+    """Read a run's metrics from its output directory or from a single file.
+
+    Args:
+        threads: whether its workers were threads.
+        has_finished: whether that is known. If not, a summary beside its metrics may be that of an earlier job.
 
     Raises:
         UserError: a file is unreadable or malformed.
     """
     files = sorted(place.iterdir()) if place.is_dir() else [place]
-    events = [event for file in files if file.suffix == ".jsonl" for event in _events(_text(file))]
+    metrics_files = [file for file in files if file.name == METRICS_FILE]
+    metrics_files = metrics_files or [file for file in files if file.suffix == ".jsonl"]
+    events = [event for file in metrics_files for event in _events(_text(file))]
     summary = next((file for file in files if file.name == SUMMARY), None)
     log = "\n".join(_text(file) for file in files if file.suffix in LOGS and file.is_file())
     try:
         values = None if summary is None else parse_json(_text(summary))
         check_format(values, newest=SUMMARY_FORMAT, file=summary)
-        return extract_metrics(events=events, summary=values, log=log, warmup=warmup, peaks=max if threads else sum)
+        is_unfinished = place.is_dir() and not has_finished and _is_unfinished(events, values)
+        if is_unfinished:
+            values = None
+        figures = extract_metrics(events=events, summary=values, log=log, warmup=warmup, peaks=max if threads else sum)
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{place}: its files are not those of a training run ({describe_parse_error(error)})") from None
+    if is_unfinished:
+        return replace(figures, warnings=(UNFINISHED, *figures.warnings))
+    return figures
+
+
+def _is_unfinished(events: Sequence[Mapping[str, Any]], summary: Mapping[str, Any] | None) -> bool:
+    """Return whether a job's metrics have no summary that ends where they do."""
+    if not any(event.get("event") == "settings" for event in events):
+        return False
+    if summary is None:
+        return True
+    updates = [event["update"] for event in events if event.get("event") in ("window", "train", "validation", "sent")]
+    return bool(summary["curve"]) and updates[-1:] != [summary["curve"][-1][0]]
 
 
 def _events(text: str) -> Iterator[Mapping[str, Any]]:
@@ -121,18 +149,19 @@ def find_comparisons(directory: Path) -> list[Path]:
     return [] if (directory / RESULTS).is_file() else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
 
 
-def load_standalone_runs(places: Sequence[Path]) -> Comparison:
+def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparison:
     """Combine independent training runs into a comparison, each labelled with its path.
 
     Raises:
         UserError: a path has no metrics.
     """
     results = []
-    for place in places:
-        figures = read_run(place, warmup=1)
-        if figures == RunMetrics():
+    for place in dict.fromkeys(places):
+        figures = read_run(place, warmup=warmup)
+        if replace(figures, warnings=()) == RunMetrics():
             raise UserError(
-                f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a *.log"
+                f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a "
+                "*.log, as in the --out directory of a job that has begun to train"
             )
         results.append(Result(trial=Trial(Variant(str(place), ()), "", 1), figures=figures, folder=str(place)))
     return Comparison(results=tuple(results))
@@ -144,8 +173,13 @@ def save_comparison(directory: Path, comparison: Comparison) -> None:
         temporary.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
 
 
+def aggregates_of(comparison: Comparison) -> list[Aggregate]:
+    """Return the rows of a comparison's table."""
+    return aggregate_results(comparison.results, comparison.target, are_stopped=comparison.stops_at_target)
+
+
 def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path:
-    """Write the table, charts and HTML report for comparisons, keyed by heading; return the report's path.
+    """Write the table, charts, CSV files and HTML report for comparisons, keyed by heading; return the report's path.
 
     Raises:
         UserError: the directory is not writable.
@@ -153,17 +187,22 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
     sections = []
     tables = []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
-        aggregates = aggregate_results(comparison.results, comparison.target)
+        aggregates = aggregates_of(comparison)
+        notes = Notes.of(comparison, aggregates)
+        suffix = f"-{number}" if len(comparisons) > 1 else ""
         light = draw_charts(aggregates, LIGHT)
         dark = draw_charts(aggregates, DARK)
         charts = {name: Chart(light[name], dark[name]) for name in light}
-        sections.append(Section(heading, comparison, aggregates, charts))
+        data_files = {f"{name}{suffix}.csv": text for name, text in csv_files(comparison.results).items()}
+        sections.append(Section(heading, comparison, aggregates, notes, charts, list(data_files)))
         tables.append(
             f"## {escape_markdown(heading)}\n\n{markdown(aggregates)}\n" if heading else f"{markdown(aggregates)}\n"
         )
-        tables += [f"{escape_markdown(sentence)}\n" for sentence in caveats(aggregates)]
+        tables += [f"{paragraph}\n" for paragraph in notes.paragraphs(escape_markdown)]
         for name, chart in charts.items():
-            _write(directory, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", chart.light)
+            _write(directory, f"{name}{suffix}.png", chart.light)
+        for name, text in data_files.items():
+            _write(directory, name, text.encode())
     _write(directory, "table.md", "\n".join(tables).encode())
     return _write(directory, PAGE, page(sections).encode())
 

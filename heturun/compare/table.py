@@ -11,12 +11,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, loss_at
-from heturun.compare.noise import ByRound, is_clearly_larger, is_clearly_lower_loss
+from heturun.compare.differences import describe_groups, listed
+from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, Validation, loss_at
+from heturun.compare.noise import LEAST_ROUNDS, ByRound, is_clearly_larger, is_clearly_lower_loss
 from heturun.compare.results import Result
-from heturun.compare.target import Target, TargetRuns
+from heturun.compare.target import TargetRuns
 from heturun.compare.variants import hetero_label
 from pipeline.core.io.markdown import escape_markdown
+from pipeline.core.target import Target
+from pipeline.sync.registry import MIXING
+
+MISSING = "n/a"
+ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -29,7 +35,8 @@ class Aggregate:
         loss: the final training loss.
         equal_loss: the loss at the time when the round's fastest run finished.
         curves: (seconds, loss) of each round.
-        costs: (MB sent by all workers, loss) of each round, assuming a constant sending rate.
+        costs: (MB sent between replicas, loss) of each round, assuming a constant sending rate.
+        validations: those of each round that has any.
         why, idle: as in `Result`, from the first round that has one.
         to_target: the runs against --target, if that is given.
     """
@@ -44,6 +51,7 @@ class Aggregate:
     equal_loss: float | None = None
     curves: tuple[Curve, ...] = ()
     costs: tuple[Curve, ...] = ()
+    validations: tuple[Sequence[Validation], ...] = ()
     why: str = ""
     idle: str = ""
     to_target: TargetRuns | None = None
@@ -54,17 +62,23 @@ class Aggregate:
         return tuple(self.speed_by_round.values())
 
 
-def aggregate_results(results: Sequence[Result], target: Target | None = None) -> list[Aggregate]:
-    """Return the table's rows, by scenario and then by variant, each in order of first appearance."""
+def aggregate_results(
+    results: Sequence[Result], target: Target | None = None, *, are_stopped: bool = False
+) -> list[Aggregate]:
+    """Return the table's rows, by scenario and then by variant, each in order of first appearance.
+
+    Args:
+        are_stopped: whether the trials ended at the target.
+    """
     rows = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
         here = [result for result in results if result.trial.hetero == hetero]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
-        rows += [_aggregate(label, labels[0], here, target) for label in labels]
+        rows += [_aggregate(label, labels[0], here, target, are_stopped) for label in labels]
     return rows
 
 
-def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None) -> Aggregate:
+def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None, are_stopped: bool) -> Aggregate:
     rounds = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
     base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
     ends = {number: _first_end(here, number) for number in rounds}
@@ -74,7 +88,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     if target is not None:
         runs = {number: figures.validations for number, figures in rounds.items()}
         baseline = {number: figures.validations for number, figures in base.items()}
-        to_target = TargetRuns(target, runs, runs if label == first else baseline)
+        to_target = TargetRuns(target, runs, runs if label == first else baseline, are_stopped)
     return Aggregate(
         to_target=to_target,
         label=label,
@@ -87,10 +101,11 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         equal_loss=_median(equal_losses.values()),
         curves=tuple(figures.curve for figures in all_figures if figures.curve),
         costs=tuple(
-            _costs(figures.curve, figures.sent_bytes / 1e6)
+            _costs(figures.curve, figures.replica_bytes / 1e6)
             for figures in all_figures
-            if figures.curve and figures.sent_bytes
+            if figures.curve and figures.replica_bytes
         ),
+        validations=tuple(figures.validations for figures in all_figures if figures.validations),
         why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
         idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
     )
@@ -125,14 +140,12 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
-    names = [
-        field.name
-        for field in dataclasses.fields(RunMetrics)
-        if field.name not in ("curve", "validations", *OF_UPDATES)
-    ]
+    descriptions = ("settings", *OF_UPDATES)
+    others = ("curve", "validations", "warnings", *descriptions)
+    names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in others]
     medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
     described = next((figures for figures in runs if figures.global_batch), RunMetrics())  # the same in every round
-    return RunMetrics(**medians, **{name: getattr(described, name) for name in OF_UPDATES})
+    return RunMetrics(**medians, **{name: getattr(described, name) for name in descriptions})
 
 
 class Column(NamedTuple):
@@ -152,7 +165,9 @@ def _number(value: float | None, unit: float = 1.0) -> str:
 
 
 def _percent(value: float | None) -> str:
-    return "" if value is None else f"{value:.0%}"
+    if value is None:
+        return ""
+    return f"{value:.0%}" if value >= 0.01 else f"{value:.2%}"
 
 
 def _speed(aggregate: Aggregate) -> str:
@@ -200,7 +215,7 @@ def _target_column(title: str, meaning: str, cell: Callable[[TargetRuns], str]) 
     return Column(title, meaning, lambda aggregate: "" if aggregate.to_target is None else cell(aggregate.to_target))
 
 
-COLUMNS = (
+TARGET_COLUMNS = (
     _target_column("reached", "seeds with a validation that meets the target", _reached),
     _target_column(
         "time to target (s)",
@@ -226,15 +241,32 @@ COLUMNS = (
     _target_column(
         "difference", "of the final value to the first run's with the same seed: mean and 95 % interval", _difference
     ),
+)
+RUN_COLUMNS = (
     Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
     Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
     Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
+    Column(
+        "time (s)",
+        "training time of the whole run, without start-up, validations and checkpoints",
+        lambda s: _number(s.figures.trained_s),
+    ),
+    Column("samples", "trained by all pipelines in the whole run", lambda s: _number(s.figures.trained_samples)),
     Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
     Column(
         "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
     ),
     Column("group size", "mean number of replicas per averaging group", lambda s: _number(s.figures.group)),
-    Column("sent (MB)", "data sent by all workers in the whole run", lambda s: _number(s.figures.sent_bytes, 1e6)),
+    Column(
+        "sent between replicas (MB)",
+        "data that workers sent to their replicas or to parameter servers; what servers send back is not counted",
+        lambda s: _number(s.figures.replica_bytes, 1e6),
+    ),
+    Column(
+        "sent in all (MB)",
+        "the same, and the activations and gradients between stages",
+        lambda s: _number(s.figures.sent_bytes, 1e6),
+    ),
     Column("memory (GB)", "sum of all workers' peak memory", lambda s: _number(s.figures.peak_bytes, 1e9)),
     Column("final loss", "mean training loss over the last tenth of the run", lambda s: _number(s.loss)),
     Column(
@@ -243,10 +275,13 @@ COLUMNS = (
     Column("validation loss", "loss of the last validation", lambda s: _number(s.figures.validation)),
     Column("failed", "exit status and last output line of a failed run", lambda s: s.why, numbers=False),
 )
+COLUMNS = (*TARGET_COLUMNS, *RUN_COLUMNS)
 
 
-def table_cells(aggregates: Sequence[Aggregate]) -> tuple[list[Column], list[list[str]]]:
-    """Return the columns that are not empty, and the rows of cells."""
+def table_cells(
+    aggregates: Sequence[Aggregate], wanted: Sequence[Column] = COLUMNS
+) -> tuple[list[Column], list[list[str]]]:
+    """Return the runs' names and those `wanted` columns that are not empty, and the rows of cells."""
     named = [
         Column("run", "", lambda s: s.label, numbers=False),
         Column(
@@ -255,10 +290,15 @@ def table_cells(aggregates: Sequence[Aggregate]) -> tuple[list[Column], list[lis
             lambda s: hetero_label(s.hetero),
             numbers=False,
         ),
-        *COLUMNS,
+        *wanted,
     ]
     columns = [column for column in named if any(column.cell(aggregate) for aggregate in aggregates)]
-    return columns, [[column.cell(aggregate) for column in columns] for aggregate in aggregates]
+    return columns, [[_cell(column, aggregate) for column in columns] for aggregate in aggregates]
+
+
+def _cell(column: Column, aggregate: Aggregate) -> str:
+    text = column.cell(aggregate)
+    return MISSING if column.numbers and not text else text
 
 
 def markdown(aggregates: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
@@ -275,22 +315,27 @@ def _escape_pipes(cell: str) -> str:
 
 
 def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return one summary sentence per --hetero scenario."""
+    """Return one summary sentence per --hetero scenario, as far as its rounds support one."""
     sentences = []
+    has_one_round = False
     for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
         here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
-        sentence = _first_at_target(here) or _fastest(here)
-        if not sentence:
-            continue
-        where = f"{hetero_label(hetero)}: " if hetero else ""
-        sentences.append(f"{where}{sentence}.")
+        measured = [aggregate for aggregate in here if aggregate.speeds]
+        if any(len(aggregate.speeds) < LEAST_ROUNDS for aggregate in measured):
+            has_one_round |= len(measured) > 1
+            sentence = _times_to_target(here)
+        else:
+            sentence = _first_at_target(here) or _fastest(here)
+        if sentence:
+            where = f"{hetero_label(hetero)}: " if hetero else ""
+            sentences.append(f"{where}{sentence}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         sentences += idle[:1]
-    return sentences
+    return [ONE_ROUND, *sentences] if has_one_round else sentences
 
 
 def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return sentences on where the variants differ in what a sample teaches, which throughput does not show."""
+    """Return sentences on where the variants differ in how they learn, which throughput does not show."""
     runs = {aggregate.label: aggregate.figures for aggregate in aggregates if aggregate.figures.global_batch}
     sentences = []
     for quantity, describe in (("global batch", _global_batch), ("staleness", _staleness)):
@@ -298,11 +343,10 @@ def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
         for label, figures in runs.items():
             labels_by_value.setdefault(describe(figures), []).append(label)
         if len(labels_by_value) > 1:
-            groups = (f"{value} for {', '.join(labels)}" for value, labels in labels_by_value.items())
-            sentences.append(f"The runs differ in {quantity}: {'; '.join(groups)}.")
+            sentences.append(f"The runs differ in {quantity}: {describe_groups(labels_by_value)}.")
     if sentences and not any(aggregate.to_target for aggregate in aggregates):
         sentences.append(
-            "So a sample may teach one less than another; --target compares their time to the same quality."
+            "So they may need different numbers of samples for the same quality; --target compares their time to it."
         )
     return sentences
 
@@ -313,7 +357,28 @@ def _global_batch(figures: RunMetrics) -> str:
 
 def _staleness(figures: RunMetrics) -> str:
     age = f"{figures.gradient_age} update(s)"
-    return f"{age} and {figures.weight_lag}" if figures.weight_lag else age
+    if figures.weight_lag:
+        return f"{age} and {figures.weight_lag}"
+    if figures.settings.get("synchroniser") in MIXING:
+        return f"{age} and replicas that drift apart between averages"
+    return age
+
+
+def _times_to_target(aggregates: Sequence[Aggregate]) -> str:
+    """State each variant's time to the target without ranking them; "" without a target."""
+    runs = {aggregate.label: aggregate.to_target for aggregate in aggregates if aggregate.to_target}
+    if not runs:
+        return ""
+    target = next(iter(runs.values())).target
+    seconds = {label: median(runs[label].seconds) for label in runs}
+    reached = [f"by {label} after {_number(seconds[label])} s" for label in runs if seconds[label] < math.inf]
+    missing = [label for label in runs if seconds[label] == math.inf]
+    if not reached:
+        return f"no run has reached {target}"
+    sentence = f"{target} was reached {listed(reached)}"
+    if missing:
+        sentence += f", but not by {listed(missing)}"
+    return sentence
 
 
 def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
@@ -331,7 +396,7 @@ def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
     sentence = f"{first} reaches {target} first, after {_number(seconds[first])} s"
     if len(leaders) > 1:
         sentence = (
-            f"{_listed(leaders)} reach {target} equally soon within the noise, from {_number(seconds[first])} s on"
+            f"{listed(leaders)} reach {target} equally soon within the noise, from {_number(seconds[first])} s on"
         )
     missing = [label for label in seconds if seconds[label] == math.inf]
     if missing:
@@ -353,7 +418,7 @@ def _fastest(aggregates: Sequence[Aggregate]) -> str:
         and not is_clearly_larger(fastest.speed_by_round, aggregate.speed_by_round, is_emulated=is_emulated)
     ]
     if len(leaders) > 1:
-        sentence = f"{_listed([leader.label for leader in leaders])} are equally fast within the noise"
+        sentence = f"{listed([leader.label for leader in leaders])} are equally fast within the noise"
         if baseline not in leaders:
             sentence += f", at up to {_speed_up(fastest)} the speed of {baseline.label}"
     elif fastest is baseline:
@@ -374,7 +439,3 @@ def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
         if not is_clearly_lower_loss(best.equal_loss_by_round, other.equal_loss_by_round, curves):
             return "no loss at equal time is the lowest beyond the noise"
     return f"{best.label} has the lowest loss at equal time"
-
-
-def _listed(labels: Sequence[str]) -> str:
-    return f"{', '.join(labels[:-1])} and {labels[-1]}"

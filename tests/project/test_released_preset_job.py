@@ -50,9 +50,8 @@ def test_the_checkpoint_exports_the_weights_that_its_release_exported(tmp_path):
 @pytest.mark.parametrize(("name", "validated"), [("stopped.jsonl", []), ("finished.jsonl", [2.39691, 2.25082])])
 def test_the_metrics_are_read(name, validated):
     figures = read_run(JOB / name, warmup=1)
-    last_loss_by_update = {window["update"]: window["loss"] for window in events(JOB / name, "window")}
-    assert [loss for _, loss in figures.curve] == list(last_loss_by_update.values()) != []
-    assert [metrics["loss"] for *_, metrics in figures.validations] == pytest.approx(validated, abs=1e-5)
+    assert [loss for _, loss in figures.curve] == [window["loss"] for window in events(JOB / name, "window")] != []
+    assert [each.metrics["loss"] for each in figures.validations] == pytest.approx(validated, abs=1e-5)
     assert (figures.global_batch, figures.gradient_age) == (8, 1)
 
 

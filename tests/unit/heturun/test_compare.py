@@ -14,7 +14,7 @@ import pytest
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
 from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
 from heturun.compare.storage import lock_directory
-from heturun.compare.table import aggregate_results, conclusions, markdown
+from heturun.compare.table import ONE_ROUND, aggregate_results, conclusions, markdown
 from heturun.compare.variants import Variant, check_variants, hetero_label, parse_variant
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
@@ -215,6 +215,39 @@ def test_updates_repeated_after_a_resume_count_once() -> None:
     assert extract_metrics(events=again, warmup=0).step_s == pytest.approx(0.1)
 
 
+def test_windows_of_one_update_in_a_file_without_totals_all_count() -> None:
+    """A fast pipeline logs several times per update of the job."""
+    windows = [window(update, seconds=2.0, steps=1, samples=80) for update in (1, 1, 2, 2, 2)]
+    figures = extract_metrics(events=windows, warmup=0)
+    assert (figures.trained_s, figures.trained_samples) == (10.0, 400.0)
+    resumed = [*windows, {"event": "settings", "batches": 8}, window(2, seconds=3.0, steps=1, samples=160)]
+    assert extract_metrics(events=resumed, warmup=0).trained_s == 7.0
+
+
+def record(event: str, update: int, seconds: float, **more: Any) -> dict[str, Any]:
+    """Build a record with totals, and with rates that must not be read."""
+    totals = {"trained_s": seconds, "trained_samples": 8 * update}
+    return {"event": event, "update": update, "loss": 1.0, "step_s": 99, "samples_per_s": 99, **totals, **more}
+
+
+def test_totals_are_read_and_training_that_a_restart_repeats_is_named() -> None:
+    first = [record("settings", 0, 0), record("window", 10, 5), record("validation", 10, 5), record("window", 20, 9)]
+    second = [record("settings", 10, 5), record("window", 20, 7), record("train", 21, 8)]
+    figures = extract_metrics(events=[*first, *second], summary=SUMMARY, warmup=10)
+    assert (figures.trained_s, figures.trained_samples, figures.samples_per_s, figures.step_s) == (8, 168, 40, 0.2)
+    assert [seconds for seconds, _ in figures.curve] == [5, 7] and figures.validations[0][:2] == (5, 80)
+    assert figures.sent_bytes is None, "the summary has only the second attempt's"
+    (warning,) = figures.warnings
+    assert "started 2 times" in warning and "leave out 4.0 s" in warning
+
+
+def test_a_job_that_resumes_in_the_out_directory_of_another_gets_none_of_its_records() -> None:
+    other = [record("settings", 0, 0, checkpoint="runs/a"), record("window", 10, 1)]
+    for checkpoint, curve in (("runs/b", [7]), ("/home/runs/a", [1, 7])):
+        own = [record("settings", 10, 5, checkpoint=checkpoint, resume=""), record("window", 20, 7)]
+        assert [seconds for seconds, _ in extract_metrics(events=[*other, *own], warmup=0).curve] == curve
+
+
 def test_loss_curve_uses_cumulative_training_time() -> None:
     curve = extract_metrics(events=WINDOWS, warmup=10).curve
     assert [at for at, _ in curve] == pytest.approx([50, 52, 58]) and [loss for _, loss in curve][:2] == [3.0, 2.0]
@@ -289,12 +322,20 @@ def test_speed_up_is_the_median_of_per_round_ratios() -> None:
 
 
 def test_equal_time_loss_is_taken_when_the_fastest_run_ends() -> None:
-    slow, quick = aggregate_results([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
+    rounds = [(line(A, number, 100, 50, 0.0), line(B, number, 500, 10, 1.0)) for number in (1, 2)]
+    slow, quick = aggregate_results([*rounds[0], *rounds[1]])
     assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
     assert quick.loss == quick.equal_loss, "it was the first to be through"
     assert conclusions([slow, quick]) == [
         f"--hetero {SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."
     ]
+
+
+def test_one_round_supports_no_claim_however_large_the_lead() -> None:
+    for curve_of in (line, lambda variant, number, speed, *_: result(Trial(variant, SLOW, number), speed)):
+        runs = [curve_of(A, 1, 100, 50, 9.0), curve_of(B, 1, 900, 10, 1.0)]
+        assert conclusions(aggregate_results(runs)) == [ONE_ROUND]
+        assert conclusions(aggregate_results([*runs, curve_of(A, 2, 100, 50, 9.0)])) == [ONE_ROUND]
 
 
 def test_no_winner_is_named_within_the_noise() -> None:
@@ -306,7 +347,7 @@ def test_no_winner_is_named_within_the_noise() -> None:
         return conclusions(aggregate_results(results))[0]
 
     tie = "a and b are equally fast within the noise; no loss at equal time is the lowest beyond the noise."
-    assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33)) == tie
+    assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33), noisy(A, 2, 100, 2.30), noisy(B, 2, 110, 2.33)) == tie
     steady = [
         noisy(variant, number, *values) for number in (1, 2, 3) for variant, values in ((A, (100, 2)), (B, (110, 3)))
     ]
@@ -322,7 +363,7 @@ def test_a_run_that_failed_is_a_row_that_says_why() -> None:
         "| run | scenario | samples/s | speed-up | failed |\n"
         "| --- | --- | ---: | ---: | --- |\n"
         "| a | no stragglers | 12.3 | 1.00x |  |\n"
-        "| b | no stragglers |  |  | status 2: a\\|b |"
+        "| b | no stragglers | n/a | n/a | status 2: a\\|b |"
     )
 
 

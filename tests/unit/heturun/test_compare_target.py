@@ -61,11 +61,19 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
     assert run("--target", "acc=90%") == 0
     printed = capsys.readouterr().out
     plain, quick, lossy = (line.split(" | ")[1:8] for line in printed.splitlines()[2:5])
-    assert plain == ["3 of 3", "20 (10 to 30)", "1.00x", "160 (80 to 240)", "40 (20 to 60)", "0.91 (0.9 to 0.95)", ""]
+    assert plain == [
+        "3 of 3",
+        "20 (10 to 30)",
+        "1.00x",
+        "160 (80 to 240)",
+        "40 (20 to 60)",
+        "0.91 (0.9 to 0.95)",
+        "n/a",
+    ]
     assert quick[1:3] == ["5 (5 to 7.5)", "4.00x"]
     assert quick[6] == "+0.02 ± 0.025"  # of 0.01, 0.02 and 0.03
-    assert lossy[:3] == ["1 of 3", "missed (1 to missed)", ""]
-    assert lossy[5:] == ["nan", ""]
+    assert lossy[:3] == ["1 of 3", "missed (1 to missed)", "n/a"]
+    assert lossy[5:] == ["nan", "n/a"]
     assert "quick reaches acc >= 0.9 first, after 5 s; it is missed by lossy." in printed
     assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
     assert not any("--max-steps" in flags for flags in launches)
@@ -100,4 +108,25 @@ def test_a_seed_in_the_command_is_refused_since_the_rounds_would_ignore_it(launc
 def test_a_validation_inside_a_window_is_interpolated_and_a_repeated_one_counts_once():
     events = [window(10, 1.0), validation(15, 0.9), validation(15, 0.7), window(20, 3.0)]
     (measured,) = extract_metrics(events=events, warmup=0).validations
-    assert measured == (25.0, pytest.approx(120), 0.0, {"loss": 2.0, "acc": 0.7})
+    assert measured[:4] == (25.0, pytest.approx(120), 0.0, {"loss": 2.0, "acc": 0.7})
+
+
+def test_one_round_states_the_times_to_the_target_without_a_winner(launches, capsys, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    run("--target", "acc=0.95", "--rounds", "1")
+    printed = capsys.readouterr().out
+    assert "acc >= 0.95 was reached by plain after 30 s and by quick after 7.5 s, but not by lossy." in printed
+    assert "One round cannot rank the runs" in printed and "first" not in printed
+
+
+def test_stopped_trials_have_no_final_value_and_cannot_serve_another_target(launches, capsys, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    with pytest.raises(UserError, match="--stop-at-target has no target"):
+        run("--stop-at-target")
+    run("--target", "acc=90%", "--stop-at-target")
+    assert all("--env=HETURUN_TRIAL_TARGET=acc >= 0.9" in flags for flags in launches)
+    assert "final value" not in capsys.readouterr().out
+    with pytest.raises(UserError, match=r"has trials that stopped at acc >= 0\.9;"):
+        run("--target", "acc=95%", "--stop-at-target")
+    with pytest.raises(UserError, match="another choice of --stop-at-target"):
+        run("--target", "acc=90%")

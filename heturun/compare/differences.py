@@ -1,0 +1,137 @@
+"""Say how the runs of a comparison were set up, in which settings they differ, and what they have warned of."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from heturun.compare.metrics import without_numbers
+from heturun.compare.results import Comparison
+from heturun.compare.variants import hetero_label
+from pipeline.core.options.flags import option
+from pipeline.settings import FLAGS
+
+SETUP = ("layout", "devices", "precision")
+EARLIER_RELEASE = (
+    "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; give another --out"
+)
+LabelsByText = Mapping[str, Sequence[str]]
+
+
+def describe_setups(comparison: Comparison) -> list[str]:
+    """Return a sentence on the layout, devices and precision, or one for each group of runs that share them."""
+    values_by_label = _values_by_label(comparison)
+    labels_by_setup = defaultdict[str, list[str]](list)
+    unknown = []
+    for label in _successful_labels(comparison):
+        values = values_by_label.get(label, {})
+        if all(name in values for name in SETUP):
+            labels_by_setup["; ".join(f"{name}: {' or '.join(values[name])}" for name in SETUP)].append(label)
+        else:
+            unknown.append(label)
+    sentences = [f"For {listed(labels)}, {setup}." for setup, labels in labels_by_setup.items()]
+    if len(labels_by_setup) == 1 and not unknown:
+        (setup,) = labels_by_setup
+        sentences = [f"{setup[0].upper()}{setup[1:]}."]
+    if unknown:
+        sentences.append(f"The files of {listed(unknown)} do not name the layout, devices and precision.")
+    return sentences
+
+
+def differences(comparison: Comparison) -> list[str]:
+    """Return a line for every setting that is not the same in all trials, and for runs that are equal in all."""
+    values_by_label = _values_by_label(comparison)
+    names = dict.fromkeys(name for values in values_by_label.values() for name in values)
+    lines = []
+    for name in names:
+        labels_by_text = defaultdict[str, list[str]](list)
+        seen = set()
+        for label, values in values_by_label.items():
+            if name in values:
+                labels_by_text[" or ".join(values[name])].append(label)
+                seen.update(values[name])
+        if len(seen) > 1:
+            lines.append(f"{_title(name)}: {describe_groups(labels_by_text)}")
+
+    labels_by_settings = defaultdict[tuple[Any, ...], list[str]](list)
+    for label, values in values_by_label.items():
+        labels_by_settings[tuple(sorted(values.items()))].append(label)
+    for labels in labels_by_settings.values():
+        if len(labels) > 1:
+            lines.append(f"{listed(labels)} do not differ: all of heturun's settings are the same")
+    return lines
+
+
+def warning_lines(comparison: Comparison) -> list[str]:
+    """Return each warning of the trials once, after the runs that have given it."""
+    labels_by_warning = defaultdict[str, dict[str, None]](dict)
+    seen = set()
+    for result in comparison.results:
+        label = result.trial.variant.label
+        if result.trial.hetero:
+            label += f" ({hetero_label(result.trial.hetero)})"
+        warnings = result.figures.warnings
+        if comparison.command and not result.why and result.figures.trained_s is None:
+            warnings = (*warnings, EARLIER_RELEASE)
+        for warning in warnings:
+            if (label, without_numbers(warning)) not in seen:  # else it is that of an earlier round
+                seen.add((label, without_numbers(warning)))
+                labels_by_warning[warning][label] = None
+
+    everyone = {label for label, _ in seen}
+    runs = {(result.trial.variant.label, result.trial.hetero) for result in comparison.results}
+    lines = []
+    for warning, labels in labels_by_warning.items():
+        who = listed(list(labels))
+        if len(labels) == len(everyone) == len(runs) > 1:
+            who = "all runs"
+        lines.append(f"{who}: {warning}")
+    return lines
+
+
+def describe_groups(labels_by_text: LabelsByText) -> str:
+    """Return a text such as "8 for a, b; 16 for c"."""
+    return "; ".join(f"{text} for {', '.join(labels)}" for text, labels in labels_by_text.items())
+
+
+def listed(labels: Sequence[str]) -> str:
+    """Return a text such as "a, b and c"."""
+    if len(labels) == 1:
+        return labels[0]
+    return f"{', '.join(labels[:-1])} and {labels[-1]}"
+
+
+def _successful_labels(comparison: Comparison) -> Iterable[str]:
+    return dict.fromkeys(result.trial.variant.label for result in comparison.results if not result.why)
+
+
+def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, ...]]]:
+    """Return the values that each setting has had in a run's trials, except those that the comparison varies."""
+    values_by_label: dict[str, dict[str, tuple[str, ...]]] = {}
+    for result in comparison.results:
+        settings = dict(result.figures.settings)
+        if result.trial.hetero:
+            settings.pop("hetero", None)
+        if comparison.command and comparison.target is not None:
+            settings.pop("seed", None)
+        for name, value in settings.items():
+            values = values_by_label.setdefault(result.trial.variant.label, {})
+            values[name] = tuple(sorted({*values.get(name, ()), _text(value)}))
+    return values_by_label
+
+
+def _title(name: str) -> str:
+    if any(flag.field == name for flag in FLAGS):
+        return option(name)
+    return name.replace("_", " ")
+
+
+def _text(value: Any) -> str:
+    if value is None:
+        return "not given"
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    if isinstance(value, list):
+        return ",".join(map(_text, value))
+    return str(value)

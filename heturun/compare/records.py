@@ -1,0 +1,131 @@
+"""The records of a metrics file that lead to the job's last weights, each with the job's totals.
+
+    attempt 1    window  window  checkpoint  window  window  X       the last two are dropped
+    attempt 2                    settings    window  window  window
+
+The files of release 0.5.0 and earlier have no totals, so theirs are rebuilt from the windows' rates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import numpy as np
+
+Record = Mapping[str, Any]
+
+
+class History(NamedTuple):
+    """What a job has recorded.
+
+    Attributes:
+        records: without those of training that a later attempt has repeated.
+        attempts: how many have written them.
+        repeated_s: the training time of the dropped records, as far as it is known.
+    """
+
+    records: Sequence[Record] = ()
+    attempts: int = 1
+    repeated_s: float = 0.0
+
+    def of_kind(self, *kinds: str) -> list[Record]:
+        return [record for record in self.records if record.get("event") in kinds]
+
+    def last(self, kind: str) -> Record:
+        """Return the last record of a kind, or {}."""
+        return next(reversed(self.of_kind(kind)), {})
+
+    def one_per_update(self, kind: str) -> list[Record]:
+        """Return the records of a kind that an update has only one of, less those that were written again."""
+        records: list[Record] = []
+        for record in self.of_kind(kind):
+            if "update" in record:
+                records = _before_update(records, record["update"])
+                records.append(record)
+        return records
+
+
+def read_history(records: Sequence[Record]) -> History:
+    """Return the history of the last job in a file."""
+    records = _of_last_job(records)
+    whole = History(records)
+    attempts = max(1, len(whole.of_kind("settings")))
+    if not all("trained_s" in record for record in whole.of_kind("window", "validation")):
+        return History(_with_totals_from_rates(whole), attempts)
+    kept: list[Record] = []
+    repeated_s = 0.0
+    for record in records:
+        if record.get("event") == "settings" and kept:
+            resumed_s = record.get("trained_s", 0.0)
+            repeated_s += max(0.0, kept[-1].get("trained_s", 0.0) - resumed_s)
+            kept = [earlier for earlier in kept if earlier.get("trained_s", 0.0) <= resumed_s]
+        kept.append(record)
+    return History(kept, attempts, repeated_s)
+
+
+def _of_last_job(records: Sequence[Record]) -> Sequence[Record]:
+    """Drop the records of other jobs: a resumed job appends to whatever another has left in the same --out."""
+    first = 0
+    checkpoint = None
+    for position, record in enumerate(records):
+        if record.get("event") == "settings":
+            source = record.get("resume") or record.get("checkpoint")
+            if checkpoint and source and not _is_within(source, checkpoint):
+                first = position
+            checkpoint = record.get("checkpoint")
+    return records[first:]
+
+
+def _is_within(path: str, directory: str) -> bool:
+    """Return whether a path may lie in a directory; either may be relative to one that is not known here."""
+    return PurePath(directory).name in PurePath(path).parts
+
+
+def _before_update(records: list[Record], update: int) -> list[Record]:
+    while records and records[-1]["update"] >= update:
+        records.pop()
+    return records
+
+
+def _with_totals_from_rates(history: History) -> list[Record]:
+    windows = _windows_from_rates(history)
+    totals_by_update = {0: (0.0, 0.0)}
+    for window in windows:
+        totals_by_update[window["update"]] = (window["trained_s"], window["trained_samples"])
+    updates = list(totals_by_update)
+    seconds, samples = zip(*totals_by_update.values(), strict=True)
+
+    validations = []
+    for record in history.one_per_update("validation"):
+        update = record["update"]
+        # A run that stops early has no window for its last steps, which count at the mean speed.
+        stretch = max(1.0, update / max(1, updates[-1]))
+        totals = {
+            "trained_s": stretch * float(np.interp(update, updates, seconds)),
+            "trained_samples": stretch * float(np.interp(update, updates, samples)),
+        }
+        validations.append({**record, **totals})
+    return [*history.of_kind("settings", "start", "sent"), *windows, *validations]
+
+
+def _windows_from_rates(history: History) -> list[Record]:
+    """Return the windows with totals. A fast pipeline writes several for one update, which are no repeats."""
+    windows: list[Record] = []
+    has_resumed = False
+    for record in history.of_kind("settings", "window"):
+        if record["event"] == "settings":
+            has_resumed = True
+            continue
+        if has_resumed or (windows and record["update"] < windows[-1]["update"]):
+            windows = _before_update(windows, record["update"])
+        has_resumed = False
+        before = windows[-1] if windows else {"update": 0, "trained_s": 0.0, "trained_samples": 0.0}
+        seconds = record["step_s"] * max(1, record["update"] - before["update"])
+        totals = {
+            "trained_s": before["trained_s"] + seconds,
+            "trained_samples": before["trained_samples"] + record["samples_per_s"] * seconds,
+        }
+        windows.append({**record, **totals})
+    return windows

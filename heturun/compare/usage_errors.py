@@ -1,0 +1,41 @@
+"""Tell a usage error in the command that all runs share from one that only some runs have."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from heturun.compare.results import Comparison, Result, Trial
+from heturun.compare.variants import hetero_options
+
+USAGE_ERROR = "status 2: "  # how `Result.why` begins
+DEPENDS_ON_ANY_FLAG = re.compile(r"\bmemory\b|--nan\b")  # too little memory, and a diverged loss
+
+
+def common_usage_error(result: Result, trials: Sequence[Trial], comparison: Comparison) -> str | None:
+    """Return a failed trial's error, if it is a usage error that names nothing by which the `trials` differ.
+
+    A usage error names what was given, and its remedy the flags that could help.
+    """
+    has_worked = any(not earlier.why for earlier in comparison.results)
+    if has_worked or not result.why.startswith(USAGE_ERROR):
+        return None
+    error = result.why.removeprefix(USAGE_ERROR)
+    if DEPENDS_ON_ANY_FLAG.search(error):
+        return None
+    problem, _, _ = error.partition("; ")
+    for trial in trials:
+        for word in (*trial.variant.options, *hetero_options(trial.hetero)):
+            if word.startswith("--"):
+                is_named = _names(error, word.partition("=")[0])
+            else:
+                is_named = any(map(str.isalpha, word)) and _names(problem, word)
+            if is_named:
+                return None
+    return error
+
+
+def _names(text: str, word: str) -> bool:
+    """Return whether a text has this word, also as a switch: "local_sgd" is in "--local-sgd"."""
+    pattern = re.escape(word).replace("_", "[-_ ]")
+    return re.search(rf"(?<!\w){pattern}(?![\w-])", text, re.IGNORECASE) is not None
