@@ -10,10 +10,12 @@ import signal
 import subprocess
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from heturun.compare.storage import read_run
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, heturun, processes_with
 
@@ -169,3 +171,69 @@ def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
     assert missing == {"validation"} and figures["curve"] == [], "emulated computing has no losses"
     assert figures["step_s"] >= 0.008 and 0 < figures["samples_per_s"] <= 2 * 4 / 0.008
     assert 1 <= figures["group"] <= 2 and 0 <= figures["bubble"] < 1 and figures["sent_bytes"] > 0
+
+
+# Notes when each sample is trained. The logging pipeline is killed at its first batch of the second epoch.
+COUNTING = """
+import os, time, torch
+from torch import nn
+SIZE = 384
+class Counter(nn.Linear):
+    def forward(self, x):
+        started = time.time()
+        if torch.is_grad_enabled() and x[0, 1] == 1:  # not a probe of the start-up
+            if os.path.exists("validated") and os.environ["RANK"] == "0" and not os.path.exists("killed"):
+                while not os.path.exists("saved/latest"):
+                    time.sleep(0.01)
+                open("killed", "w").close()
+                os.kill(os.getpid(), 9)
+            time.sleep(0.03)
+            with open("batches.txt", "a") as file:
+                file.write(f"{started} {time.time()} {len(x)}\\n")
+        elif x[0, 1] == 2 and os.path.exists("batches.txt"):
+            open("validated", "w").close()
+            time.sleep(1)
+        return super().forward(x)
+def net(num_classes):
+    return [Counter(2, num_classes)]
+def rows(size, kind):
+    rows = torch.utils.data.TensorDataset(torch.full((size, 2), kind), torch.arange(size) % 2)
+    rows.classes = [0, 1]
+    return rows
+def data():
+    return rows(SIZE, 1.0), rows(8, 2.0)
+"""
+
+
+@thorough
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--sync allreduce",
+        "--preduce",
+        "--adpsgd",
+        "--local-sgd",
+        "--sync ef_sgd --compressor int8",
+        "--pipeline hetpipe",
+    ],
+)
+def test_totals_equal_the_scripts_own_after_the_logging_pipeline_is_lost(flags: str, tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(COUNTING)
+    job = (
+        "--model own.py:net --dataset own.py:data --placement 1x2 --batch-size 8 --accumulate 2 --epochs 2 "
+        "--disp-batches 1 --hetero slow:pipeline=1,factor=2 --checkpoint saved --resume --no-plots"
+    )
+    command = (sys.executable, str(ROOT / "train_resnet.py"), *job.split(), *flags.split())
+    restarts = ("--max-restarts", "1") if "allreduce" in flags else ()
+    done = heturun("-w", "2", "--launcher", "local", *restarts, *command, cwd=tmp_path)
+    assert done.returncode == 0 and (tmp_path / "killed").exists(), done.stdout + done.stderr
+
+    batches = sorted(tuple(map(float, line.split())) for line in (tmp_path / "batches.txt").read_text().splitlines())
+    figures = read_run(tmp_path / "out", warmup=1)
+    repeated = sum(samples for *_, samples in batches) - figures.trained_samples
+    assert figures.trained_samples == 2 * 384
+    assert 0 <= repeated <= (16 if restarts else 0), "all-reduce loses the update under way"
+    busy_s = sum(min(later[0] - batch[0], 0.15) for batch, later in pairwise(batches))
+    gaps = sorted(later[0] - batch[1] for batch, later in pairwise(batches))
+    print(figures.trained_s, busy_s, batches[-1][1] - batches[0][0], gaps[-3:], figures.warnings)
+    assert 0.8 * busy_s < figures.trained_s < batches[-1][1] - batches[0][0] - 0.5, "a validation takes 1 s"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from functools import cache, partial
 from itertools import pairwise
@@ -10,6 +11,7 @@ from pathlib import Path
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.world import World
+from pipeline.core.extra_arguments import TRIAL_PROFILES
 from pipeline.core.log import get_logger, muted
 from pipeline.core.sections import Partitions, partition_of
 from pipeline.core.startup import startup_phase
@@ -33,6 +35,7 @@ from pipeline.train.plan import AMP, Task, microbatch_size, plan_run
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, Sizes, separate_pipelines
 from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.profiling.trial_profile import shared_profile
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -291,7 +294,7 @@ def measured_profile(settings: Settings, task: Task, world: World, profile: Prof
         return emulated_profile(settings)
     measured = profile.read() or profile.quick
     if measured is None:
-        measured = _quick_profile(settings, task, world)
+        measured = _quick_profile(settings, task, world, profile)
         profile.quick = measured
     return measured
 
@@ -311,12 +314,19 @@ def _write_missing_profile(settings: Settings, task: Task, world: World, profile
         save_profile(profile.path, profile_of(profile.devices.for_all_kinds(measured)))
 
 
-def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
+def _quick_profile(settings: Settings, task: Task, world: World, profile: ProfileCache) -> Profile:
     batch = microbatch_size(settings)
     autocast = AMP[settings.amp]
     conditions = conditions_of(task.model, batch=batch, device=world.device, autocast=autocast)
-    with startup_phase(MEASURING):
-        return Profile(conditions, quick_block_costs(settings, task, world.device))
+    shared_in = os.environ.get(TRIAL_PROFILES)
+
+    def measure() -> Profile:
+        with startup_phase(MEASURING):
+            return Profile(conditions, quick_block_costs(settings, task, world.device, is_shared=bool(shared_in)))
+
+    if shared_in:
+        return shared_profile(Path(shared_in), conditions, settings, profile, measure)
+    return measure()
 
 
 def resumed_partition(

@@ -53,6 +53,7 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
+from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.weights import Weights
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
@@ -176,17 +177,27 @@ def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_byt
     return replace(workers[0][0], costs=average_passes(all_passes), cores=cores)
 
 
-def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
-    """Measure the blocks briefly, since a job is waiting for its partition."""
-    once = _one_pass(settings, task, device)
+def quick_block_costs(
+    settings: Settings, task: Task, device: torch.device, *, is_shared: bool = False
+) -> tuple[BlockCost, ...]:
+    """Measure the blocks briefly, since a job is waiting for its partition.
+
+    Args:
+        is_shared: other runs use the result, so the optimiser is timed even if this run leaves updates to servers.
+    """
+    once = _one_pass(settings, task, device, is_shared=is_shared)
     passes = measure_passes(lambda number: once(), clock=perf_counter, most=QUICK_PASSES, for_s=QUICK_S)
     return average_passes(passes)
 
 
-def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
+def _one_pass(
+    settings: Settings, task: Task, device: torch.device, *, is_shared: bool = False
+) -> Callable[..., list[BlockCost]]:
     """Return a function that profiles all blocks once; measuring their sizes warms them up."""
     batch = microbatch_size(settings)
     optimizer = make_optimizer_factory(settings, task.model)
+    if optimizer is GradientStash and is_shared:
+        optimizer = make_optimizer(settings.optimizer, learning_rate=settings.learning_rate, momentum=settings.momentum)
     once = partial(
         profile_blocks,
         task.model,

@@ -21,6 +21,7 @@ from heturun.compare.variants import Variant
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
+from pipeline.models.profile_file import read_profile_file, save_profile
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import tiny_settings, tiny_task
 
@@ -111,6 +112,23 @@ def test_a_trial_stops_at_its_target_with_the_rates_of_the_whole_run(tmp_path, m
     monkeypatch.setenv("HETURUN_TRIAL_TARGET", f"loss {sign} {losses[1]}")
     stopped = train(tmp_path / "stopped", epochs=5)
     assert windows(stopped) == windows(whole)[:10]
+
+
+def test_trials_of_one_model_batch_and_precision_share_one_measurement(tmp_path, monkeypatch):
+    def cut(**options):
+        out = train(tmp_path, stages=2, max_steps=1, validate_every=0, **options)
+        return read_run(out, warmup=1).settings["blocks_per_stage"]
+
+    profiles = tmp_path / "profiles"
+    monkeypatch.setenv("HETURUN_TRIAL_PROFILES", str(profiles))
+    cut(pipeline="hetpipe")
+    (file,) = profiles.iterdir()
+    stored = read_profile_file(file)
+    assert all(cost.update_s > 0 for cost in stored.costs), "for the trials that make their own updates"
+    save_profile(file, replace(stored, costs=(replace(stored.costs[0], forward_s=9.0), *stored.costs[1:])))
+    assert cut(preduce=True) == "1,7"
+    cut(batch_size=16)
+    assert len(list(profiles.iterdir())) == 2
 
 
 @pytest.fixture(scope="module")
