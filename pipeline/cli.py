@@ -33,7 +33,9 @@ from pipeline.core.sections import are_unequal
 from pipeline.core.startup import resume_gc
 from pipeline.core.trials import with_own_state
 from pipeline.errors import UserError
+from pipeline.path_options import with_expanded_paths
 from pipeline.placement import Placement, load_placement
+from pipeline.precedence import Layer, Merged, merge
 from pipeline.preset_defaults import settings_with_preset
 from pipeline.settings import FIT_FLAGS, FLAGS, TASKS, Settings, default_settings
 from pipeline.sync.registry import ALLREDUCE, chosen
@@ -61,6 +63,7 @@ _EXAMPLES = {
   heturun -c config/w0_w1.yml python3 train_bert.py --preset bert-wikipedia \\
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
 }
+_NEGATIONS = "--no-NAME turns off the switch --NAME, and --plots turns off --no-plots."
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
@@ -99,12 +102,12 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
     class ShortHelp(Action):
         @override
         def __call__(self, *_: Any, **__: Any) -> None:
-            short = Parser(epilog="--help-all lists all options.", **frame)
+            short = Parser(epilog=f"{_NEGATIONS}\n--help-all lists all options.", **frame)
             _add_common_options(short, task, data_sets)
             short.print_help()
             short.exit()
 
-    parser = OneLineParser(allow_abbrev=False, **frame)
+    parser = OneLineParser(allow_abbrev=False, epilog=_NEGATIONS, **frame)
     parser.add_argument("-h", "--help", action=ShortHelp, nargs=0, default=SUPPRESS, help="show the common options")
     parser.add_argument("--help-all", action="help", help="show all options")
     _add_options(parser, task, data_sets)
@@ -133,8 +136,10 @@ def _add_options(parser: Parser, task: str, data_sets: Collection[str] = ()) -> 
         for flag in flags:
             if flag in FIT_FLAGS if task == FIT else flag.applies_to(task):
                 names = _names(flag, task, data_sets)
-                spellings = [option(name) for name in (flag.field, flag.alias) if name]
-                group.add_argument(*spellings, **_argument(flag, names, getattr(defaults, flag.field)))
+                group.add_argument(*flag.spellings, **_argument(flag, names, getattr(defaults, flag.field)))
+                if flag.negations:
+                    turned_off = {"action": "store_const", "const": flag.default, "dest": flag.field}
+                    group.add_argument(*flag.negations, default=SUPPRESS, help=SUPPRESS, **turned_off)
 
 
 def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyType({})) -> str:
@@ -199,7 +204,7 @@ class GivenOptionsParser(Parser):
 
     def __init__(self) -> None:
         description = "Train with pipeline and data parallelism. These flags override the script's keyword arguments."
-        super().__init__(usage="%(prog)s [options]", description=description, allow_abbrev=False)
+        super().__init__(usage="%(prog)s [options]", description=description, epilog=_NEGATIONS, allow_abbrev=False)
         _add_options(self, FIT)
         for action in self._actions:
             action.default = SUPPRESS
@@ -225,7 +230,7 @@ def split_layout_flags(words: Sequence[str], own: Collection[str] = ()) -> tuple
     (['--local-sgd', '--batch-size', '6,2', '--placement=2x2'], ['--seed', '1', '--do_train'])
     """
     known = (flag for flag in FIT_FLAGS if flag.group in LAYOUT_GROUPS or flag.field in _OTHER_TRAINER_FLAGS)
-    flags = {option(name): flag for flag in known for name in (flag.field, flag.alias) if name}
+    flags = {spelling: flag for flag in known for spelling in (*flag.spellings, *flag.negations)}
     ours = list[str]()
     others = list[str]()
     rest = list(words)
@@ -255,7 +260,7 @@ def only_rank_zero_warns() -> AbstractContextManager[None]:
 
 
 def preferring_accumulate(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the given options without --global-batch, and warn, if --accumulate is among them too."""
+    """Return the options of one source without --global-batch, and warn, if --accumulate is among them too."""
     options = dict(given)
     if "accumulate" in options and "global_batch" in options:
         global_batch = options.pop("global_batch")
@@ -263,24 +268,38 @@ def preferring_accumulate(given: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
+def values_of_run(merged: Merged) -> dict[str, Any]:
+    """Return merged options as this process uses them: with a trial's own paths, and all paths expanded."""
+    values = with_own_state(merged.values, os.environ)
+    return with_expanded_paths(values, os.environ, from_preset=merged.from_preset)
+
+
 def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings:
     defaults = vars(parser.parse_args([]))
 
-    def build(given: Mapping[str, Any]) -> Settings:
-        values = defaults | with_own_state(given, os.environ)
+    def typed_in(words: Sequence[str]) -> Layer:
+        not_typed = object()
+        parsed = vars(parser.parse_args(words, Namespace(**dict.fromkeys(defaults, not_typed))))
+        return Layer(preferring_accumulate({field: value for field, value in parsed.items() if value is not not_typed}))
+
+    def build(merged: Merged) -> Settings:
+        values = defaults | values_of_run(merged)
         set_log_level(values["log_level"])
-        values["pipeline"] = given.get("pipeline") or _default_schedule(values, defaults["pipeline"])
-        return Settings(task=task, **values)
+        values["pipeline"] = merged.values.get("pipeline") or _default_schedule(values, defaults["pipeline"])
+        settings = Settings(task=task, **values)
+        for entry in merged.dropped:
+            if entry.layer.preset is None:
+                logger.info(f"{USER_ARGS}: {entry.note}")
+        return settings
 
     with only_rank_zero_warns():
         try:
-            words = [*arguments_in(os.environ, USER_ARGS), *argv]
-            not_typed = object()
-            parsed = vars(parser.parse_args(words, Namespace(**dict.fromkeys(defaults, not_typed))))
-            typed = preferring_accumulate({field: value for field, value in parsed.items() if value is not not_typed})
-            if "preset" not in typed:
-                return build(typed)
-            return settings_with_preset(read_preset(typed["preset"], os.environ), typed, build, task=task)
+            of_variable = typed_in(arguments_in(os.environ, USER_ARGS))
+            of_command = typed_in(argv)
+            preset = of_command.values.get("preset", of_variable.values.get("preset"))
+            if preset is None:
+                return merge([of_variable, of_command], build)
+            return settings_with_preset(read_preset(preset, os.environ), [of_variable, of_command], build, task=task)
         except UserError as error:
             parser.error(str(error))
 
@@ -322,7 +341,7 @@ def _converter(convert: Convert) -> Convert:
         try:
             return convert(text)
         except UserError as error:
-            raise ArgumentTypeError(str(error).partition(": ")[2]) from None
+            raise ArgumentTypeError(str(error).partition(": ")[2]) from None  # argparse names the option
         except ValueError:
             kind = "a whole number" if convert is int else "a number"
             raise ArgumentTypeError(f"{text!r} is not {kind}") from None

@@ -1,80 +1,107 @@
-"""Combine a preset with the typed flags of a training script: the script's defaults < the preset < typed flags."""
+"""A preset as the weakest layer of a training script's options, and what keeps its values together.
+
+`pipeline.precedence` combines the layers. A preset's learning rate is meant for its optimiser and its global batch, so
+typed flags that change these are checked here.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
-from pipeline.core.config.optimizer import SCHEDULES_BY_OPTION, WARMUP_LENGTHS
+from pipeline.core.config.optimizer import OPTIMIZERS
 from pipeline.core.options.flags import Flag, option
-from pipeline.core.options.presets import SWITCH_VALUES, Preset
+from pipeline.core.options.flags import as_typed as as_typed
+from pipeline.core.options.presets import SWITCH_VALUES, Preset, read_preset
 from pipeline.core.registry import nearest
-from pipeline.errors import UserError
-from pipeline.settings import FLAGS, Settings
-from pipeline.sync.registry import SYNC_FIELDS, chooses_synchroniser
+from pipeline.errors import UserError, attempt
+from pipeline.precedence import FLAGS_BY_FIELD, SYNCHRONISER, Layer, Merged, by_declarations, layer_of_words, merge
+from pipeline.settings import FLAGS, Settings, default_settings
+from pipeline.sync.registry import SYNC_FIELDS
 
-# Ways to say the same thing. A typed flag replaces the preset's other ways.
-ALTERNATIVES = (
-    WARMUP_LENGTHS,
-    ("accumulate", "global_batch", "macrobatch_size"),
-    ("validate_every", "eval_steps"),
-    ("extra_in_flight", "in_flight"),
-)
-
-# Flags that only suit some commands. Where `Settings` refuses one that the preset has set, it is dropped.
-_CONDITIONAL = frozenset(
-    {
-        *("extra_in_flight", "in_flight", "microbatches", "stages_per_worker", "norm_rule", "compile"),
-        *("predict_weights", "checkpoint_every", "top_k", "label_smoothing", "nesterov"),
-        *SCHEDULES_BY_OPTION,
-        *(flag.field for flag in FLAGS if flag.requires_sync or flag.requires_optimizer),
-    }
-)
+_RATES = ("learning_rate", "warmup_from", "lr_pieces")  # the options whose values are learning rates
 
 
 def settings_with_preset(
-    preset: Preset, typed: Mapping[str, Any], build: Callable[[Mapping[str, Any]], Settings], *, task: str
+    preset: Preset, typed: Sequence[Layer], build: Callable[[Merged], Settings], *, task: str
 ) -> Settings:
     """Return the settings of a command with a preset.
 
     Args:
-        typed: field -> value, of the flags that the user has given.
-        build: makes the settings from such values, and the script's defaults for all others.
+        typed: the flags that the user has given.
+        build: makes the settings from merged options, and the script's defaults for all others.
 
     Raises:
         UserError: the preset has an unknown flag or an invalid value, or options conflict.
     """
     values = preset_values(preset, task)
-    defaults = {field: value for field, value in values.items() if field not in typed}
-    notes = []
 
-    def drop(field: str, reason: str) -> None:
-        notes.append(f"dropped {as_typed(field, defaults.pop(field))}: {reason}")
+    def build_with_record(merged: Merged) -> Settings:
+        unsuited = [entry.field for entry in merged.dropped if entry.layer.preset and not entry.is_replaced]
+        settings = replace(build(merged), from_preset=merged.from_preset, preset_unsuited=tuple(unsuited))
+        notes = [entry.note for entry in merged.dropped if entry.layer.preset]
+        notes += [*_optimizer_notes(settings, values), *_global_batch_notes(settings, values)]
+        return replace(settings, preset_notes=tuple(notes), rate_batch=_rate_batch(settings, values))
 
-    for field, winner in _replaced(values, typed).items():
-        if field in defaults:
-            drop(field, f"{winner} takes its place")
-    if "learning_rate" in defaults and "global_batch" in values:
-        keeps_batch = (defaults | dict(typed)).get("global_batch") == values["global_batch"]
-        if not keeps_batch:
-            rate = as_typed("learning_rate", values["learning_rate"])
-            notes.append(f"{rate} is meant for a global batch of {values['global_batch']}, and is not rescaled")
+    try:
+        settings = merge([Layer(values, preset.name), *typed], build_with_record)
+    except UserError as error:
+        typed_fields = {name for layer in typed for name in layer.values}
+        involved = [name for name in error.options if name in values and name not in typed_fields]
+        if involved:
+            raise UserError(f"{error} (--preset {preset.name} sets {option(involved[0])})") from None
+        without_preset = attempt(lambda: merge(typed, build))
+        if isinstance(without_preset, UserError) and str(without_preset) == str(error):
+            raise
+        raise UserError(f"{error} (with the flags of --preset {preset.name})") from None
+    _check_rates(settings, values)
+    return settings
 
-    while True:
-        try:
-            return build({**defaults, **typed, "from_preset": tuple(defaults), "preset_notes": tuple(notes)})
-        except UserError as error:
-            conflict = str(error).partition(";")[0]  # without the remedy
-            named = [name.replace("-", "_") for name in re.findall(r"--([\w-]+)", conflict)]
-            involved = [field for field in named if field in defaults]
-            if not involved:
-                raise
-            conditional = [field for field in involved if field in _CONDITIONAL]
-            is_invalid_value = "expected" in conflict
-            if is_invalid_value or not conditional:
-                raise UserError(f"{error} (--preset {preset.name} sets {option(involved[0])})") from None
-            drop(conditional[0], conflict)
+
+def with_choice(settings: Settings, options: Mapping[str, Any]) -> Settings:
+    """Return the settings as if `options` had been typed in place of the command's schedule or synchroniser.
+
+    The flags of a preset that depend on this choice are dropped or taken up, as in a run with these options.
+
+    Raises:
+        UserError: they conflict with another typed option.
+    """
+    adaptable = {}
+    if settings.preset is not None:
+        for name, value in preset_values(read_preset(settings.preset, os.environ), settings.task).items():
+            is_left_to_preset = name in settings.from_preset or name in settings.preset_unsuited
+            if is_left_to_preset and _depends_on_choice(FLAGS_BY_FIELD[name]):
+                adaptable[name] = value
+    choice = {name: getattr(settings, name) for name in (*SYNC_FIELDS, "pipeline")}
+    defaults = {name: FLAGS_BY_FIELD[name].default for name in (*adaptable, *choice)}
+    layers = [Layer(adaptable, settings.preset), Layer(choice), Layer(options)]
+    return merge(layers, lambda merged: replace(settings, **(defaults | merged.values)))
+
+
+def _depends_on_choice(flag: Flag) -> bool:
+    return bool(flag.requires_sync) or any(need.field in ("pipeline", SYNCHRONISER) for need in flag.needs)
+
+
+def flags_in_effect(preset: Preset | None, sources: Sequence[Sequence[str]]) -> dict[str, str | None]:
+    """Return flag -> text of a command that is only read; None for a switch. `sources` are words, the weakest first."""
+    layers = [layer_of_words(words) for words in sources]
+    if preset is not None:
+        texts: dict[str, Any] = {}
+        for flag in FLAGS:
+            for spelling in set(flag.spellings) & preset.flags.keys():
+                text = preset.flags[spelling]
+                texts[flag.field] = _switch_value(flag, text) if _sets_switch(flag, text) else text
+        layers.insert(0, Layer(texts, preset.name))
+
+    flags: dict[str, str | None] = {}
+    for name, value in merge(layers, by_declarations).values.items():
+        flag = FLAGS_BY_FIELD[name]
+        if not (flag.is_switch and value == flag.default):
+            flags[option(name)] = value if isinstance(value, str) else None
+    return flags
 
 
 def describe_preset(settings: Settings) -> list[str]:
@@ -86,33 +113,69 @@ def describe_preset(settings: Settings) -> list[str]:
     return [f"{heading} sets {flags or 'nothing'}", *(f"{heading}: {note}" for note in settings.preset_notes)]
 
 
-def as_typed(field: str, value: object) -> str:
-    """Return an option as it is typed.
-
-    >>> as_typed("adam_betas", (0.9, 0.98)), as_typed("warmup_epochs", 8.0), as_typed("nesterov", True)
-    ('--adam-betas 0.9,0.98', '--warmup-epochs 8', '--nesterov')
-    """
-    if value is True or value == "":
-        return option(field)
-    items = value if isinstance(value, tuple) else (value,)
-    texts = [f"{item:.12g}" if isinstance(item, float) else str(item) for item in items]
-    return f"{option(field)} {','.join(texts)}"
+def _optimizer_of(values: Mapping[str, Any], task: str) -> str:
+    """Return the optimiser that a preset is written for."""
+    return str(values.get("optimizer") or default_settings(task).optimizer)
 
 
-def _replaced(values: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, str]:
-    """Return the fields of a preset that another typed flag makes obsolete, each with that flag."""
-    replaced: dict[str, str] = {}
-    for alternatives in ALTERNATIVES:
-        for field in alternatives:
-            if field in typed:
-                replaced |= dict.fromkeys(alternatives, option(field))
-    if "epochs" in typed and values.get("steps_set_length") and "steps_set_length" not in typed:
-        replaced |= dict.fromkeys(("max_steps", "steps_set_length"), "--epochs")
-    if chooses_synchroniser(typed.get):
-        replaced |= dict.fromkeys(sorted(SYNC_FIELDS), "the command's synchroniser")
-        if chooses_synchroniser({"pipeline": values.get("pipeline")}.get):
-            replaced["pipeline"] = "the command's synchroniser"
-    return replaced
+def _check_rates(settings: Settings, values: Mapping[str, Any]) -> None:
+    """Refuse a preset's learning rates under an optimiser that needs rates of another size."""
+    meant_for = _optimizer_of(values, settings.task)
+    if settings.evaluate or meant_for not in OPTIMIZERS or settings.optimizer not in OPTIMIZERS:
+        return
+    usual_rate = OPTIMIZERS[settings.optimizer].usual_rate
+    if OPTIMIZERS[meant_for].usual_rate == usual_rate:
+        return
+    for name in _RATES:
+        if name in settings.from_preset and getattr(settings, name):
+            remedy = f"also give {option(name)}"
+            if name == "learning_rate":
+                remedy += f", such as {usual_rate:g}"
+            raise UserError(
+                f"--optimizer {settings.optimizer} needs learning rates of another size than {meant_for}, for which "
+                f"--preset {settings.preset} has {as_typed(name, values[name])}",
+                remedy=remedy,
+                options=("optimizer", name),
+            )
+
+
+def _optimizer_notes(settings: Settings, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a note for each value of a preset that may mean something else under the typed optimiser."""
+    meant_for = _optimizer_of(values, settings.task)
+    if settings.optimizer == meant_for:
+        return
+    before = OPTIMIZERS.get(meant_for)
+    now = OPTIMIZERS.get(settings.optimizer)
+    if before is None or now is None:  # nothing is known of a plug-in
+        doubtful = ["learning_rate", "weight_decay"]
+    else:
+        doubtful = ["weight_decay"] if before.decouples_decay != now.decouples_decay else []
+    if settings.optimizer == "muon":
+        doubtful.append("momentum")
+    for name in doubtful:
+        if name in settings.from_preset and values[name]:
+            yield f"{as_typed(name, values[name])} is meant for {meant_for}; check that it suits {settings.optimizer}"
+
+
+def _global_batch_notes(settings: Settings, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a note for each value of a preset that is meant for another global batch than the typed one."""
+    global_batch = values.get("global_batch")
+    if global_batch in (None, settings.global_batch):
+        return
+    meant_for = f"is meant for a global batch of {global_batch}"
+    if "learning_rate" in settings.from_preset and settings.scale_lr == "none":
+        rate = as_typed("learning_rate", values["learning_rate"])
+        yield f"{rate} {meant_for}, and is not rescaled; --scale-lr linear or sqrt would"
+    for name in ("max_steps", "warmup_steps"):
+        if name in settings.from_preset and values[name]:
+            yield f"{as_typed(name, values[name])} {meant_for}, and now covers another number of samples"
+
+
+def _rate_batch(settings: Settings, values: Mapping[str, Any]) -> int | None:
+    """Return `Settings.rate_batch`. A preset that has --scale-lr itself gives the rate of one batch."""
+    if "learning_rate" not in settings.from_preset or values.get("scale_lr", "none") != "none":
+        return None
+    return values.get("global_batch")
 
 
 def preset_values(preset: Preset, task: str) -> dict[str, Any]:
@@ -120,7 +183,7 @@ def preset_values(preset: Preset, task: str) -> dict[str, Any]:
     known: dict[str, Flag] = {}
     for flag in FLAGS:
         if flag.applies_to(task):
-            known |= {option(name): flag for name in (flag.field, flag.alias) if name}
+            known |= dict.fromkeys(flag.spellings, flag)
 
     values = {}
     try:
@@ -131,21 +194,31 @@ def preset_values(preset: Preset, task: str) -> dict[str, Any]:
                 raise UserError(f"train_{task}.py has no option {name}; {_remedy_for_unknown(name, list(known))}")
         for name, text in preset.flags.items():
             flag = known[name]
-            switch = SWITCH_VALUES.get(text.lower())
-            takes_no_value = flag.convert is None or (flag.const is not None and not flag.choices)
-            if not takes_no_value or switch is None:
+            if not _sets_switch(flag, text):
                 values[flag.field] = _converted(flag, text, task)
-            elif switch:
-                values[flag.field] = True if flag.convert is None else flag.const
+            elif SWITCH_VALUES[text.lower()]:
+                values[flag.field] = _switch_value(flag, text)
     except UserError as error:
         raise UserError(f"--preset {preset.name}: {error}") from None
     return values
+
+
+def _sets_switch(flag: Flag, text: str) -> bool:
+    return flag.is_switch and text.lower() in SWITCH_VALUES
+
+
+def _switch_value(flag: Flag, text: str) -> Any:
+    if not SWITCH_VALUES[text.lower()]:
+        return flag.default
+    return True if flag.convert is None else flag.const
 
 
 def _remedy_for_unknown(name: str, known: list[str]) -> str:
     for flag in FLAGS:
         if option(flag.field) == name:
             return f"give this preset to train_{flag.tasks[0]}.py"
+        if name in flag.negations:
+            return f"write `{option(flag.field).removeprefix('--')}: false`"
     near = nearest(name, known)
     return f"did you mean {near}?" if near else "--help-all lists the options"
 
@@ -154,6 +227,11 @@ def _converted(flag: Flag, text: str, task: str) -> Any:
     given = f"{option(flag.field)} {text}"
     if flag.convert is None:
         raise UserError(f"{given}: expected true or false")
+    if flag.metavar == "BOOL":  # YAML's other words for true and false
+        text = str(SWITCH_VALUES.get(text.lower(), text))
+    if flag.convert is int and "e" in text.lower():  # as in 1e5
+        with suppress(ValueError):
+            text = f"{float(text):.17g}"
     try:
         value = flag.convert(text)
     except UserError:

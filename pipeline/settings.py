@@ -16,7 +16,7 @@ train_bert.py. Both follow SDPipe: batch size 128 at learning rate 0.1 for ResNe
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from typing_extensions import override
@@ -31,6 +31,7 @@ from pipeline.core.config.training import ComputeConfig, DataConfig, PlacementCo
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flags_of, to_values
 from pipeline.core.options.flags import option as option
+from pipeline.core.options.needs import Need
 from pipeline.errors import UserError
 from pipeline.hetero.config import HeteroConfig
 from pipeline.schedules.config import ZERO_BUBBLE, ScheduleConfig
@@ -73,23 +74,10 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
                 f"--amp fp16 with {selecting_option(self.synchroniser)}{teams}, which cannot skip an update after an "
                 "overflow; give --amp bf16 or --amp off, or choose another synchroniser"
             )
-        if self.predict_weights and self.synchroniser in SERVED:
-            raise UserError(
-                f"--predict-weights with {selecting_option(self.synchroniser)}, whose weights come from servers; "
-                "leave it out"
-            )
+        self._check_needs(flag for flag in FLAGS if flag.field in _NEEDS_OF_OTHER_PACKAGES)
         if self.eval_steps is not None and self.validate_every != 1:
             raise UserError(
                 f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
-            )
-        if self.label_smoothing and self.loss is not None:
-            raise UserError("--label-smoothing with --loss: smooth the labels in the loss function instead")
-        if self.compile and self.emulate is not None:
-            raise UserError("--compile with --emulate: emulated stages cannot be compiled; give one")
-        if self.compile and self.pipeline in ZERO_BUBBLE:
-            raise UserError(
-                f"--compile with --pipeline {self.pipeline}: a compiled backward cannot be split into input and weight "
-                "gradients; leave out --compile, or choose 1f1b or interleaved"
             )
 
     def to_values(self) -> dict[str, Any]:
@@ -97,7 +85,28 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         return to_values(self)
 
 
-FLAGS = flags_of(Settings)
+_NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {  # which the option's own config may not import
+    "predict_weights": (
+        Need(
+            "synchroniser",
+            lambda name: name not in SERVED,
+            "--predict-weights with --sync {other}, whose weights come from servers",
+            "leave it out",
+        ),
+    ),
+    "compile": (
+        Need.not_given("emulate", "--compile with --emulate: emulated stages cannot be compiled", "give one"),
+        Need(
+            "pipeline",
+            lambda name: name not in ZERO_BUBBLE,
+            "--compile with --pipeline {other}: a compiled backward cannot be split into input and weight gradients",
+            "leave out --compile, or choose 1f1b or interleaved",
+        ),
+    ),
+}
+FLAGS = tuple(
+    replace(flag, needs=flag.needs + _NEEDS_OF_OTHER_PACKAGES.get(flag.field, ())) for flag in flags_of(Settings)
+)
 _BUILT_IN_ONLY = (  # options that describe the scripts' models and data sets
     *("model", "bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "untied", "vocab"),
     *("preset", "dataset", "data", "image_size", "test_io", "top_k", "loss", "emulate", "emulate_blocks"),

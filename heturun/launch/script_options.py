@@ -11,7 +11,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
@@ -19,7 +19,8 @@ from pathlib import Path
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.options.flags import option
-from pipeline.core.options.presets import SWITCH_VALUES, Preset, read_preset
+from pipeline.core.options.paths import expand_path
+from pipeline.core.options.presets import Preset, read_preset
 from pipeline.core.python_command import with_preload_entry
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.training_script import (
@@ -29,12 +30,15 @@ from pipeline.core.training_script import (
     imports_heturun_late,
 )
 from pipeline.errors import UserError
-from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, chooses_synchroniser, chosen
+from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, chosen
 
 SHAPES_THE_RUN = ("microbatches", "accumulate", "pipeline", "recompute", "partition", "**")  # a profile has the batch
 TRAINER_BATCH = {"per_device_train_batch_size": "--batch-size", "gradient_accumulation_steps": "--accumulate"}
 SPLIT_FLAGS = RegistryEntry(entry_point="pipeline.cli:split_layout_flags", help="loaded lazily: imports all configs")
+FLAGS_IN_EFFECT = replace(SPLIT_FLAGS, entry_point="pipeline.preset_defaults:flags_in_effect")
+WITHOUT_OVERRIDDEN = replace(SPLIT_FLAGS, entry_point="pipeline.precedence:without_overridden")
 OUTPUT_FLAGS = ("--export", "--out", "--metrics", "--trace")
+PATH_FLAGS = ("--placement", "--profile", "--sync", "--checkpoint", "--resume", *OUTPUT_FLAGS)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +51,7 @@ class ScriptOptions:
         schedule: --pipeline.
         emulates_blocks: whether the command line itself has --emulate-blocks.
         synchroniser: the name of the one that all options together select.
+        written_checkpoint: --checkpoint before `~` and variables are expanded.
         resumes: whether --resume is given, with or without a directory.
         resume_from: that directory.
         outputs: the path of each of `OUTPUT_FLAGS` that is given.
@@ -64,6 +69,7 @@ class ScriptOptions:
     min_replicas: int
     server_replicas: int
     checkpoint: str | None
+    written_checkpoint: str | None
     resumes: bool
     resume_from: str | None
     grace: str | None
@@ -83,17 +89,17 @@ class ScriptOptions:
         Raises:
             UserError: --placement has no value, a preset is unreadable, or the quotes of a variable are unbalanced.
         """
-        flags: dict[str, str | None] = {}  # each source overrides those before it, as in the workers
-        if call is not None:
-            for words in call.keywords.values():
-                flags |= flag_values(words)
-        flags |= flag_values(arguments_in(env, USER_ARGS))
-        command_flags = flag_values(command)
-        flags |= command_flags
-        flags |= flag_values(arguments_in(env, ADDED_ARGS))
+        keywords = [] if call is None else [word for words in call.keywords.values() for word in words]
+        sources = [keywords, arguments_in(env, USER_ARGS), list(command), arguments_in(env, ADDED_ARGS)]
+        flags: dict[str, str | None] = {}
+        for words in sources:
+            flags |= flag_values(words)
         preset = _preset_of(command, flags.get("--preset"), env)
-        if preset is not None:
-            flags = _preset_flags(preset, typed=flags) | flags
+        has_several_sources = preset is not None or sum(bool(flag_values(words)) for words in sources) > 1
+        if has_several_sources or any(name.startswith("--no-") for name in flags):
+            flags = load(FLAGS_IN_EFFECT)(preset, sources)
+        written_checkpoint = flags.get("--checkpoint")
+        flags = _with_expanded_paths(flags, env)
         if "--placement" in flags and flags["--placement"] is None:
             raise UserError("--placement at the end of the command: give the name of a layout after it")
 
@@ -106,12 +112,13 @@ class ScriptOptions:
             backend=flags.get("--backend"),
             schedule=flags.get("--pipeline"),
             profile=flags.get("--profile"),
-            emulates_blocks="--emulate-blocks" in command_flags,
+            emulates_blocks="--emulate-blocks" in flag_values(command),
             synchroniser=chosen(partial(_value_of, flags)),
             kvstore=_kvstore(flags),
             min_replicas=_count(flags.get("--min-replicas")),
             server_replicas=_count(flags.get("--server-replicas")),
             checkpoint=flags.get("--checkpoint"),
+            written_checkpoint=written_checkpoint,
             resumes="--resume" in flags,
             resume_from=resume_from,
             grace=flags.get("--grace"),
@@ -144,19 +151,14 @@ def _preset_of(command: Sequence[str], name: str | None, env: Mapping[str, str |
     return read_preset(name, env)
 
 
-def _preset_flags(preset: Preset, *, typed: Mapping[str, str | None]) -> dict[str, str | None]:
-    """Return a preset's flags as `flag_values` would, without its synchroniser if another is typed."""
-    has_typed_synchroniser = chooses_synchroniser(partial(_value_of, typed))
-    flags: dict[str, str | None] = {}
-    for name, text in preset.flags.items():
-        if has_typed_synchroniser and chooses_synchroniser(partial(_value_of, {name: text})):
-            continue
-        switch = SWITCH_VALUES.get(text.lower())
-        if switch is None:
-            flags[name] = text
-        elif switch:
-            flags[name] = None
-    return flags
+def _with_expanded_paths(flags: Mapping[str, str | None], env: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Return the flags with their paths as a worker on this host reads them."""
+    environment = {**os.environ, **{name: value for name, value in env.items() if value is not None}}
+    expanded = dict(flags)
+    for name in PATH_FLAGS:
+        if path := flags.get(name):
+            expanded[name] = expand_path(path, environment)
+    return expanded
 
 
 def flag_values(words: Sequence[str]) -> dict[str, str | None]:
@@ -224,14 +226,15 @@ def script_flags(script: TrainingScript, command: Sequence[str], env: Mapping[st
                 sizes += [flag, value]
         return [*sizes, *arguments_in(env, USER_ARGS), *without_layout_flags(command)[1]]
     call = script.api_call()
-    flags = [*arguments_in(env, USER_ARGS), *(script_arguments if call.reads_command_line else ())]
+    flags = _followed_by(arguments_in(env, USER_ARGS), script_arguments if call.reads_command_line else ())
     named = {word.partition("=")[0] for word in flags}
     for name in call.unknown:
         if name in SHAPES_THE_RUN and option(name) not in named:
             what, remedy = ("**options", "them as flags") if name == "**" else (f"{name}=", option(name))
             print(f"heturun: {script.path} computes {what}, so defaults are assumed; give {remedy}", file=sys.stderr)
-    keyword_flags: list[str] = []
-    for name, words in call.keywords.items():
-        if option(name) not in named:
-            keyword_flags += words
-    return [*keyword_flags, *flags]
+    return _followed_by([word for words in call.keywords.values() for word in words], flags)
+
+
+def _followed_by(earlier: Sequence[str], later: Sequence[str]) -> list[str]:
+    """Return two sources of flags as one command line, which means what they mean together."""
+    return [*load(WITHOUT_OVERRIDDEN)(earlier, later), *later]

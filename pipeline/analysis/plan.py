@@ -5,11 +5,9 @@ devices, profiles ─► planning problem ─► search, packing ─► simulate
 
 from __future__ import annotations
 
-import os
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import product
@@ -22,7 +20,6 @@ from pipeline.analysis.simulate import build_job, given_flags, link_speed, on_pi
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.core.options.flags import option
-from pipeline.core.options.presets import read_preset
 from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import TrainingScript, as_training_script
 from pipeline.errors import UserError, attempt
@@ -40,18 +37,18 @@ from pipeline.planning.links import CPU
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
 from pipeline.planning.search import search
-from pipeline.preset_defaults import preset_values
+from pipeline.precedence import without_overridden
+from pipeline.preset_defaults import with_choice
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import V_VERSIONS, schedule_of
-from pipeline.settings import Settings
+from pipeline.settings import FLAGS, Settings
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.stage.memory_estimate import WorkerMemory
 from pipeline.sync import make_synchroniser
-from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.protocol import is_asynchronous
-from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER, SWITCHES
+from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER
 from pipeline.train.choices.layout_costs import allows_nccl, strategy_of
 from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.profiling.memory_check import memory_table
@@ -66,14 +63,7 @@ UPDATES = 80  # per pipeline: enough that start-up and drain matter little
 MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
 LEAST_UPDATES = 12
 LinkModel = Callable[[str, str], LinkSpeed]
-# The flags of a preset that suit only some plans, with their defaults.
-OPTIONAL_FLAGS: dict[str, Any] = {
-    "overlap_sync": False,
-    "extra_in_flight": 0,
-    "in_flight": None,
-    "predict_weights": False,
-}
-REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
+OF_OLD_LAYOUT = ("--partition", "--microbatches", "--profile")  # obsolete even if a plan gives none of them
 
 
 def propose(
@@ -127,7 +117,7 @@ def propose(
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
-    remaining = without(argv, [*REPLACED, "--batch-size"] if plans[0].proposal.batch_sizes else REPLACED)
+    remaining = without_overridden(without(argv, OF_OLD_LAYOUT), chosen)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
     guesses = describe_guesses(undescribed, [entry for profile in measured for entry in profile.all_devices])
@@ -140,10 +130,7 @@ def propose(
         memory,
         f"layouts: {out}",
     ]
-    return "\n".join(filter(None, sections)), [
-        *(argument for argument in remaining if argument not in _switches(settings)),
-        *chosen,
-    ]
+    return "\n".join(filter(None, sections)), [*remaining, *chosen]
 
 
 def _profiles(settings: Settings, files: Sequence[Path]) -> list[Profile]:
@@ -281,11 +268,6 @@ def _reads_in_order(settings: Settings) -> bool:
     return model is not None and model.is_stateful
 
 
-def _switches(settings: ReplicaConfig) -> tuple[str, ...]:
-    """Return the shorthand flags for --sync, which the plan's explicit --sync replaces."""
-    return tuple(map(option, SWITCHES)) if settings.sync is None else ()
-
-
 def build_problem(
     settings: Settings,
     argv: Sequence[str],
@@ -333,20 +315,23 @@ def build_problem(
 
 def _fixed_flags(settings: Settings, argv: Sequence[str]) -> set[str]:
     """Return the flags that the command gives, itself or through its preset."""
-    return given_flags(argv) | {option(field) for field in settings.from_preset if field not in OPTIONAL_FLAGS}
+    return given_flags(argv) | {option(field) for field in settings.from_preset}
 
 
-def _without_optional_flags(settings: Settings) -> Settings:
-    """Return the settings without the preset's flags that suit only some schedules and synchronisers."""
-    return replace(settings, **{field: off for field, off in OPTIONAL_FLAGS.items() if field in settings.from_preset})
+def _has_typed_need_of_schedule(settings: Settings) -> bool:
+    """Whether a typed option, such as --extra-in-flight, rules out the schedules that flush."""
+    for flag in FLAGS:
+        errors = flag.unmet_needs(getattr(settings, flag.field), {"pipeline": "1f1b"})
+        if flag.field not in settings.from_preset and any(errors):
+            return True
+    return False
 
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> tuple[Strategy, ...]:
     """Return the strategies to search: those the command fixes, else synchronous and asynchronous ones."""
     flags = _fixed_flags(settings, argv)
     syncs = [settings.synchroniser] if has_chosen_sync(settings, flags) else ["allreduce", "preduce"]
-    asked = _without_optional_flags(settings)
-    has_schedule = "--pipeline" in flags or asked.extra_in_flight or asked.in_flight or asked.predict_weights
+    has_schedule = "--pipeline" in flags or _has_typed_need_of_schedule(settings)
     deep = [] if has_schedule else ["zb-h1", *V_VERSIONS.values()]  # on one worker, they are all 1F1B
     schedules = ["pipedream", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
@@ -384,24 +369,9 @@ def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strate
 
 def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
     """Return the settings of a run with this strategy."""
-    options: dict[str, Any] = dict.fromkeys(SWITCHES, False)
-    options.update(strategy.options)
+    options: dict[str, Any] = dict(strategy.options)
     options.update(pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser)
-    chosen = replace(_without_optional_flags(settings), **options)
-    if settings.preset is None:
-        return chosen
-    for field, value in preset_values(read_preset(settings.preset, os.environ), settings.task).items():
-        if field in OPTIONAL_FLAGS and _is_left_to_preset(settings, field):
-            with suppress(UserError):  # the run drops it too
-                chosen = replace(chosen, **{field: value})
-    return chosen
-
-
-def _is_left_to_preset(settings: Settings, field: str) -> bool:
-    """Whether the preset sets a field, or would under another schedule or synchroniser."""
-    was_dropped = any(note.startswith(f"dropped {option(field)}") for note in settings.preset_notes)
-    is_overruled = field == "in_flight" and settings.extra_in_flight
-    return field in settings.from_preset or (was_dropped and not is_overruled)
+    return with_choice(settings, options)
 
 
 def rank_proposals(

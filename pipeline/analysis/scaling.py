@@ -11,8 +11,9 @@ from typing import Any
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 from pipeline.planning.links import CLONE_SEPARATOR
+from pipeline.preset_defaults import with_choice
 from pipeline.settings import Settings
-from pipeline.sync.registry import SWITCHES, SYNCHRONISERS
+from pipeline.sync.registry import SYNCHRONISERS
 
 MAX_PIPELINES = 1024  # pipelines
 STEPS = 10  # updates per pipeline: enough to fill it and to average a few times
@@ -31,7 +32,7 @@ def scaling_curves(
 ) -> dict[str, list[tuple[int, float]]]:
     """Return synchroniser -> [(pipelines, samples per second)], quadrupling the layout's pipelines up to `most`.
 
-    A synchroniser that conflicts with the other settings is left out, and `say` receives the reason.
+    A synchroniser that conflicts with the other settings is left out, and `add_note` receives the reason.
     """
     curves: dict[str, list[tuple[int, float]]] = {}
     for name in names:
@@ -52,14 +53,10 @@ def with_sync(settings: Settings, name: str) -> Settings:
     Raises:
         UserError: it conflicts with the other settings.
     """
-    own_schedules = {sync: entry.schedule for sync, entry in SYNCHRONISERS.items() if entry.schedule}
-    schedule = settings.pipeline
-    if name in own_schedules:
-        schedule = own_schedules[name]
-    elif schedule in own_schedules.values():  # it would select another synchroniser
-        schedule = "pipedream"
-    switches: dict[str, Any] = dict.fromkeys(SWITCHES, False)
-    return replace(settings, sync=name, pipeline=schedule, kvstore=None, max_steps=STEPS, **switches)
+    options: dict[str, Any] = {"sync": name, "max_steps": STEPS}
+    if name in SYNCHRONISERS and SYNCHRONISERS[name].schedule:
+        options["pipeline"] = SYNCHRONISERS[name].schedule
+    return with_choice(settings, options)
 
 
 def _curve(settings: Settings, placement: Placement, predict: Predict, *, most: int) -> list[tuple[int, float]]:

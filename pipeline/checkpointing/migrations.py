@@ -140,7 +140,10 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "from_preset": [],
         "preset_notes": [],
         "global_batch": None,
+        # Absent from release 3738643f as well.
         "nccl_duplex": False,
+        "preset_unsuited": [],
+        "rate_batch": None,
     }
 )
 

@@ -16,6 +16,7 @@ from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, join_world
 from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import USER_ARGS, started_for
+from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
@@ -24,6 +25,8 @@ from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SYNC_FIELDS, chosen
 from pipeline.train.run import deadline, use_threads
 from pipeline.unchanged.accelerate_state import has_own_group, take_over
+
+logger = get_logger(__name__)
 
 _WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
 _worlds: list[World] = []  # of the runs of this process, under a launcher
@@ -72,6 +75,9 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
     else:
         spec = f"1x{identity.size}"
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    if world.rank == 0:
+        for note in options.notes:
+            logger.info(note)
     world.amp_source = "flag" if "amp" in options.flags else amp_source
     world.counts_runs = identity.launcher != "nobody"
     if world.counts_runs:

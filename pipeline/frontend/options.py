@@ -13,21 +13,17 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from pipeline.cli import GivenOptionsParser, only_rank_zero_warns, preferring_accumulate
-from pipeline.core.config.optimizer import WARMUP_LENGTHS
+from pipeline.cli import GivenOptionsParser, only_rank_zero_warns, preferring_accumulate, values_of_run
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.log import set_log_level
 from pipeline.core.options.flags import Flag, option
 from pipeline.core.registry import nearest
-from pipeline.core.trials import with_own_state
 from pipeline.errors import UserError
 from pipeline.frontend.trainer_names import advice_for
+from pipeline.precedence import Layer, Merged, merge
 from pipeline.report.progress import in_notebook
 from pipeline.settings import FIT_FLAGS, FLAGS, Settings, fit_settings
-from pipeline.sync.registry import SYNC_FIELDS
 
-# A flag overrides all of its set.
-_ALTERNATIVES = (SYNC_FIELDS, frozenset(WARMUP_LENGTHS), frozenset({"accumulate", "global_batch"}))
 _OWN_FLAGS = "if the script has flags of its own, pass argv=[] or the rest of parse_known_args as argv="
 
 
@@ -35,13 +31,15 @@ class Options(NamedTuple):
     """The settings of a call, and where they came from.
 
     Attributes:
-        keywords: field -> value, of the keyword arguments, including those that flags override.
-        flags: field -> value, of the flags.
+        keywords: field -> value, of the keyword arguments that are in effect.
+        flags: the same of the flags.
+        notes: a line for each option that a flag has displaced.
     """
 
     settings: Settings
     keywords: Mapping[str, Any]
     flags: Mapping[str, Any]
+    notes: tuple[str, ...] = ()
 
     @property
     def given(self) -> frozenset[str]:
@@ -82,18 +80,28 @@ def resolve_options(
         loader_flags = [f"{option(name)}={value}" for name, value in loader_options.items()]
         by_keyword = parser.given(loader_flags) | by_keyword
 
-        layers = [
+        sources = [
+            by_keyword,
             parser.given(arguments_in(os.environ, USER_ARGS), note=f"in {USER_ARGS}"),
             parser.given(arguments, note=_note_on(arguments)),
             parser.given(arguments_in(os.environ, ADDED_ARGS)),
         ]
-        by_flag: dict[str, Any] = {}
-        for layer in layers:
-            by_flag = _overridden(by_flag, layer)
-        given = with_own_state(_overridden(by_keyword, by_flag), os.environ)
-        settings = fit_settings(preferring_accumulate(given))
-    set_log_level(settings.log_level)
-    return Options(settings, by_keyword, by_flag)
+        options = merge([Layer(preferring_accumulate(source)) for source in sources], _options_of)
+    set_log_level(options.settings.log_level)
+    return options
+
+
+def _options_of(merged: Merged) -> Options:
+    """Return the options of a call whose first layer is its keyword arguments."""
+    settings = fit_settings(values_of_run(merged))
+    keywords = {}
+    flags = {}
+    for name, value in merged.values.items():
+        if merged.changed_by[name] == 0:
+            keywords[name] = value
+        else:
+            flags[name] = value
+    return Options(settings, keywords, flags, tuple(entry.note for entry in merged.dropped))
 
 
 def _note_on(words: Sequence[str]) -> str:
@@ -121,16 +129,6 @@ def default_argv() -> list[str]:
     if in_notebook() or in_pytest:
         return []
     return sys.argv[1:]
-
-
-def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two layers of options. An option in `later` also removes its alternatives from `earlier`."""
-    replaced: set[str] = set()
-    for alternatives in _ALTERNATIVES:
-        if alternatives & later.keys():
-            replaced |= alternatives
-    remaining = {name: value for name, value in earlier.items() if name not in replaced}
-    return remaining | dict(later)
 
 
 def _as_words(name: str, value: Any) -> list[str]:

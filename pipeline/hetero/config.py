@@ -8,7 +8,7 @@ from typing_extensions import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
-from pipeline.errors import UserError
+from pipeline.core.options.needs import Need
 from pipeline.hetero.emulator.spec import names_profile, parse_emulate
 from pipeline.hetero.parse import parse_profile
 
@@ -22,17 +22,22 @@ class HeteroConfig(Config):
         "simulate stragglers: a delay in seconds, a preset NAME[:scale=X], a profile KIND:ARGS, or FILE.yml",
         group="simulated heterogeneity",
         metavar="PROFILE",
+        path=True,
     )
     emulate: str | None = flag(
         None,
         "sleep instead of computing: FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB] per block, or a profile FILE.json with "
         "each block's times and sizes",
         metavar="TIMES",
+        path=True,
     )
     emulate_blocks: int | None = flag(
         None,
         "blocks of the emulated model, each with the times and weights of --emulate (default: one per stage)",
         ge=1,
+        needs=(
+            Need.given("emulate", "--emulate-blocks needs --emulate FORWARD_MS,BACKWARD_MS, the times of one block"),
+        ),
     )
 
     @override
@@ -42,8 +47,6 @@ class HeteroConfig(Config):
             parse_profile(self.hetero)
         if self.emulate is not None and not self.emulates_profile:
             parse_emulate(self.emulate)
-        if self.emulate is None and self.emulate_blocks is not None:
-            raise UserError("--emulate-blocks needs --emulate FORWARD_MS,BACKWARD_MS, the times of one block")
 
     @property
     def emulates_profile(self) -> bool:

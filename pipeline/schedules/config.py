@@ -12,6 +12,7 @@ from typing_extensions import Self, override
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.flags import flag
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import parse_microbatches
 from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import FilteredNames
@@ -29,6 +30,49 @@ DEFAULT_MICROBATCHES = 4
 MAX_IN_FLIGHT = 128
 STALE_SCHEDULES = ("pipedream", "hetpipe")
 
+# What the options need of --pipeline.
+_SPLITS = Need(
+    "pipeline",
+    lambda name: name in SPLITTING or is_plugin(name),
+    "{given} with --pipeline {other}, which does not split batches",
+    "choose gpipe or 1f1b, or a smaller --batch-size",
+    unless=(1,),
+)
+_NO_V = Need(
+    "pipeline",
+    lambda name: name not in V_SHAPED,
+    "{given} with --pipeline {other}: a worker holds two stages there",
+    "choose interleaved or zb-interleaved",
+    unless=(2,),
+)
+_SEVERAL_STAGES = Need(
+    "pipeline",
+    lambda name: name in INTERLEAVING or name in V_SHAPED,
+    "{given} with --pipeline {other}: a worker holds one stage there",
+    "choose interleaved or zb-interleaved",
+    unless=(1,),
+)
+_STALE = Need.one_of(
+    "pipeline",
+    STALE_SCHEDULES,
+    "{given} with --pipeline {other}, which fixes its batches in flight",
+    "leave it out, or choose pipedream",
+)
+_PIPEDREAM = Need.one_of("pipeline", ["pipedream"], "{given} needs --pipeline pipedream, not {other}", "leave it out")
+_FLUSHES = Need(
+    "pipeline",
+    lambda name: name in FLUSHING or is_plugin(name),
+    "{given} with --pipeline {other}: it gathers the statistics of a batch's micro-batches between two flushes",
+    "choose gpipe or 1f1b",
+)
+_NO_FLUSH = Need(
+    "pipeline",
+    lambda name: name not in FLUSHING,
+    "{given} with --pipeline {other}, whose stages wait for each other after every batch anyway",
+    "leave it out, or choose pipedream or 2bw",
+    unless=("exact",),
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduleConfig(TrainingConfig):
@@ -43,7 +87,11 @@ class ScheduleConfig(TrainingConfig):
 
     pipeline: str = flag("pipedream", "pipeline schedule", group="pipeline schedule", choices=SCHEDULES, plugin=True)
     stages_per_worker: int | None = flag(
-        None, "virtual stages per worker, for interleaved and zb-interleaved (default: 2)", metavar="V", ge=1
+        None,
+        "virtual stages per worker, for interleaved and zb-interleaved (default: 2)",
+        metavar="V",
+        ge=1,
+        needs=(_NO_V, _SEVERAL_STAGES),
     )
     microbatches: int | None = flag(
         None,
@@ -52,6 +100,7 @@ class ScheduleConfig(TrainingConfig):
         convert=parse_microbatches,
         metavar="M",
         ge=1,
+        needs=(_SPLITS,),
     )
     microbatch_counts: tuple[int, ...] | None = None
     nominal_microbatches: int | None = None
@@ -61,6 +110,8 @@ class ScheduleConfig(TrainingConfig):
         "stage boundary, and makes the gradients before it one update staler",
         metavar="N",
         ge=0,
+        needs=(_STALE,),
+        replaces=("in_flight",),
     )
     in_flight: int | None = flag(
         None,
@@ -68,16 +119,20 @@ class ScheduleConfig(TrainingConfig):
         "least one per stage; three or four per stage absorb short stalls, and need more memory and accumulation",
         metavar="N",
         ge=1,
+        needs=(_STALE,),
+        replaces=("extra_in_flight",),
     )
     predict_weights: bool = flag(
         False,
         "under pipedream, a batch that starts before the previous update computes with the weights plus the last "
         "step; offsets much of a delay of one update, for two more copies of the weights",
+        needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(
         "microbatch",
         "update BatchNorm's running statistics per micro-batch, or once per batch",
         choices=("microbatch", "deferred"),
+        needs=(_FLUSHES,),
     )
     norm_rule: str | None = flag(
         None,
@@ -85,6 +140,7 @@ class ScheduleConfig(TrainingConfig):
         "many updates before as a pipeline has workers (default: lagged under asynchronous schedules, unless the "
         "resumed run was exact)",
         choices=("exact", "lagged"),
+        needs=(_NO_FLUSH,),
     )
 
     @override
@@ -98,59 +154,32 @@ class ScheduleConfig(TrainingConfig):
             self._divide_batch(counts)
         elif self.microbatch_counts and max(self.microbatch_counts) != counts:  # one count has replaced them
             object.__setattr__(self, "microbatch_counts", None)
-        may_split = self.pipeline in SPLITTING or is_plugin(self.pipeline)
-        if not may_split and self.num_microbatches > 1:
-            raise UserError(
-                f"--microbatches {self.microbatches_text} with --pipeline {self.pipeline}, which does not split "
-                "batches; choose gpipe or 1f1b, or a smaller --batch-size"
-            )
         if any(
             self.microbatches_of(pipeline) > size
             for pipeline, size in enumerate(self.batch_sizes or (self.batch_size,))
         ):
             raise UserError(
                 f"--microbatches {self.microbatches_text} from --batch-size {self.batch_size_text}: "
-                "a micro-batch needs a sample; give fewer micro-batches"
-            )
-        fixed = 2 if self.pipeline in V_SHAPED else 1
-        if self.num_stages_per_worker != fixed and self.pipeline not in INTERLEAVING:
-            stages = "two stages" if fixed == 2 else "one stage"
-            raise UserError(
-                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds "
-                f"{stages} there; choose interleaved or zb-interleaved"
-            )
-        if self.extra_in_flight and self.pipeline not in STALE_SCHEDULES:
-            raise UserError(
-                f"--extra-in-flight {self.extra_in_flight} with --pipeline {self.pipeline}, which fixes its batches in "
-                "flight; leave it out, or choose pipedream"
-            )
-        if self.in_flight and self.pipeline not in STALE_SCHEDULES:
-            raise UserError(
-                f"--in-flight {self.in_flight} with --pipeline {self.pipeline}, which fixes its batches in flight; "
-                "leave it out, or choose pipedream"
+                "a micro-batch needs a sample; give fewer micro-batches",
+                options=("microbatches", "batch_size"),
             )
         if self.in_flight and self.in_flight > MAX_IN_FLIGHT:
             raise UserError(f"--in-flight {self.in_flight}: expected at most {MAX_IN_FLIGHT}; try four per stage")
-        if self.predict_weights and self.pipeline != "pipedream":
-            raise UserError(f"--predict-weights needs --pipeline pipedream, not {self.pipeline}; leave it out")
-        if self.pipeline in FLUSHING:
-            self._refuse_lagged_norm()
-        if self.batchnorm == "deferred" and not (self.pipeline in FLUSHING or is_plugin(self.pipeline)):
-            raise UserError(
-                f"--batchnorm deferred with --pipeline {self.pipeline}: it gathers the statistics of "
-                "a batch's micro-batches between two flushes; choose gpipe or 1f1b"
-            )
 
     def _divide_batch(self, counts: tuple[int, ...]) -> None:
         """Give each pipeline its share of the global batch, unless --batch-size lists the shares itself."""
         typed = f"--microbatches {','.join(map(str, counts))}"
         nominal = self.batch_sizes or (self.batch_size,) * len(counts)
         if not counts or len(nominal) != len(counts):
-            raise UserError(f"{typed} with --batch-size {self.batch_size_text}: give one count for each pipeline")
+            raise UserError(
+                f"{typed} with --batch-size {self.batch_size_text}: give one count for each pipeline",
+                options=("microbatches", "batch_size"),
+            )
         if sum(counts) > sum(nominal):
             raise UserError(
                 f"{typed} from --batch-size {self.batch_size_text}, a global batch of {sum(nominal)}: a micro-batch "
-                f"needs a sample; give fewer micro-batches, or --batch-size {ceil(sum(counts) / len(counts))} or more"
+                f"needs a sample; give fewer micro-batches, or --batch-size {ceil(sum(counts) / len(counts))} or more",
+                options=("microbatches", "batch_size"),
             )
         sizes = self.batch_sizes or proportional_shares(sum(nominal), counts)
         values = {"microbatches": max(counts), "microbatch_counts": counts, "batch_size": max(sizes)}
@@ -214,17 +243,12 @@ class ScheduleConfig(TrainingConfig):
 
     def lags_norm(self, workers: int) -> bool:
         """Return whether a gradient norm, if one is needed, follows the lagged rule; one worker's is always exact."""
-        if schedule_of(self.pipeline).flushes:
-            self._refuse_lagged_norm()
-            return False
-        return self.norm_rule != "exact" and workers > 1
-
-    def _refuse_lagged_norm(self) -> None:
-        if self.norm_rule == "lagged":
-            raise UserError(
-                f"--norm-rule lagged with --pipeline {self.pipeline}, whose stages wait for each other after every "
-                "batch anyway; leave it out, or choose pipedream or 2bw"
-            )
+        if not schedule_of(self.pipeline).flushes:
+            return self.norm_rule != "exact" and workers > 1
+        if self.norm_rule == "lagged":  # with a plug-in, which is not loaded when the options are checked
+            problem = _NO_FLUSH.problem.format(given="--norm-rule lagged", other=self.pipeline)
+            raise UserError(problem, remedy=_NO_FLUSH.remedy)
+        return False
 
     @property
     def chooses_microbatches(self) -> bool:

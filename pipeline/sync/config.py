@@ -14,7 +14,8 @@ from typing import Any
 from typing_extensions import override
 
 from pipeline.core.config.optimizer import OptimizerConfig
-from pipeline.core.options.flags import NAMES, flag, flags_of, option
+from pipeline.core.options.flags import NAMES, as_typed, flag, flags_of, option
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import is_path, parse_parts, parse_staleness, parse_stepsize, parse_wave
 from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import did_you_mean
@@ -48,6 +49,18 @@ from pipeline.sync.registry import (
 SPARSELOCO_DENSITY = 1 / 64  # the fraction of each parameter that it sends, as in the paper
 SPARSELOCO_QUANTISERS = ("none", "fp16", "bf16", "int8")  # of the values that it sends
 NOT_WITH_STREAMING = ("team", "initial_steps", "host_steps", "sync_momentum", "sync_buffers")
+_TWO_BIT = Need.one_of("gc_type", ["2bit"], "--gc-threshold needs --gc-type 2bit")
+_TAKES_GC_TYPE = Need(
+    "synchroniser", lambda name: name in SERVED or name == "ef_sgd", "{given} needs --kvstore or --pipeline hetpipe"
+)
+_WARM_UP = Need(
+    "compress_warmup", bool, "--compress-warmup-parts needs --compress-warmup, the length of the warm-up in steps"
+)
+
+
+def _with_outer(field: str) -> tuple[Need]:
+    problem = f"{option(field)} needs an outer optimiser"
+    return (Need("outer", lambda name: name != "none", problem, "give --outer, such as --outer diloco"),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,9 +87,15 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         metavar="NAME",
     )
     gc_type: str = flag(
-        "none", "MXNet's gradient compression: 2bit means --compressor 2bit:THRESHOLD", choices=("none", "2bit")
+        "none",
+        "MXNet's gradient compression: 2bit means --compressor 2bit:THRESHOLD",
+        choices=("none", "2bit"),
+        needs=(_TAKES_GC_TYPE,),
+        replaces=("compressor",),
     )
-    gc_threshold: float = flag(0.5, "threshold of --gc-type 2bit, for gradients summed over a batch", gt=0)
+    gc_threshold: float = flag(
+        0.5, "threshold of --gc-type 2bit, for gradients summed over a batch", gt=0, needs=(_TWO_BIT,)
+    )
     team: int = flag(
         1,
         "hierarchical data parallelism: groups of N neighbouring pipelines all-reduce gradients at every step, and "
@@ -101,13 +120,10 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         if self.unequal_batches or self.microbatch_counts:
             self._check_shares()
         for declared in flags_of(type(self)):
-            is_changed = (
-                declared.requires_sync
-                and getattr(self, declared.field) != declared.default
-                and declared.field not in ignored
-            )
-            if is_changed and sync not in declared.requires_sync and not is_plugin(sync):
-                raise UserError(f"{option(declared.field)} needs {_selecting_options(declared.requires_sync)}")
+            is_changed = getattr(self, declared.field) != declared.default and declared.field not in ignored
+            if is_changed and not declared.suits_synchroniser(sync):
+                problem = f"{option(declared.field)} needs {_selecting_options(declared.requires_sync)}"
+                raise UserError(problem, options=(declared.field, "synchroniser"))
 
     @property
     def synchroniser(self) -> str:
@@ -150,9 +166,11 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
             selection = f"--sync {sync} --team {self.team}"
         else:
             return
+        shares = "microbatches" if self.microbatch_counts else "batch_size"
         raise UserError(
             f"{self.shares_option} with {selection}: only all-reduce and local SGD without teams weight pipelines by "
-            "their samples; give one number for all pipelines, or choose one of these"
+            "their samples; give one number for all pipelines, or choose one of these",
+            options=(shares, "synchroniser", "team"),
         )
 
     def _check_single_choice(self) -> None:
@@ -256,22 +274,28 @@ class AveragingConfig(ReplicaConfig):
         ge=1,
         requires_sync=("local_sgd",),
     )
-    outer_momentum: float | None = flag(None, "momentum of the outer optimiser (default: slowmo 0.5, diloco 0.9)", ge=0)
+    outer_momentum: float | None = flag(
+        None,
+        "momentum of the outer optimiser (default: slowmo 0.5, diloco 0.9)",
+        ge=0,
+        needs=_with_outer("outer_momentum"),
+    )
     outer_learning_rate: float | None = flag(
-        None, "learning rate of the outer optimiser (default: diloco 0.7, else 1)", gt=0
+        None,
+        "learning rate of the outer optimiser (default: diloco 0.7, else 1)",
+        gt=0,
+        needs=_with_outer("outer_learning_rate"),
     )
 
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("outer_momentum", "outer_learning_rate"):
-            if self.outer == "none" and getattr(self, name) is not None:
-                raise UserError(f"{option(name)} needs an outer optimiser; give --outer, such as --outer diloco")
         steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.host_steps is not None and steps % self.host_steps:
             raise UserError(
                 f"--host-steps {self.host_steps} with --local-steps {steps}: "
-                "averages across hosts come after a whole number of averages inside them; give a divisor"
+                "averages across hosts come after a whole number of averages inside them; give a divisor",
+                options=("host_steps", "local_steps"),
             )
         self._check_momentum_policy()
 
@@ -297,16 +321,26 @@ class AveragingConfig(ReplicaConfig):
     def _check_momentum_policy(self) -> None:
         policy = self.sync_momentum
         if policy != "keep" and self.synchroniser == "adpsgd" and self.adpsgd_matching == "async":
-            raise UserError("--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync")
+            raise UserError(
+                "--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync",
+                options=("sync_momentum", "synchroniser"),
+            )
         if policy in ("reset", "quasi-global") and self.overlap_sync and "sync_momentum" not in self.ignored_options():
             raise UserError(
-                f"--sync-momentum {policy} with --overlap-sync: averages come at any time; leave one of them out"
+                f"--sync-momentum {policy} with --overlap-sync: averages come at any time; leave one of them out",
+                options=("sync_momentum", "overlap_sync"),
             )
         if policy != "keep" and self.optimizer == "adamw8bit":
-            raise UserError(f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; leave it out")
+            raise UserError(
+                f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; leave it out",
+                options=("sync_momentum", "optimizer"),
+            )
         if policy == "quasi-global":
             if self.optimizer != "sgd" or not self.momentum:
-                raise UserError("--sync-momentum quasi-global needs --optimizer sgd and a --momentum")
+                raise UserError(
+                    "--sync-momentum quasi-global needs --optimizer sgd and a --momentum",
+                    options=("sync_momentum", "optimizer", "momentum"),
+                )
             _check_averages_every_step("local_steps", resolve_local_steps(self.synchroniser, self.local_steps))
 
 
@@ -363,6 +397,7 @@ class CompressionConfig(ReplicaConfig):
         numbered=True,
         plugin=True,
         requires_sync=COMPRESSING,
+        replaces=("gc_type",),
     )
     momentum_order: str | None = flag(
         None,
@@ -385,6 +420,7 @@ class CompressionConfig(ReplicaConfig):
         "fractions of the gradient that dgc sends in equal phases of its warm-up (default: 1/4, 1/16, 1/64, 1/256)",
         convert=parse_parts,
         metavar="A,B",
+        needs=(_WARM_UP,),
         requires_sync=("dgc",),
     )
     clip_local_norm: float | None = flag(
@@ -399,14 +435,14 @@ class CompressionConfig(ReplicaConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_compressor()
-        self._check_gc_type()
+        if self.gc_type != "none" and self.compressor is not None:
+            problem = f"--gc-type {self.gc_type} and --compressor {self.compressor}: give one"
+            raise UserError(problem, options=("compressor", "gc_type"))
         if (parts := self.compress_warmup_parts) is None:
             return
         if not all(0 < part <= 1 for part in parts):
             text = ",".join(f"{part:g}" for part in parts)
             raise UserError(f"--compress-warmup-parts {text}: expected numbers above 0 and up to 1, as in 0.25,0.0625")
-        if not self.compress_warmup:
-            raise UserError("--compress-warmup-parts needs --compress-warmup, the length of the warm-up in steps")
 
     def _check_compressor(self) -> None:
         if self.compressor is None or is_plugin(self.compressor):
@@ -415,22 +451,15 @@ class CompressionConfig(ReplicaConfig):
         if COMPRESSORS[name].needs_shapes and self.synchroniser in SERVED:
             raise UserError(
                 f"--compressor {self.compressor} with {selecting_option(self.synchroniser)}: servers keep slices of a "
-                "vector, which have no rows and columns; choose another, or --sync ef_sgd"
+                "vector, which have no rows and columns; choose another, or --sync ef_sgd",
+                options=("compressor", "synchroniser"),
             )
         if COMPRESSORS[name].needs_shapes and self.compress_together:
             raise UserError(
                 f"--compressor {self.compressor} with --compress-together: flattened buckets have no rows and "
-                "columns; leave one of them out"
+                "columns; leave one of them out",
+                options=("compressor", "compress_together"),
             )
-
-    def _check_gc_type(self) -> None:
-        if self.gc_type == "none":
-            if self.gc_threshold != 0.5:
-                raise UserError("--gc-threshold needs --gc-type 2bit")
-        elif self.compressor is not None:
-            raise UserError(f"--gc-type {self.gc_type} and --compressor {self.compressor}: give one")
-        elif self.synchroniser not in (*SERVED, "ef_sgd"):
-            raise UserError(f"--gc-type {self.gc_type} needs --kvstore or --pipeline hetpipe")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -497,12 +526,14 @@ class ServerConfig(ReplicaConfig):
         if self.pipeline in SPLITTING:
             raise UserError(
                 f"--pipeline {self.pipeline} with hetpipe, whose pipelines run PipeDream; leave it out, and give "
-                "--accumulate for larger updates"
+                "--accumulate for larger updates",
+                options=("pipeline", "synchroniser"),
             )
         if self.async_rule.startswith("dc-asgd"):
             raise UserError(
                 f"--async-rule {self.async_rule} with hetpipe: its servers see updates and no gradients; choose "
-                "staleness-lr, or --kvstore dist_async"
+                "staleness-lr, or --kvstore dist_async",
+                options=("async_rule", "synchroniser"),
             )
 
 
@@ -525,12 +556,13 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
     @property
     def streams(self) -> bool:
         """Whether local SGD runs as Streaming DiLoCo or SparseLoCo."""
-        return self.synchroniser == "local_sgd" and bool(self._streaming_options())
+        return self.synchroniser == "local_sgd" and bool(self._streaming_fields())
 
-    def _streaming_options(self) -> list[str]:
+    def _streaming_fields(self) -> list[str]:
+        if self.outer == "sparseloco":
+            return ["outer"]
         fields = [name for name in ("fragments", "overlap_steps", "compressor") if name not in self.ignored_options()]
-        options = [f"{option(name)} {getattr(self, name)}" for name in fields if getattr(self, name) is not None]
-        return ["--outer sparseloco"] if self.outer == "sparseloco" else options
+        return [name for name in fields if getattr(self, name) is not None]
 
     @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
@@ -542,10 +574,14 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         return ignored
 
     def _check_streaming(self) -> None:
-        streaming_option = self._streaming_options()[0]
+        field = self._streaming_fields()[0]
+        streaming_option = as_typed(field, getattr(self, field))
         steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.outer not in ("diloco", "sparseloco"):
-            raise UserError(f"{streaming_option} with --local-sgd needs --outer diloco or --outer sparseloco")
+            raise UserError(
+                f"{streaming_option} with --local-sgd needs --outer diloco or --outer sparseloco",
+                options=(field, "outer"),
+            )
         for name in ("fragments", "overlap_steps"):
             if (value := getattr(self, name) or 0) > steps:
                 raise UserError(
@@ -555,17 +591,22 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         for declared in flags_of(type(self)):
             if declared.field in NOT_WITH_STREAMING and getattr(self, declared.field) != declared.default:
                 raise UserError(
-                    f"{option(declared.field)} does not work with {streaming_option}; leave one of them out"
+                    f"{option(declared.field)} does not work with {streaming_option}; leave one of them out",
+                    options=(declared.field, field),
                 )
 
     def _check_sparseloco(self) -> None:
         if self.outer_momentum is not None:
-            raise UserError("--outer-momentum with --outer sparseloco, which has a residual instead; leave it out")
+            raise UserError(
+                "--outer-momentum with --outer sparseloco, which has a residual instead; leave it out",
+                options=("outer", "outer_momentum"),
+            )
         name = self.compressor or "none"
         if not is_plugin(name) and name.partition(":")[0] not in (*SPARSELOCO_QUANTISERS, "top-k"):
             raise UserError(
                 f"--compressor {name} with --outer sparseloco: choose top-k:FRACTION, or one of "
-                f"{', '.join(SPARSELOCO_QUANTISERS)} for the values that it sends; or give --outer diloco"
+                f"{', '.join(SPARSELOCO_QUANTISERS)} for the values that it sends; or give --outer diloco",
+                options=("compressor", "outer"),
             )
 
 
@@ -594,5 +635,6 @@ def _check_averages_every_step(field: str, steps: int) -> None:
     if steps > 1:
         raise UserError(
             f"--sync-momentum quasi-global with {option(field)} {steps}: it needs an average right after every "
-            "update; give 1"
+            "update; give 1",
+            options=("sync_momentum", field),
         )

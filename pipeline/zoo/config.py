@@ -11,6 +11,7 @@ from typing_extensions import override
 from pipeline.core.config.base import Config
 from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
 from pipeline.core.options.flags import NAMES, flag, flags_of, option
+from pipeline.core.options.needs import Need
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.zoo.registry import MODELS, models_of, options_of
@@ -28,7 +29,9 @@ class ModelConfig(Config):
         plugin=True,
         task_defaults={"bert": "bert-base"},
     )
-    bert_config: str | None = flag(None, "JSON text or file that replaces the model's configuration", tasks=("bert",))
+    bert_config: str | None = flag(
+        None, "JSON text or file that replaces the model's configuration", tasks=("bert",), path=True
+    )
     sequence_length: int = flag(128, "tokens per sequence", ge=1, tasks=("bert",))
     norm: str = flag(
         "batch",
@@ -41,7 +44,17 @@ class ModelConfig(Config):
         False, "memory-efficient DenseNet: recompute concatenation and BatchNorm in the backward", tasks=("resnet",)
     )
     pooling: str | None = flag(
-        None, "rounding mode of mxnet-googlenet's max pooling (default: as trained)", choices=("floor", "ceil")
+        None,
+        "rounding mode of mxnet-googlenet's max pooling (default: as trained)",
+        choices=("floor", "ceil"),
+        needs=(
+            Need.one_of(
+                "model",
+                ["mxnet-googlenet"],
+                "--pooling with --model {other}: only mxnet-googlenet has it",
+                "leave it out",
+            ),
+        ),
     )
     untied: bool = flag(False, "do not tie the decoder to the word embeddings, as in SDPipe", tasks=("bert",))
     vocab: str | None = flag(
@@ -58,18 +71,18 @@ class ModelConfig(Config):
         "on the Hugging Face Hub, as OWNER/MODEL[@REVISION]",
         metavar="FILE",
     )
-    init_partial: bool = flag(False, "with --init, reinitialise heads that have another size or task")
+    init_partial: bool = flag(
+        False,
+        "with --init, reinitialise heads that have another size or task",
+        needs=(Need.given("init", "--init-partial needs --init FILE, the weights to start from"),),
+    )
 
     @override
     def __post_init__(self) -> None:
         self._check_size()  # before the name is looked up, which converts its numbers
         super().__post_init__()
-        if self.pooling is not None and self.model != "mxnet-googlenet":
-            raise UserError(f"--pooling with --model {self.model}: only mxnet-googlenet has it; leave it out")
         if self.dropout >= 1:
             raise UserError(f"--dropout {self.dropout:g}: expected a number from 0 to below 1")
-        if self.init_partial and self.init is None:
-            raise UserError("--init-partial needs --init FILE, the weights to start from")
         self._check_options()
 
     @property

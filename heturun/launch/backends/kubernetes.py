@@ -28,6 +28,7 @@ from heturun.launch.script_options import ScriptOptions
 from pipeline.core.config.base import FIT
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
+from pipeline.core.options.paths import unset_variables
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 
@@ -145,6 +146,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
         public["HETURUN_PLACEMENT"] = with_pod_gpus(plan.placement).to_json()
     mounts = _mounts(options.volumes)
     checkpoint = plan.options.checkpoint
+    _check_written_out(plan.options.written_checkpoint)
     secrets = {_QuotedText(variable): _QuotedText(value) for variable, value in hidden.items()}
     service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": {"job-name": name}}
     objects = [_object("v1", "Secret", name, stringData=secrets), _object("v1", "Service", name, spec=service)]
@@ -331,6 +333,15 @@ def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tup
     if layout != plan.options.placement and layout is not None:
         raise UserError(f"--print k8s: placement={layout!r} decides the pods; give --placement {layout} as a flag too")
     return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}  # it may parse argv
+
+
+def _check_written_out(checkpoint: str | None) -> None:
+    """Refuse a --checkpoint that a pod would expand to another directory than the one that gets the volume."""
+    if checkpoint is not None and (checkpoint.startswith("~") or unset_variables(checkpoint, {})):
+        raise UserError(
+            f"--print k8s: --checkpoint {checkpoint} depends on a pod's home or variables, so it might miss its volume",
+            remedy="write the path out",
+        )
 
 
 def _mounts(volumes: Sequence[str]) -> list[_Mount]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from pipeline.core.options.flags import flags_of
+from pipeline.core.options.flags import Flag, flags_of
 from pipeline.errors import UserError
 
 TASKS = ("resnet", "bert")  # of the two scripts
@@ -15,9 +16,10 @@ FIT = "fit"  # the task of `heturun.fit`, whose caller supplies the model and th
 class Config:
     """A frozen group of related options, validated on construction.
 
-    A subclass declares its options with `flag` and checks how they combine in `__post_init__`, which must call
-    `super().__post_init__()`. A config that needs another's fields inherits from it. `None` means "not given": the
-    property or module that uses the value chooses the default.
+    A subclass declares its options with `flag`, with what they need of each other. It checks anything else in
+    `__post_init__`, which must call `super().__post_init__()`; an error there lists the `options` of a conflict that
+    `pipeline.precedence` may settle. A config that needs another's fields inherits from it. `None` means "not given":
+    the property or module that uses the value chooses the default.
 
     Raises:
         UserError: a value is out of range, or two options conflict.
@@ -30,3 +32,10 @@ class Config:
             raise UserError(f"--task {self.task}: choose from {', '.join(TASKS)}")
         for flag in flags_of(type(self)):
             flag.check(getattr(self, flag.field), self.task)
+        self._check_needs(flags_of(type(self)))
+
+    def _check_needs(self, flags: Iterable[Flag]) -> None:
+        for flag in flags:
+            others = {need.field: getattr(self, need.field) for need in flag.needs if hasattr(self, need.field)}
+            for error in flag.unmet_needs(getattr(self, flag.field), others):
+                raise error

@@ -8,6 +8,7 @@ from typing_extensions import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import parse_bool
 from pipeline.errors import UserError
 
@@ -22,6 +23,7 @@ class EvaluationConfig(Config):
         group="validation",
         metavar="N",
         gt=0,
+        replaces=("validate_every",),
     )
     metric_for_best_model: str | None = flag(
         None, "save and keep the checkpoint with the best value of this metric, such as loss or eval_f1"
@@ -35,15 +37,24 @@ class EvaluationConfig(Config):
     )
     load_best_model_at_end: bool = flag(False, "end with the weights of the best validation")
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
-    early_stopping_threshold: float = flag(0.0, "the change that an improvement must exceed, for early stopping", ge=0)
+    early_stopping_threshold: float = flag(
+        0.0,
+        "the change that an improvement must exceed, for early stopping",
+        ge=0,
+        needs=(
+            Need.given(
+                "early_stopping_patience",
+                "--early-stopping-threshold has no effect by itself",
+                "also give --early-stopping-patience",
+            ),
+        ),
+    )
 
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.eval_steps is not None and self.eval_steps > 1 and self.eval_steps % 1:
             raise UserError(f"--eval-steps {self.eval_steps:g}: expected a whole number, or a fraction below 1")
-        if self.early_stopping_threshold and self.early_stopping_patience is None:
-            raise UserError("--early-stopping-threshold has no effect by itself; also give --early-stopping-patience")
 
     @property
     def keeps_best(self) -> bool:

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
+from pipeline.core.options.needs import Need
 from pipeline.errors import UserError
 
 _RESNET = ("resnet",)
@@ -19,6 +20,13 @@ RA_MAGNITUDE = 9
 MAX_RA_MAGNITUDE = 30
 EMA_STEPS = 32
 EMA_DECAY = 0.99998
+_RAND_AUGMENT = Need.one_of(
+    "auto_augment", ["ra"], "--ra-magnitude has no effect by itself", "also give --auto-augment ra"
+)
+_BUILT_IN_LOSS = Need.not_given("loss", "--label-smoothing with --loss: smooth the labels in the loss function instead")
+_AVERAGE = Need(
+    "model_ema", bool, "--model-ema-steps and --model-ema-decay have no effect alone", "also give --model-ema"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,11 +55,15 @@ class ImageConfig(Config):
         choices=("ta_wide", "ra", "augmix", "imagenet", "cifar10"),
         tasks=_RESNET,
     )
-    ra_magnitude: int = flag(RA_MAGNITUDE, "strength of RandAugment, from 0 to 30", ge=0, tasks=_RESNET)
+    ra_magnitude: int = flag(
+        RA_MAGNITUDE, "strength of RandAugment, from 0 to 30", ge=0, tasks=_RESNET, needs=(_RAND_AUGMENT,)
+    )
     random_erase: float = flag(0.0, "probability of erasing a rectangle of an image", metavar="P", ge=0, tasks=_RESNET)
     mixup_alpha: float = flag(0.0, "Mixup's alpha; 0: off", ge=0, tasks=_RESNET)
     cutmix_alpha: float = flag(0.0, "CutMix's alpha; with Mixup, each micro-batch draws one", ge=0, tasks=_RESNET)
-    label_smoothing: float = flag(0.0, "label smoothing of the cross-entropy", ge=0, tasks=_RESNET)
+    label_smoothing: float = flag(
+        0.0, "label smoothing of the cross-entropy", ge=0, tasks=_RESNET, needs=(_BUILT_IN_LOSS,)
+    )
 
     @override
     def __post_init__(self) -> None:
@@ -62,8 +74,6 @@ class ImageConfig(Config):
             raise UserError(f"--label-smoothing {self.label_smoothing:g}: expected a number from 0 to below 1")
         if self.ra_magnitude > MAX_RA_MAGNITUDE:
             raise UserError(f"--ra-magnitude {self.ra_magnitude}: expected 0 to {MAX_RA_MAGNITUDE}")
-        if self.ra_magnitude != RA_MAGNITUDE and self.auto_augment != "ra":
-            raise UserError("--ra-magnitude has no effect by itself; also give --auto-augment ra")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,12 +86,15 @@ class WeightAverageConfig(Config):
         group="moving average of the weights",
         tasks=_RESNET,
     )
-    model_ema_steps: int = flag(EMA_STEPS, "optimiser steps between two updates of the average", ge=1, tasks=_RESNET)
+    model_ema_steps: int = flag(
+        EMA_STEPS, "optimiser steps between two updates of the average", ge=1, tasks=_RESNET, needs=(_AVERAGE,)
+    )
     model_ema_decay: float = flag(
         EMA_DECAY,
         "its decay; as in torchvision, 1 - decay is multiplied by global batch x --model-ema-steps / --epochs",
         ge=0,
         tasks=_RESNET,
+        needs=(_AVERAGE,),
     )
 
     @override
@@ -89,5 +102,3 @@ class WeightAverageConfig(Config):
         super().__post_init__()
         if self.model_ema_decay >= 1:
             raise UserError(f"--model-ema-decay {self.model_ema_decay:g}: expected a number from 0 to below 1")
-        if not self.model_ema and (self.model_ema_steps, self.model_ema_decay) != (EMA_STEPS, EMA_DECAY):
-            raise UserError("--model-ema-steps and --model-ema-decay have no effect alone; also give --model-ema")

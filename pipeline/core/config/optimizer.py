@@ -13,6 +13,7 @@ from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flag, flags_of, option
+from pipeline.core.options.needs import Need
 from pipeline.core.options.piecewise_lr import parse_lr_pieces
 from pipeline.core.options.value_parsers import parse_betas, parse_milestones
 from pipeline.errors import UserError
@@ -21,13 +22,7 @@ BERT_WARMUP_STEPS = 2000
 RESNET_WARMUP_EPOCHS = 1.0
 LBSGD_WARMUP_EPOCHS = 5.0
 WARMUP_LENGTHS = ("warmup_epochs", "warmup_steps", "warmup_ratio")  # fields, of which one may be given
-SCHEDULES_BY_OPTION = {  # field -> the values of --lr-schedule that use it
-    "lr_milestones": ("step",),
-    "lr_factor": ("step", "plateau"),
-    "lr_patience": ("plateau",),
-    "lr_power": ("poly",),
-    "lr_pieces": ("pieces",),
-}
+_NESTEROV = "--nesterov needs --optimizer sgd and a --momentum above 0"
 
 
 class OptimizerEntry(NamedTuple):
@@ -35,31 +30,42 @@ class OptimizerEntry(NamedTuple):
 
     Attributes:
         server_state: the keys of its state per weight; None if it cannot run on parameter servers.
+        usual_rate: the order of magnitude of its learning rates. Optimisers with the same can share a preset's rate.
+        decouples_decay: whether --weight-decay shrinks the weights directly, and is not added to the gradient.
     """
 
     help: str
     server_state: tuple[str, ...] | None
+    usual_rate: float = 1e-3
+    decouples_decay: bool = False
 
 
 _MOMENTUM = ("momentum_buffer",)
 _MOMENTS = ("exp_avg", "exp_avg_sq", "step")
 OPTIMIZERS = {
     "sgd": OptimizerEntry(
-        "SGD with momentum, or with Nesterov momentum under `--nesterov` (Sutskever et al., 2013)", _MOMENTUM
+        "SGD with momentum, or with Nesterov momentum under `--nesterov` (Sutskever et al., 2013)",
+        _MOMENTUM,
+        usual_rate=0.1,
     ),
     "adamw": OptimizerEntry(
-        "Adam with decoupled weight decay (Loshchilov and Hutter, 2019); eps defaults to 1e-7, as in SDPipe", _MOMENTS
+        "Adam with decoupled weight decay (Loshchilov and Hutter, 2019); eps defaults to 1e-7, as in SDPipe",
+        _MOMENTS,
+        decouples_decay=True,
     ),
     "lars": OptimizerEntry(
-        "LARS (You et al., 2017): SGD with a layer-wise trust ratio, for large batches", ("velocity",)
+        "LARS (You et al., 2017): SGD with a layer-wise trust ratio, for large batches", ("velocity",), usual_rate=5.0
     ),
     "lamb": OptimizerEntry(
-        "LAMB (You et al., 2020): Adam with a layer-wise trust ratio, for large batches; eps defaults to 1e-6", _MOMENTS
+        "LAMB (You et al., 2020): Adam with a layer-wise trust ratio, for large batches; eps defaults to 1e-6",
+        _MOMENTS,
+        decouples_decay=True,
     ),
     "lbsgd": OptimizerEntry(
         "MXNet's large-batch SGD: a learning-rate warm-up (Goyal et al., 2017), or layer-wise rates (You et al., "
         "2017) under `--warmup-strategy lars`",
         _MOMENTUM,
+        usual_rate=0.05,  # of one batch, since it scales the rate itself
     ),
     "adam": OptimizerEntry(
         "Adam (Kingma and Ba, 2015), with weight decay added to the gradient; eps defaults to 1e-8", _MOMENTS
@@ -67,16 +73,25 @@ OPTIMIZERS = {
     "rmsprop": OptimizerEntry(
         "RMSprop (Tieleman and Hinton, 2012) with a smoothing constant of 0.9", ("square_avg", "step")
     ),
-    "adagrad": OptimizerEntry("Adagrad (Duchi et al., 2011), as in MXNet", ("sum",)),
+    "adagrad": OptimizerEntry("Adagrad (Duchi et al., 2011), as in MXNet", ("sum",), usual_rate=0.01),
     "signum": OptimizerEntry(
         "Signum (Bernstein et al., 2018): steps by the sign of the momentum, as in MXNet", _MOMENTUM
     ),
     "muon": OptimizerEntry(
-        "Muon (Jordan et al., 2024) for hidden weight matrices, and `adamw` for all other parameters", None
+        "Muon (Jordan et al., 2024) for hidden weight matrices, and `adamw` for all other parameters",
+        None,
+        decouples_decay=True,
     ),
-    "adamw8bit": OptimizerEntry("`adamw` with 8-bit moments (Dettmers et al., 2022); needs bitsandbytes", None),
+    "adamw8bit": OptimizerEntry(
+        "`adamw` with 8-bit moments (Dettmers et al., 2022); needs bitsandbytes", None, decouples_decay=True
+    ),
 }
 ADAM_LIKE = ("adamw", "lamb", "adam", "muon", "adamw8bit")
+
+
+def _under_schedule(field: str, *schedules: str) -> tuple[Need]:
+    problem = f"{option(field)} with --lr-schedule {{other}}: only {' or '.join(schedules)} uses it"
+    return (Need.one_of("lr_schedule", schedules, problem),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +114,7 @@ class OptimizerConfig(TrainingConfig):
         "momentum of sgd, lars, lbsgd, signum and muon (0.95 there); some synchronisers default to less",
         ge=0,
     )
-    nesterov: bool = flag(False, "use Nesterov momentum")
+    nesterov: bool = flag(False, "use Nesterov momentum", needs=(Need.one_of("optimizer", ["sgd"], _NESTEROV),))
     adam_betas: tuple[float, float] = flag(
         (0.9, 0.999),
         "decay rates of the two moments of adam, adamw, adamw8bit, lamb and muon's AdamW",
@@ -122,7 +137,11 @@ class OptimizerConfig(TrainingConfig):
     no_decay_norm_bias: bool = flag(False, "no weight decay on normalisation layers and biases")
     clip_grad_norm: float | None = flag(None, "clip the gradient to this L2 norm, taken over all stages", gt=0)
     macrobatch_size: int = flag(
-        0, "samples per step of lbsgd over all pipelines; 0: use --accumulate", ge=0, requires_optimizer=("lbsgd",)
+        0,
+        "samples per step of lbsgd over all pipelines; 0: use --accumulate",
+        ge=0,
+        requires_optimizer=("lbsgd",),
+        replaces=("accumulate", "global_batch"),
     )
     warmup_strategy: str = flag(
         "linear",
@@ -139,25 +158,37 @@ class OptimizerConfig(TrainingConfig):
         if self.macrobatch_size and self.accumulate > 1:
             raise UserError(
                 f"--macrobatch-size {self.macrobatch_size} and --accumulate {self.accumulate} both set the number of "
-                "samples per step; give one"
+                "samples per step; give one",
+                options=("macrobatch_size", "accumulate"),
             )
         if self.macrobatch_size and self.global_batch:
-            raise UserError("--macrobatch-size and --global-batch both set the number of samples per step; give one")
-        if self.nesterov and (self.optimizer != "sgd" or self.momentum == 0):
-            raise UserError("--nesterov needs --optimizer sgd and a --momentum above 0")
+            raise UserError(
+                "--macrobatch-size and --global-batch both set the number of samples per step; give one",
+                options=("macrobatch_size", "global_batch"),
+            )
+        if self.nesterov and self.momentum == 0:
+            raise UserError(_NESTEROV, options=("nesterov", "momentum"))
         if not all(0 <= beta < 1 for beta in self.adam_betas):
             text = ",".join(f"{beta:g}" for beta in self.adam_betas)
             raise UserError(f"--adam-betas {text}: expected two numbers from 0 to below 1, as in 0.9,0.999")
         for declared in flags_of(type(self)):
-            optimizers = declared.requires_optimizer
-            if optimizers and self.optimizer not in optimizers and getattr(self, declared.field) != declared.default:
-                raise UserError(f"{option(declared.field)} needs --optimizer {' or '.join(optimizers)}")
+            if not declared.suits_optimizer(self.optimizer) and getattr(self, declared.field) != declared.default:
+                optimizers = " or ".join(declared.requires_optimizer)
+                raise UserError(
+                    f"{option(declared.field)} needs --optimizer {optimizers}", options=(declared.field, "optimizer")
+                )
 
 
 @dataclass(frozen=True, kw_only=True)
 class LearningRateConfig(OptimizerConfig):
-    """Warm-up, decay and scaling of the learning rate."""
+    """Warm-up, decay and scaling of the learning rate.
 
+    Attributes:
+        rate_batch: the global batch that a preset's learning rate is meant for; None if --scale-lr starts from one
+            batch.
+    """
+
+    rate_batch: int | None = None
     lr_schedule: str = flag(
         "reference",
         "learning-rate schedule after the warm-up; reference: SDPipe's",
@@ -166,12 +197,17 @@ class LearningRateConfig(OptimizerConfig):
     )
     scale_lr: str = flag(
         "none",
-        "multiply the learning rate by the number of batches per step, or by its square root",
+        "multiply the learning rate by the number of batches per step, or by its square root; a preset's rate by the "
+        "ratio of the global batch to the preset's",
         choices=("none", "linear", "sqrt"),
     )
-    warmup_epochs: float | None = flag(None, "warm-up length in epochs (default: ResNet 1, lbsgd 5)", metavar="N", ge=0)
-    warmup_steps: int | None = flag(None, "warm-up length in steps (default: BERT 2000)", ge=0)
-    warmup_ratio: float | None = flag(None, "warm-up length as a fraction of all steps", metavar="R", ge=0)
+    warmup_epochs: float | None = flag(
+        None, "warm-up length in epochs (default: ResNet 1, lbsgd 5)", metavar="N", ge=0, replaces=WARMUP_LENGTHS
+    )
+    warmup_steps: int | None = flag(None, "warm-up length in steps (default: BERT 2000)", ge=0, replaces=WARMUP_LENGTHS)
+    warmup_ratio: float | None = flag(
+        None, "warm-up length as a fraction of all steps", metavar="R", ge=0, replaces=WARMUP_LENGTHS
+    )
     warmup_from: float = flag(
         0.0,
         "learning rate at the start of the warm-up",
@@ -183,17 +219,29 @@ class LearningRateConfig(OptimizerConfig):
         "epochs at which the step schedule decays (default: 1/2 and 3/4 of the run)",
         convert=parse_milestones,
         metavar="A,B",
+        needs=_under_schedule("lr_milestones", "step"),
     )
-    lr_factor: float | None = flag(None, "decay factor of the step and plateau schedules (default: 0.1)", gt=0)
+    lr_factor: float | None = flag(
+        None,
+        "decay factor of the step and plateau schedules (default: 0.1)",
+        gt=0,
+        needs=_under_schedule("lr_factor", "step", "plateau"),
+    )
     lr_patience: int | None = flag(
-        None, "validations without a better loss before the plateau schedule decays (default: 10)", ge=0
+        None,
+        "validations without a better loss before the plateau schedule decays (default: 10)",
+        ge=0,
+        needs=_under_schedule("lr_patience", "plateau"),
     )
     lr_pieces: str | None = flag(
         None,
         "segments of the pieces schedule, each END_EPOCH:FROM:TO[:SHAPE], as in 23:0.15:3/46:3:0.15",
         metavar="E:A:B/...",
+        needs=_under_schedule("lr_pieces", "pieces"),
     )
-    lr_power: float | None = flag(None, "exponent of the poly schedule (default: 2)", gt=0)
+    lr_power: float | None = flag(
+        None, "exponent of the poly schedule (default: 2)", gt=0, needs=_under_schedule("lr_power", "poly")
+    )
 
     @override
     def __post_init__(self) -> None:
@@ -224,25 +272,26 @@ class LearningRateConfig(OptimizerConfig):
                 f"--scale-lr {self.scale_lr} with --optimizer lbsgd, which scales the learning rate itself; "
                 "leave it out"
             )
-        length_flags = [option(name) for name in WARMUP_LENGTHS if getattr(self, name) is not None]
+        lengths = [name for name in WARMUP_LENGTHS if getattr(self, name) is not None]
+        length_flags = [option(name) for name in lengths]
         if length_flags and self.warmup_strategy == "lars":
-            raise UserError(f"{length_flags[0]} with --warmup-strategy lars, which has no warm-up; leave it out")
+            raise UserError(
+                f"{length_flags[0]} with --warmup-strategy lars, which has no warm-up; leave it out",
+                options=(lengths[0], "warmup_strategy"),
+            )
         if len(length_flags) > 1:
             raise UserError(f"{length_flags[0]} and {length_flags[1]} were both given; give one")
         if (self.warmup_ratio or 0) > 1:
             raise UserError(f"--warmup-ratio {self.warmup_ratio:g}: expected 0 to 1; give steps as --warmup-steps")
 
     def _check_decay(self) -> None:
-        for name, schedules in SCHEDULES_BY_OPTION.items():
-            if getattr(self, name) is not None and self.lr_schedule not in schedules:
-                users = " or ".join(schedules)
-                raise UserError(f"{option(name)} with --lr-schedule {self.lr_schedule}: only {users} uses it")
         if self.lr_schedule == "plateau":
             if not self.validate_every:
                 raise UserError("--lr-schedule plateau with --validate-every 0: it follows the validation loss; give 1")
             if (self.lr_factor or 0) >= 1:
                 raise UserError(
-                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; give e.g. 0.1"
+                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; give e.g. 0.1",
+                    options=("lr_factor", "lr_schedule"),
                 )
         if self.lr_schedule == "pieces":
             if self.lr_pieces is None:

@@ -10,6 +10,7 @@ from typing_extensions import override
 from pipeline.core.config.base import Config
 from pipeline.core.extra_arguments import NO_PLOTS, is_switched_on
 from pipeline.core.options.flags import flag
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import duration_s, parse_interval, parse_trackers
 from pipeline.errors import UserError
 
@@ -30,6 +31,7 @@ class CheckpointConfig(Config):
         convert=parse_interval,
         metavar="N|TIME",
         ge=0,
+        needs=(Need.given("checkpoint", "--checkpoint-every needs --checkpoint DIR, the directory to save to"),),
     )
     snapshot_every: str | None = flag(
         None, "under --replan, the time between two snapshots, such as 30s or 5m (default: 2m)", metavar="TIME"
@@ -59,8 +61,6 @@ class CheckpointConfig(Config):
         if isinstance(self.checkpoint_every, str):
             object.__setattr__(self, "checkpoint_every", parse_interval(self.checkpoint_every))
         super().__post_init__()
-        if self.checkpoint_every and self.checkpoint is None:
-            raise UserError("--checkpoint-every needs --checkpoint DIR, the directory to save to")
         if self.snapshot_every is not None and not duration_s(str(self.snapshot_every)):
             raise UserError(f"--snapshot-every {self.snapshot_every}: expected a time above 0, such as 30s, 2m or 1h")
         if self.resume == "" and self.checkpoint is None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from typing_extensions import override
 
@@ -11,9 +13,19 @@ from pipeline.core.activation_compression import BYTES_PER_VALUE
 from pipeline.core.config.base import TASKS, Config
 from pipeline.core.extra_arguments import NO_ENCRYPTION, REQUIRE_ENCRYPTION, is_switched_on
 from pipeline.core.options.flags import NAMES, flag
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
+
+_BUILT_IN_LOSS = Need.not_given(
+    "loss", "--top-k with --loss: return (loss, {{name: mean}}) from the loss function instead"
+)
+
+
+def _length_in_steps(earlier: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the options that --epochs replaces; a --max-steps that only cuts the run short stays."""
+    return ("max_steps", "steps_set_length") if earlier.get("steps_set_length") else ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +77,8 @@ class TrainingConfig(Config):
             micro-batches per pipeline or in a relaunch. The samples and the learning rate of each update follow these.
         every_sample: whether the last batch of an epoch is trained however short it is, as in `heturun.fit`.
         from_preset: the fields that have their values from --preset.
-        preset_notes: which of its other flags were dropped, and why.
+        preset_unsuited: its fields that were dropped because they do not suit the other options.
+        preset_notes: what was dropped and why, and which of its values are doubtful in this command.
     """
 
     preset: str | None = flag(
@@ -76,8 +89,9 @@ class TrainingConfig(Config):
         tasks=TASKS,
     )
     from_preset: tuple[str, ...] = ()
+    preset_unsuited: tuple[str, ...] = ()
     preset_notes: tuple[str, ...] = ()
-    epochs: int = flag(100, "number of epochs", ge=1)
+    epochs: int = flag(100, "number of epochs", ge=1, replaces=_length_in_steps)
     batch_size: int = flag(
         128,
         "batch size per pipeline; under all-reduce and local SGD also one for each, as in 64,64,16",
@@ -88,9 +102,18 @@ class TrainingConfig(Config):
     batch_sizes: tuple[int, ...] | None = None
     nominal_batch_sizes: tuple[int, ...] | None = None
     every_sample: bool = False
-    accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
+    accumulate: int = flag(
+        1,
+        "gradient accumulation: batches per optimiser step",
+        metavar="K",
+        ge=1,
+        replaces=("global_batch", "macrobatch_size"),
+    )
     global_batch: int | None = flag(
-        None, "samples per optimiser step over all pipelines; sets --accumulate, unless that is given", ge=1
+        None,
+        "samples per optimiser step over all pipelines; sets --accumulate, unless that is given",
+        ge=1,
+        replaces=("accumulate", "macrobatch_size"),
     )
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
     steps_set_length: bool = flag(
@@ -99,10 +122,15 @@ class TrainingConfig(Config):
         tasks=TASKS,
     )
     loss: str | None = flag(
-        None, "loss function (model, (input, label)) -> mean, in place of the cross-entropy", metavar="FILE.py:NAME"
+        None,
+        "loss function (model, (input, label)) -> mean, in place of the cross-entropy",
+        metavar="FILE.py:NAME",
+        path=True,
     )
-    top_k: int | None = flag(None, "also report top-K accuracy", metavar="K", ge=2, tasks=("resnet",))
-    validate_every: int = flag(1, "epochs between validations; 0: never", ge=0)
+    top_k: int | None = flag(
+        None, "also report top-K accuracy", metavar="K", ge=2, tasks=("resnet",), needs=(_BUILT_IN_LOSS,)
+    )
+    validate_every: int = flag(1, "epochs between validations; 0: never", ge=0, replaces=("eval_steps",))
     evaluate: bool = flag(False, "only validate the weights of --resume or --init, without training")
     seed: int = flag(0, "random seed for initialisation, shuffling, augmentation and dropout", ge=0)
     nan: str = flag(
@@ -120,8 +148,6 @@ class TrainingConfig(Config):
             raise UserError("--steps-set-length needs --max-steps N, the length of the run")
         if self.loss is not None and not is_plugin(self.loss):
             raise UserError(f"--loss {self.loss}: expected FILE.py:NAME, a function (model, batch) -> loss")
-        if self.loss is not None and self.top_k is not None:
-            raise UserError("--top-k with --loss: return (loss, {name: mean}) from the loss function instead")
         if self.batch_sizes is not None and min(self.batch_sizes, default=0) < 1:
             raise UserError(f"--batch-size {self.batch_size_text}: expected 1 or more for each pipeline")
         if self.batch_sizes is not None and max(self.batch_sizes) != self.batch_size:
@@ -183,6 +209,7 @@ class PlacementConfig(Config):
         "device layout: a name in device_list.py, FILE.py:NAME, SxP (stages x pipelines), the stages of each pipeline "
         "as in 1+3, or auto for the choice of heturun plan (default: my_device)",
         group="placement and partition",
+        path=True,
     )
     device: str | None = flag(
         None,

@@ -11,6 +11,9 @@ from typing_extensions import override
 from pipeline.core.registry import nearest
 from pipeline.errors import shorten_message
 
+# What other training scripts call an option -> heturun's name, where the spelling is too far off for a guess.
+_USUAL_NAMES = {"--lr": "--learning-rate", "--wd": "--weight-decay", "--arch": "--model"}
+
 
 class Parser(argparse.ArgumentParser):
     """An ArgumentParser that reports errors in one line, and suggests the nearest option for an unknown one."""
@@ -35,6 +38,7 @@ class Parser(argparse.ArgumentParser):
         if argument == "--replan":
             return "--replan is the launcher's; give it before the command, as in heturun -w 4 --replan python3 SCRIPT"
         known = [name for action in self._actions for name in action.option_strings]
-        near = nearest(argument.split("=")[0], known)
+        name = argument.partition("=")[0]
+        near = _USUAL_NAMES[name] if _USUAL_NAMES.get(name) in known else nearest(name, known)
         remedy = f"did you mean {near}?" if near else "--help lists the options"
         return f"unknown {'option' if argument.startswith('-') else 'argument'} {argument}; {remedy}"

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
 from types import MappingProxyType
 from typing import Any, TypeVar
 
 from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
+from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin
 from pipeline.core.registry import did_you_mean
@@ -22,6 +23,7 @@ from pipeline.errors import UserError
 
 T = TypeVar("T")
 Convert = Callable[[str], Any]
+Replaces = Callable[[Mapping[str, Any]], Collection[str]]  # the options of earlier sources -> the fields to remove
 NAMES = "{names}"  # placeholder in a help text for the list of valid names
 _BY_TYPE: Mapping[str, tuple[Convert | None, str | None]] = MappingProxyType(
     {"str": (str, "NAME"), "int": (int, "N"), "float": (float, "X"), "bool": (None, None)}
@@ -44,6 +46,9 @@ class Flag:
         plugin, file, numbered: whether FILE.py:NAME, a path, and NAME:NUMBER are valid too.
         ge, gt: inclusive and exclusive lower bound. The upper limits are in `pipeline.core.limits`.
         requires_sync, requires_optimizer: the synchronisers and optimisers that use it; empty for all.
+        needs: what else it needs of other options.
+        replaces: the other ways to say the same, which it removes from earlier sources of options.
+        path: whether its value may be a path, although `metavar`, `plugin` and `file` do not say so.
     """
 
     help: str
@@ -64,6 +69,56 @@ class Flag:
     gt: float | None = None
     requires_sync: Collection[str] = ()
     requires_optimizer: Collection[str] = ()
+    needs: tuple[Need, ...] = ()
+    replaces: Collection[str] | Replaces = ()
+    path: bool = False
+
+    @property
+    def spellings(self) -> tuple[str, ...]:
+        """The option and its alias, as they are typed."""
+        return tuple(option(name) for name in (self.field, self.alias) if name)
+
+    @property
+    def is_switch(self) -> bool:
+        """Whether it is off by default, and on if given without a value; --resume counts too."""
+        return self.convert is None or self.const == ""
+
+    @property
+    def negations(self) -> tuple[str, ...]:
+        """The flags that turn a switch off: --no-compile; for --no-plots, both --plots and --no-no-plots."""
+        if not self.is_switch:
+            return ()
+        return tuple(dict.fromkeys([negation(self.field), option(f"no_{self.field}")]))
+
+    @property
+    def takes_path(self) -> bool:
+        """Whether its value may name a file or a directory."""
+        return self.path or self.plugin or self.file or self.metavar in ("FILE", "DIR")
+
+    @property
+    def is_dependent(self) -> bool:
+        """Whether it suits only some values of other options."""
+        return bool(self.needs or self.requires_sync or self.requires_optimizer)
+
+    def suits_synchroniser(self, name: str) -> bool:
+        return not self.requires_sync or name in self.requires_sync or is_plugin(name)
+
+    def suits_optimizer(self, name: str) -> bool:
+        return not self.requires_optimizer or name in self.requires_optimizer
+
+    def replaced_among(self, earlier: Mapping[str, Any]) -> Collection[str]:
+        """Return the fields that it removes from these options of earlier sources."""
+        return self.replaces(earlier) if callable(self.replaces) else self.replaces
+
+    def unmet_needs(self, value: object, others: Mapping[str, Any]) -> Iterator[UserError]:
+        """Yield an error for each of `needs` that `others` do not meet; a need of a field that they lack is met."""
+        if value == self.default:
+            return
+        for need in self.needs:
+            if value in need.unless or need.field not in others or need.is_met(others[need.field]):
+                continue
+            problem = need.problem.format(given=as_typed(self.field, value), other=others[need.field])
+            yield UserError(problem, remedy=need.remedy, options=(self.field, need.field))
 
     def applies_to(self, task: str) -> bool:
         return not self.tasks or task in self.tasks
@@ -130,6 +185,28 @@ def _cached_flags(config: type) -> tuple[Flag, ...]:
 def option(name: str) -> str:
     """Return the option for a field: `batch_size` gives `--batch-size`."""
     return "--" + name.replace("_", "-")
+
+
+def negation(name: str) -> str:
+    """Return the flag that turns a switch off: `compile` gives `--no-compile`, and `no_plots` gives `--plots`."""
+    if name.startswith("no_"):
+        return option(name.removeprefix("no_"))
+    return option(f"no_{name}")
+
+
+def as_typed(field: str, value: object) -> str:
+    """Return an option as it is typed.
+
+    >>> as_typed("adam_betas", (0.9, 0.98)), as_typed("warmup_epochs", 8.0), as_typed("nesterov", True)
+    ('--adam-betas 0.9,0.98', '--warmup-epochs 8', '--nesterov')
+    """
+    if value is True or value == "":
+        return option(field)
+    if value is False:
+        return negation(field)
+    items = value if isinstance(value, tuple | list) else (value,)
+    texts = [f"{item:.12g}" if isinstance(item, float) else str(item) for item in items]
+    return f"{option(field)} {','.join(texts)}"
 
 
 def to_values(settings: Any) -> dict[str, Any]:

@@ -11,12 +11,14 @@ restarted worker does not see later edits. `pipeline.preset_defaults` combines a
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import shorten
+from pipeline.core.options.paths import expand_path
 from pipeline.core.project_files import project_root
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
@@ -59,7 +61,7 @@ def read_preset(name: str, environment: Mapping[str, str | None]) -> Preset:
 def _path_of(name: str) -> Path:
     """Return a preset's file. A name is looked up in the working directory's config/, and then among those shipped."""
     if "/" in name or name.lower().endswith((".yml", ".yaml")):
-        return Path(name).expanduser()
+        return Path(expand_path(name, os.environ))
     paths = {}
     for directory in (project_root() / DIRECTORY, DIRECTORY):
         for path in sorted(directory.glob("*.yml")):

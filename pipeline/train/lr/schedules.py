@@ -95,10 +95,10 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
 
     One round is an update of K P batches: directly under all-reduce, and under the other synchronisers as the mean of P
     replicas that each trained K batches (Goyal et al. 2017, section 2.1). Unequal batches count as fractions of the
-    largest.
+    largest. A preset's rate is that of its own global batch, and not of one batch.
     """
-    batches_per_round = settings.accumulate * settings.global_batch_size(pipelines) / settings.nominal_batch_size
-    factor = SCALES[settings.scale_lr](batches_per_round)
+    samples_per_round = settings.accumulate * settings.global_batch_size(pipelines)
+    factor = SCALES[settings.scale_lr](samples_per_round / (settings.rate_batch or settings.nominal_batch_size))
     return dataclasses.replace(settings, learning_rate=settings.learning_rate * factor)
 
 

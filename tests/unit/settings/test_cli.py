@@ -87,7 +87,7 @@ def test_command_line_from_the_sdpipe_paper_parses() -> None:
 def test_every_field_has_an_option_and_every_option_a_field() -> None:
     fields = set(Settings.__dataclass_fields__) - {"task", "batch_sizes", "every_sample"}  # derived
     fields -= {"microbatch_counts", "nominal_batch_sizes", "nominal_microbatches", "attempt"}
-    fields -= {"from_preset", "preset_notes"}
+    fields -= {"from_preset", "preset_unsuited", "preset_notes", "rate_batch"}
     assert {flag.field for flags in GROUPS.values() for flag in flags} == fields
 
 
@@ -117,6 +117,7 @@ def test_adam_betas_and_eps_are_configurable() -> None:
 def test_unknown_option_suggests_the_closest(capsys: pytest.CaptureFixture[str]) -> None:
     assert "did you mean --microbatches?" in usage_error(capsys, "--microbatch", "4")
     assert "did you mean --learning-rate?" in usage_error(capsys, "--learning_rate=0.1")
+    assert "did you mean --learning-rate?" in usage_error(capsys, "--lr", "0.1")
 
 
 def test_misspelt_switch_is_rejected_with_a_suggestion(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,6 +16,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.staleness import gradient_age, staleness_warning
 from pipeline.train.choices.global_batch import log_global_batch, with_global_batch
 from pipeline.train.decisions import Decisions
+from pipeline.train.lr.schedules import with_scaled_lr
 from tests.conftest import ROOT
 from tests.helpers.log_capture import logged_lines
 
@@ -74,13 +75,68 @@ def test_typed_flags_win_even_if_they_have_the_scripts_default(monkeypatch):
         (resnet, "", "checkpoint_every", 0),
         (bert, "--epochs 2", "max_steps", None),
         (bert, "--validate-every 0", "eval_steps", None),
-        (bert, "--optimizer sgd", "adam_eps", None),
+        (bert, "--optimizer sgd --learning-rate 0.1", "adam_eps", None),
     ],
 )
 def test_a_flag_that_does_not_suit_the_command_is_dropped_with_a_line(preset, typed, field, value):
     settings = preset(typed)
     assert getattr(settings, field) == value
     assert f"dropped --{field.replace('_', '-')} " in "\n".join(describe_preset(settings))
+
+
+@pytest.mark.parametrize(
+    ("preset", "optimizer"), [(resnet, "adamw"), (resnet, "lars"), (resnet, "lbsgd"), (resnet, "lamb"), (bert, "sgd")]
+)
+def test_an_optimiser_with_rates_of_another_size_needs_a_typed_rate(preset, optimizer, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        preset(f"--optimizer {optimizer}")
+    assert "also give --learning-rate, such as" in capsys.readouterr().err
+    assert preset(f"--optimizer {optimizer} --learning-rate 0.003").learning_rate == 0.003
+
+
+@pytest.mark.parametrize("optimizer", ["adamw8bit", "muon", "lamb"])
+def test_an_optimiser_of_the_same_kind_keeps_the_presets_rate(optimizer):
+    settings = bert(f"--optimizer {optimizer}")
+    assert settings.learning_rate == 5e-4 and "is meant for" not in "".join(settings.preset_notes)
+
+
+@pytest.mark.parametrize(
+    ("preset", "typed", "note"),
+    [
+        (bert, "--optimizer adam", "--weight-decay 0.02 is meant for adamw"),
+        (resnet, "--optimizer my.py:make", "--learning-rate 2.048 is meant for sgd"),
+        (resnet, "--global-batch 256", "--learning-rate 2.048 is meant for a global batch of 2048, and is not"),
+        (bert, "--global-batch 256", "--max-steps 70000 is meant for a global batch of 4096"),
+    ],
+)
+def test_a_value_that_belongs_to_an_overridden_one_gets_a_line(preset, typed, note):
+    assert note in "\n".join(describe_preset(preset(typed)))
+
+
+@pytest.mark.parametrize(
+    ("typed", "pipelines", "rate"),
+    [
+        ("--scale-lr linear", 4, 2.048),
+        ("--scale-lr linear", 3, 2.112),
+        ("--scale-lr linear --global-batch 256", 2, 0.256),
+        ("--scale-lr sqrt --global-batch 512", 2, 1.024),
+        ("--scale-lr linear --accumulate 1", 2, 0.128),
+        ("--scale-lr linear --global-batch 256 --learning-rate 0.1", 2, 0.4),
+    ],
+)
+def test_a_presets_rate_is_scaled_from_its_global_batch_and_a_typed_one_from_one_batch(typed, pipelines, rate):
+    settings = on(pipelines, resnet(typed)).settings
+    assert with_scaled_lr(settings, pipelines=pipelines).learning_rate == pytest.approx(rate)
+    assert "is not rescaled" not in "".join(settings.preset_notes)
+
+
+def test_a_preset_that_scales_its_own_rate_gives_that_of_one_batch():
+    settings = on(2, own("learning-rate: 0.1\nscale-lr: linear\nglobal-batch: 512\nbatch-size: 64")).settings
+    assert with_scaled_lr(settings, pipelines=2).learning_rate == pytest.approx(0.8)
+
+
+def test_a_whole_number_may_have_an_exponent():
+    assert own("max-steps: 1e5").max_steps == 100_000
 
 
 def test_a_typed_flag_is_never_dropped(capsys):
@@ -151,6 +207,8 @@ def test_a_users_file_is_read_as_people_write_it(encoding):
     [
         ("epocs: 3", "did you mean --epochs?"),
         ("epochs: many", "--epochs many: expected a whole number"),
+        ("epochs: 1e-1", "expected a whole number"),
+        ("no-nesterov: true", "write `nesterov: false`"),
         ("epochs:", "epochs has no plain value"),
         ("extra-in-flight: -1", "expected 0 or more"),
         ("label-smoothing: 3", "--label-smoothing 3"),
