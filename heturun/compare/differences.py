@@ -67,9 +67,10 @@ def warning_lines(comparison: Comparison) -> list[str]:
     """Return each warning of the trials once, after the runs that have given it."""
     labels_by_warning = defaultdict[str, dict[str, None]](dict)
     seen = set()
+    scenarios = {result.trial.hetero for result in comparison.results}
     for result in comparison.results:
         label = result.trial.variant.label
-        if result.trial.hetero:
+        if len(scenarios) > 1:
             label += f" ({hetero_label(result.trial.hetero)})"
         warnings = result.figures.warnings
         if comparison.command and not result.why and result.figures.trained_s is None:
@@ -79,12 +80,11 @@ def warning_lines(comparison: Comparison) -> list[str]:
                 seen.add((label, without_numbers(warning)))
                 labels_by_warning[warning][label] = None
 
-    everyone = {label for label, _ in seen}
     runs = {(result.trial.variant.label, result.trial.hetero) for result in comparison.results}
     lines = []
     for warning, labels in labels_by_warning.items():
         who = listed(list(labels))
-        if len(labels) == len(everyone) == len(runs) > 1:
+        if len(labels) == len(runs) > 1:
             who = "all runs"
         lines.append(f"{who}: {warning}")
     return lines

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from heturun.compare.records import History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
-from pipeline.sync.registry import SYNC_FIELDS, chosen
+from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
 
 Curve = Sequence[tuple[float, float]]
 
@@ -175,7 +175,7 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
         **{name: start.get(name) for name in OF_UPDATES},
         **_speed(windows, warmup, is_whole=bool(start) or not settings.get("batches")),
         "settings": _settings(settings) or None,
-        "warnings": _describe_attempts(history),
+        "warnings": [*_describe_attempts(history), *_describe_skipped_shares(history)],
     }
     counted = history.of_kind("window", "train", "validation")
     if counted:
@@ -227,6 +227,19 @@ def _describe_attempts(history: History) -> list[str]:
     return [warning]
 
 
+def _describe_skipped_shares(history: History) -> list[str]:
+    """Warn if a pipeline was lost in a job where each trains only its own share, since the totals count all shares."""
+    settings = history.last("settings")
+    has_own_shares = (
+        chosen(settings.get) in GOSSIPING
+        or settings.get("partition_data", "random") != "random"
+        or len(set(settings.get("batch_sizes") or ())) > 1
+    )
+    if has_own_shares and any(epoch.get("lost") for epoch in history.of_kind("train")):
+        return ["its samples and its speed are too high: they include the batches of a lost pipeline, which it skipped"]
+    return []
+
+
 def _validations(history: History) -> tuple[Validation, ...]:
     traffic = history.one_per_update("sent")
     sent_at = [sent["update"] for sent in traffic]
@@ -274,6 +287,7 @@ def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]],
         "samples_per_s": totals["samples_per_s"],
         "bubble": totals["bubble"],
         "trained_s": totals["seconds"],
+        "trained_samples": totals.get("samples"),
         "sent_bytes": totals["bytes_sent"],
         "peak_bytes": peaks(rank["peak_bytes"] for rank in summary["ranks"]),
         "curve": tuple((at * totals["seconds"] / losses[-1][0], _number(loss)) for at, loss in losses) or None,

@@ -241,6 +241,12 @@ def test_totals_are_read_and_training_that_a_restart_repeats_is_named() -> None:
     assert "started 2 times" in warning and "leave out 4.0 s" in warning
 
 
+@pytest.mark.parametrize(("sync", "lost", "warns"), [("d_psgd", 1, True), ("d_psgd", 0, False), ("preduce", 1, False)])
+def test_totals_that_include_a_skipped_share_are_flagged(sync: str, lost: int, warns: bool) -> None:
+    events = [record("settings", 0, 0, sync=sync), record("window", 10, 5), record("train", 10, 5, lost=lost)]
+    assert ["too high" in warning for warning in extract_metrics(events=events, warmup=0).warnings] == [True] * warns
+
+
 def test_a_job_that_resumes_in_the_out_directory_of_another_gets_none_of_its_records() -> None:
     other = [record("settings", 0, 0, checkpoint="runs/a"), record("window", 10, 1)]
     for checkpoint, curve in (("runs/b", [7]), ("/home/runs/a", [1, 7])):
