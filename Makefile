@@ -74,7 +74,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 
 train: $(TRAIN_STAMP)
 	@python3 -m compileall -q heturun pipeline
-	heturun -c config/local.yml python3 train_resnet.py $(TRAIN_ARGS)
+	heturun -c config/local.yml python3 train_resnet.py --log-style steps $(TRAIN_ARGS)
 
 test: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FORK_SERVER) --tiers quick $(TEST_ARGS)

@@ -80,6 +80,13 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
                 f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
             )
 
+    @property
+    def logs_steps(self) -> bool:
+        """Whether the run prints the lines of --log-style steps."""
+        if self.log_style is None:
+            return self.preset is not None
+        return self.log_style == "steps"
+
     def to_values(self) -> dict[str, Any]:
         """Return the settings as JSON values, for a checkpoint or a report; `flags.from_values` is the inverse."""
         return to_values(self)

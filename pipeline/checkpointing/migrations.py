@@ -144,6 +144,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "nccl_duplex": False,
         "preset_unsuited": [],
         "rate_batch": None,
+        "log_style": "sdpipe",
     }
 )
 

@@ -205,7 +205,8 @@ def check_same(
     if warning:
         logger.warning(warning)
     stored_size = max(_stored_batch_sizes(values))
-    if settings.scale_lr != "none" and stored_size != settings.nominal_batch_size:
+    scales_from_one_batch = settings.scale_lr != "none" and settings.rate_batch is None
+    if scales_from_one_batch and stored_size != settings.nominal_batch_size:
         logger.warning(
             f"warning: --scale-lr takes --learning-rate for that of one batch, which had {stored_size} samples in "
             f"{folder} and has {settings.nominal_batch_size} now; give the rate for that size"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -13,9 +14,11 @@ from pipeline.core.log import get_logger
 
 logger = get_logger(__name__, rank_zero_only=True)
 
+COUNT_EVERY_S = 5.0
 _PAUSED_THRESHOLD = 1_000_000  # allocations between collections; finite, in case nothing resumes the collector
 _saved_thresholds: list[tuple[int, int, int]] = []
 _phase: ContextVar[str] = ContextVar("startup_phase", default="")  # per thread: workers may be threads
+_next_count_s: ContextVar[float] = ContextVar("next_count_s", default=math.inf)  # when `count_progress` next logs
 _listeners: list[Callable[[str], None]] = []
 
 
@@ -50,11 +53,13 @@ def startup_phase(name: str, *, quiet: bool = False) -> Iterator[None]:
         logger.info(name)
     started = perf_counter()
     token = _phase.set(name)
+    count_token = _next_count_s.set(started + COUNT_EVERY_S)
     report_progress()
     try:
         yield
     finally:
         _phase.reset(token)
+        _next_count_s.reset(count_token)
         report_progress()
     logger.debug(f"{name} took {perf_counter() - started:.1f} s")
 
@@ -66,6 +71,14 @@ def report_progress() -> None:
     """
     for listener in _listeners:
         listener(_phase.get())
+
+
+def count_progress(done: int, total: int) -> None:
+    """Report progress, and log how far the current phase has come if it has been silent for `COUNT_EVERY_S`."""
+    report_progress()
+    if perf_counter() >= _next_count_s.get():
+        _next_count_s.set(perf_counter() + COUNT_EVERY_S)
+        logger.info(f"{_phase.get()}: {done} of {total}")
 
 
 def listen_to_progress(listener: Callable[[str], None]) -> None:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
-from pipeline.core.startup import report_progress
+from pipeline.core.startup import count_progress
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.module_copies import private_copy, tensors_of, without_data
@@ -205,7 +205,7 @@ def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool
         else:
             yield module if device.type == "cpu" else module.to(device)
         del module  # before the next one is built
-        report_progress()
+        count_progress(index + 1, len(model.blocks))
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:

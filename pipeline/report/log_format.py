@@ -25,8 +25,12 @@ def metrics_line(step: int, metrics: Mapping[str, object]) -> str:
     >>> metrics_line(20, {"eval_loss": 0.123456, "eval_matrix": [[1]], "eval_count": 3})
     'step 20: eval_loss 0.12346, eval_count 3'
     """
-    shown = (f"{name} {value:.5g}" for name, value in metrics.items() if isinstance(value, int | float))
-    return f"step {step}: {', '.join(shown)}"
+    return f"step {step}: {metrics_text(metrics)}"
+
+
+def metrics_text(metrics: Mapping[str, object], *, digits: int = 5) -> str:
+    """Return the metrics that are numbers, each after its name."""
+    return ", ".join(f"{name} {value:.{digits}g}" for name, value in metrics.items() if isinstance(value, int | float))
 
 
 def io_line(batch: int, *, samples_per_s: float) -> str:

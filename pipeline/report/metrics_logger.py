@@ -22,6 +22,7 @@ from pipeline.core.log import get_logger
 from pipeline.models.criterion import Criterion
 from pipeline.report.job_totals import Totals
 from pipeline.report.log_format import Sums, add_sums, metrics_line, speed_line, training_line
+from pipeline.report.step_lines import StepLines
 from pipeline.report.writers import ScalarWriter
 
 logger = get_logger(__name__)
@@ -144,7 +145,7 @@ class MetricsLogger:
     `validations` holds (update, loss), and `reached` (bytes sent between replicas, accuracy), for each validation.
     `extra` values (bubble, memory_bytes ...) go only to the writers. With `sdpipe`, the lines have SDPipe's words
     and count epochs from 0; otherwise from 1, as the progress bar does. The writers always count from 0. Every
-    record also has what `totals` returns.
+    record also has what `totals` returns. With `step_lines`, those are printed instead, and an epoch gets no line.
     """
 
     def __init__(
@@ -155,7 +156,9 @@ class MetricsLogger:
         writers: tuple[ScalarWriter, ...] = (),
         sdpipe: bool = True,
         totals: Callable[[], Totals] | None = None,
+        step_lines: StepLines | None = None,
     ) -> None:
+        self._step_lines = step_lines
         self._totals = totals
         self._criterion = criterion
         self._sdpipe = sdpipe
@@ -175,7 +178,8 @@ class MetricsLogger:
 
     def start(self, epochs: int, iterations: int, *, begun_epochs: int | None = None, **extra: Any) -> None:
         """Log the start of the run; the line gives the `begun_epochs` of one that ends sooner."""
-        self.info(training_line(begun_epochs or epochs, iterations, sdpipe=self._sdpipe))
+        if self._step_lines is None:
+            self.info(training_line(begun_epochs or epochs, iterations, sdpipe=self._sdpipe))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
 
     def settings(self, values: Mapping[str, Any], *, batches: int) -> None:
@@ -206,12 +210,15 @@ class MetricsLogger:
         """
         means = self._criterion.means(sums)
         speed = samples / seconds if seconds > 0 else 0.0
-        shown = self._criterion.log_format.window.format(**means)
-        if shown:
-            shown += "".join(f"\t{name}={extra[name]:.6g}" for name in printed)
-            self.info(speed_line(epoch + self._first_epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
         values["samples"] = sums.get("samples", 0.0)  # the samples behind the means
+        shown = self._criterion.log_format.window.format(**means)
+        if shown and self._step_lines is not None:
+            trained_s = 0.0 if self._totals is None else self._totals().trained_s
+            self.info(self._step_lines.progress(update, means, values | extra, trained_s=trained_s))
+        elif shown:
+            shown += "".join(f"\t{name}={extra[name]:.6g}" for name in printed)
+            self.info(speed_line(epoch + self._first_epoch, batch, samples_per_s=speed, shown=shown))
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
         self._update = update
         return values | extra
@@ -219,9 +226,10 @@ class MetricsLogger:
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """Log the end of an epoch; `sums` covers all its batches on all replicas."""
         means = self._criterion.means(sums)
-        number = epoch + self._first_epoch
-        self.info(self._criterion.log_format.train.format(epoch=number, lr=lr, seconds=seconds, **means))
-        self._print_others(self._criterion.log_format.train, means, prefix="train", update=update)
+        if self._step_lines is None:
+            number = epoch + self._first_epoch
+            self.info(self._criterion.log_format.train.format(epoch=number, lr=lr, seconds=seconds, **means))
+            self._print_others(self._criterion.log_format.train, means, prefix="train", update=update)
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})
 
@@ -240,17 +248,27 @@ class MetricsLogger:
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
         """Log a validation; `sums` covers the whole validation set, and `extra` is all its metrics, if it has more."""
         means = self._criterion.means(sums)
-        self.info(self._criterion.log_format.validation.format(epoch=epoch + self._first_epoch, **means))
+        line_format = self._criterion.log_format.validation
+        if self._step_lines is None:
+            self.info(line_format.format(epoch=epoch + self._first_epoch, **means))
         if extra:
-            self.info(metrics_line(update, extra))
-        else:
-            self._print_others(self._criterion.log_format.validation, means, prefix="eval", update=update)
+            self.info(self.metrics_line(update, extra))
+        elif self._step_lines is None:
+            self._print_others(line_format, means, prefix="eval", update=update)
+        elif line_format:
+            self.info(self.metrics_line(update, {f"eval_{name}": value for name, value in means.items()}))
         self.validations.append((update, means["loss"]))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))
         self._write(
             "validation", {"epoch": epoch, "update": update, **means, "samples": sums.get("samples", 0.0), **extra}
         )
+
+    def metrics_line(self, update: int, metrics: Mapping[str, object]) -> str:
+        """Return a line of metrics in this log's style."""
+        if self._step_lines is None:
+            return metrics_line(update, metrics)
+        return self._step_lines.metrics(update, metrics)
 
     def _print_others(self, line_format: str, means: Mapping[str, float], *, prefix: str, update: int) -> None:
         """Print the metrics that a criterion's line has no field for, unless that line is suppressed."""

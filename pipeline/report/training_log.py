@@ -29,9 +29,12 @@ from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
 from pipeline.report.job_totals import JobTotals, Totals, last_attempt_in
+from pipeline.report.live_batch import LiveBatch
 from pipeline.report.log_format import add_sums
 from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.peak_memory import peak_memory_bytes
+from pipeline.report.skipped_updates import OVERFLOWS, all_samples, for_means, set_aside
+from pipeline.report.step_lines import StepLines
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
 
 if TYPE_CHECKING:
@@ -152,6 +155,8 @@ class TrainingLog:
         recover: as for `DivergenceCheck`.
         of_updates: what the record of the start says about an update, such as its global batch.
         on_window: called with the batches done and the values of every progress line.
+        live_batch: that of an elastic job.
+        loss_scale: under float16, returns the loss scale, and the overflows that this pipeline has had to report.
     """
 
     def __init__(
@@ -174,7 +179,16 @@ class TrainingLog:
         recover: Callable[[], bool] = lambda: False,
         on_window: Callable[[int, Mapping[str, Any]], object] = lambda batches, values: None,
         of_updates: Mapping[str, Any] = MappingProxyType({}),
+        live_batch: LiveBatch | None = None,
+        loss_scale: Callable[[], tuple[float, int]] | None = None,
     ) -> None:
+        self._live_batch = live_batch
+        self._loss_scale = loss_scale
+        self._own_overflows = 0  # that are in this pipeline's sums already
+        self._skipped_updates = 0  # of all pipelines
+        self._step_lines: StepLines | None = None
+        if settings.logs_steps:
+            self._step_lines = StepLines(step_schedule, clock, lambda: round(self._extra_updates))
         self._of_updates = of_updates
         self._on_window = on_window
         self._grad_norm: float | None = None  # of the last update
@@ -204,10 +218,12 @@ class TrainingLog:
             writers=tuple(writers),
             sdpipe=settings.task != FIT,
             totals=self.totals.now,
+            step_lines=self._step_lines,
         )
         # Sums still on the device, and their updates.
         self._unread = Window()
         self._updates = list[float]()
+        self._were_skipped = list[bool]()
         self.own_loss: float | None = None  # this pipeline's last loss read from the device
         self._own: list[Row] = []  # read from the device, not yet shared
         self._window: list[Row] = []  # of all pipelines, since the last line
@@ -247,6 +263,10 @@ class TrainingLog:
         """The epochs that the run begins, which --max-steps may make fewer than --epochs."""
         return math.ceil(self._step_schedule.total_batches / self._step_schedule.batches_per_epoch)
 
+    @property
+    def _extra_updates(self) -> float:
+        return 0.0 if self._live_batch is None else self._live_batch.extra_updates
+
     def begin(self, batches: int, batch_index: int | None, setup: Mapping[str, Any] = MappingProxyType({})) -> None:
         """Start or resume after `batches` batches, at this global batch; None if the others are already training.
 
@@ -272,16 +292,38 @@ class TrainingLog:
         self._window = []
         self._read(check=False)  # these losses are of the weights that it had before
         self._watch.reset()
+        if self._live_batch is not None:
+            self._live_batch.joined()
+
+    def see_pipelines(self, batches: int, live: Collection[int]) -> None:
+        """Note which pipelines are `live` after `batches` batches, and say so if that changes the global batch."""
+        if self._live_batch is not None:
+            line = self._live_batch.see(self._step_schedule.updates_after(batches), live)
+            if line:
+                self.warning(line)
+
+    def finished(self, batches: int) -> None:
+        """State the number of updates at the end of a run, if it differs from that of its steps."""
+        if self._live_batch is not None:
+            self._live_batch.reach(self._step_schedule.updates_after(batches))
+            self.info(self._live_batch.closing_line())
 
     def running_state(self) -> dict[str, Any]:
         """Return what a pipeline that joins needs in order to continue this log; safe to call from any thread."""
-        return {"totals": self.totals.to_values(), "sent": list(self.log.sent)}
+        counts = {"extra_updates": self._extra_updates, "skipped_updates": self._skipped_updates}
+        return {"totals": self.totals.to_values(), "sent": list(self.log.sent), **counts}
 
     def take_over(self, state: Mapping[str, Any], *, age_s: float) -> None:
         """Continue from the `running_state` that another pipeline had `age_s` ago."""
         self.totals.load(state["totals"], age_s=age_s)
         self.totals.resume()
         self.log.sent = Traffic(*state["sent"])
+        self._load_counts(state)
+
+    def _load_counts(self, state: Mapping[str, Any]) -> None:
+        self._skipped_updates = state.get("skipped_updates", 0)
+        if self._live_batch is not None:
+            self._live_batch.extra_updates = state.get("extra_updates", 0.0)
 
     def pause(self) -> None:
         """Exclude the time until `resume`, such as that of a validation or checkpoint, from all times and speeds."""
@@ -300,8 +342,8 @@ class TrainingLog:
 
         The job has reached the global batch `batch_index`, which is `batches` in the step schedule.
         """
-        due = self._note(batches, sums)
         self._grad_norm = grad_norm
+        due = self._note(batches, sums)
         self.totals.reach(batch_index + 1)
         if self._window_start is None:
             self._window_start = self.totals.now()
@@ -343,7 +385,14 @@ class TrainingLog:
 
     def _note(self, batches: int, sums: dict[str, Tensor]) -> bool:
         """Store an update's sums, and return whether a line is due."""
-        self._unread.add(**sums)
+        if self._loss_scale is None:
+            self._unread.add(**sums)
+            self._were_skipped.append(False)
+        else:
+            _, overflows = self._loss_scale()
+            self._unread.add(**sums, **{OVERFLOWS: overflows - self._own_overflows})
+            self._own_overflows = overflows
+            self._were_skipped.append(not math.isfinite(self._grad_norm or 0.0))
         update = self._step_schedule.updates_after(batches)
         self._updates.append(float(update))
         if self._own_writer is not None:
@@ -361,17 +410,20 @@ class TrainingLog:
 
     def _read(self, *, check: bool = True) -> None:
         """Read this pipeline's sums from the device, which waits for it."""
-        rows = self._unread.take()
-        sums_read = rows.sums()
+        new_rows: list[Row] = []
+        for update, is_skipped, row in zip(self._updates, self._were_skipped, self._unread.take().each(), strict=True):
+            new_rows.append((update, set_aside(row) if is_skipped else row))
+        sums_read = _sum_of(new_rows)
         self._epoch_sums = add_sums(self._epoch_sums, sums_read)
-        new_rows = list(zip(self._updates, rows.each(), strict=True))
         self._own += new_rows
         self._updates.clear()
+        self._were_skipped.clear()
         if new_rows:
-            self.own_loss = self._means(sums_read)["loss"]
+            self.own_loss = self._means(for_means(sums_read))["loss"]
         if not check:
             return
-        for update, sums in new_rows:
+        for update, row_sums in new_rows:
+            sums = for_means(row_sums)
             if sums.get("samples") == 0:  # all labels were ignored: there is no loss, and nothing has diverged
                 continue
             warning = self._watch.see(update, self._means(sums)["loss"])
@@ -385,7 +437,8 @@ class TrainingLog:
         self._own = []
         for update, sums in self._listeners.share(own_rows):
             self._window.append((update, sums))
-            self.log.losses.add(update, sums)
+            self._skipped_updates += round(sums.get(OVERFLOWS, 0))
+            self.log.losses.add(update, for_means(sums))
 
     def _window_has_samples(self) -> bool:
         start = self._window_start
@@ -396,15 +449,18 @@ class TrainingLog:
         assert self._window_start is not None
         now = self.totals.now()
         busy = self._busy_s()
-        rows = self._window
         seconds = now.trained_s - self._window_start.trained_s
         samples = now.trained_samples - self._window_start.trained_samples
         update = self._step_schedule.updates_after(batches)
-        names = dict.fromkeys(name for _, row in rows for name in row)
-        sums = {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
+        sums = for_means(_sum_of(self._window))
         more = {} if self._grad_norm is None else {"grad_norm": self._grad_norm}
         if (tokens := sums.get(INPUT_TOKENS, sums.get("words"))) and sums.get("samples") and seconds > 0:
             more["tokens_per_s"] = tokens / sums["samples"] * samples / seconds  # some pipelines' sums may be late
+        printed = list(more) if self._settings.task == FIT else []
+        if self._loss_scale is not None:
+            more["loss_scale"], _ = self._loss_scale()
+            more["skipped_updates"] = self._skipped_updates
+            printed += ["loss_scale", "skipped_updates"]
         values = self.log.window(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
             batch=(batches - 1) % self._step_schedule.batches_per_epoch + 1,
@@ -415,7 +471,7 @@ class TrainingLog:
             lr=self._rate(update - 1),
             bubble=max(0.0, 1.0 - (busy - self._window_busy) / seconds) if seconds > 0 else 0.0,
             memory_bytes=peak_memory_bytes(self._device),
-            printed=tuple(more) if self._settings.task == FIT else (),
+            printed=printed,
             **more,
         )
         self._window_start = now
@@ -426,15 +482,17 @@ class TrainingLog:
 
     def _close_epoch(self, batches: int, extra: Mapping[str, float] = MappingProxyType({})) -> None:
         if self._own_writer is not None:
-            self._own_writer.write("pipeline", self._means(self._epoch_sums))
+            self._own_writer.write("pipeline", self._means(for_means(self._epoch_sums)))
         sums = self._listeners.total(self._epoch_sums)
         update = self._step_schedule.updates_after(batches)
+        samples = all_samples(sums)
         if not self._listeners.in_step:  # a pipeline that was lost has taken its sums with it
-            extra = {"samples": float(max(sums.get("samples", 0), self.totals.of_epoch().trained_samples)), **extra}
+            samples = max(samples, float(self.totals.of_epoch().trained_samples))
         self.log.epoch(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
             update=update,
-            sums=sums,
+            sums=for_means(sums),
+            samples=samples,
             lr=self._rate(update - 1),
             seconds=self.totals.of_epoch().trained_s,
             **extra,
@@ -461,7 +519,10 @@ class TrainingLog:
             text = f"epoch {epoch + 1}/{self._epochs}"
             if self.log.losses.last is not None:
                 text += f" loss {self.log.losses.last:.4f}"
-            self._progress(batches, self._step_schedule.total_batches, text)
+            if self._step_lines is None:
+                self._progress(batches, self._step_schedule.total_batches, text)
+            else:
+                self._progress(self._step_schedule.updates_after(batches), self._step_schedule.total_updates, text)
 
     def gather_state(self) -> dict[str, Any]:
         """Return the state for a checkpoint: sums, curves and totals. Collective over last stages."""
@@ -485,6 +546,7 @@ class TrainingLog:
         self.log.validations = [(x, _number(y)) for x, y in state["validations"]]
         self.log.reached = [(x, _number(y)) for x, y in state.get("reached", ())]
         self.log.sent = Traffic(*state.get("sent", ()))
+        self._load_counts(state)
         if "totals" in state:
             self.totals.load(state["totals"])
         if self._metrics_path is not None:
@@ -501,6 +563,10 @@ class TrainingLog:
     def info(self, line: str) -> None:
         """Log a line on the logging rank."""
         self.log.info(line)
+
+    def metrics(self, batches: int, metrics: Mapping[str, Any], *, remark: str = "") -> None:
+        """Print metrics that belong to no window and no validation."""
+        self.info(self.log.metrics_line(self._step_schedule.updates_after(batches), metrics) + remark)
 
     def warning(self, line: str) -> None:
         """Log a warning on the logging rank; by default it is printed among the progress lines."""
@@ -526,13 +592,19 @@ class NullTrainingLog:
         return None
 
     begin = joined = pause = resume = updated = stopped = handed_back = sent = validated = _ignore
-    restore = close = info = warning = consensus = _ignore
+    see_pipelines = finished = metrics = restore = close = info = warning = consensus = _ignore
 
     def gather_state(self) -> None:
         return None
 
     def curves(self) -> dict[str, list[tuple[float, float]]]:
         return {"curve": [], "validations": [], "reached": []}
+
+
+def _sum_of(rows: Collection[Row]) -> dict[str, float]:
+    """Return the correctly rounded sums of these rows."""
+    names = dict.fromkeys(name for _, row in rows for name in row)
+    return {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
 
 
 def _number(value: float | None) -> float:

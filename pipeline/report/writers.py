@@ -80,6 +80,8 @@ class TensorBoard:
                 "samples_per_s": "Performance/samples_per_s",
                 "tokens_per_s": "Performance/tokens_per_s",
                 "grad_norm": "Performance/grad_norm",
+                "loss_scale": "Performance/loss_scale",
+                "skipped_updates": "Performance/skipped_updates",
                 "step_s": "Performance/step_s",
                 "bubble": "Performance/bubble",
                 "memory_bytes": "Performance/memory_bytes",

@@ -17,6 +17,7 @@ REMEDIES = {  # field of Settings -> what to do in its place
     **dict.fromkeys(("metric_for_best_model", "greater_is_better", "load_best_model_at_end"), _COMPARES),
     **dict.fromkeys(("early_stopping_patience", "early_stopping_threshold"), _COMPARES),
     **dict.fromkeys(("metrics", "report_to", "runs", "name", "out", "disp_batches", "nan", "consensus_every"), _LOGS),
+    "log_style": _LOGS,
     **dict.fromkeys(("partition_data", "team"), "leave it out"),
     "resume": "call pipe.load(directory)",
     "export": "call pipe.export(path)",

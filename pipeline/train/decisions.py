@@ -60,6 +60,7 @@ class Decided(TypedDict, total=False):
 
     # Defaults that follow from the synchroniser, or from the run that is resumed.
     learning_rate: float
+    rate_batch: int
     momentum: float
     momentum_order: str
     consensus_stepsize: float | None

@@ -1,7 +1,7 @@
 """What a run says of its devices and its partition before the first step.
 
-The scripts and dry runs print the tables behind a balanced partition. A user's own program prints a line per stage, and
-the tables go to a file. Nothing is measured for these lines, which would delay the first step.
+Dry runs, and the scripts with SDPipe's lines, print the tables behind a balanced partition. Other runs print a line per
+stage, and the tables go to a file. Nothing is measured for these lines, which would delay the first step.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.config.base import TASKS
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.log import get_logger
@@ -73,6 +74,8 @@ def report_devices(
         logger.info(line)
 
     path = memory.task.plan_file
+    if path is None and plan.settings.task in TASKS:
+        path = Path(plan.settings.out, "plan.txt")
     if profile.tables and path is not None:
         _write_tables(path, [heading, "\n".join(lines), *profile.tables])
 

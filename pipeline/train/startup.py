@@ -227,8 +227,8 @@ def plan_and_check(
     resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
     plan, task, profile = _decide_plan(decisions, task, world, memory, collectives, resume=resume, trains=trains)
-    is_users_program = settings.task == FIT
-    if not is_users_program:
+    is_brief = settings.task == FIT or settings.logs_steps
+    if not is_brief:
         _log_tables(profile)
     if trains:
         rank_zero_logger.info(describe_run(plan, world))
@@ -242,7 +242,7 @@ def plan_and_check(
         profile.devices.gather(collectives)
     if trains:
         plan = with_measured_speed(plan, memory, collectives, profile=profile)
-    if trains and is_users_program:
+    if trains and is_brief:
         report_devices(plan, memory, collectives, profile=profile, heading=describe_run(plan, world))
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)

@@ -123,7 +123,7 @@ def train_stop_resume_and_export(script, data, folder, exported, *, partition):
     process = subprocess.Popen(command, cwd=ROOT, env=clean_environment(), start_new_session=True, **pipes)
     first = RunningJob(process, str(folder))
     try:
-        first.wait_for_lines("Batch [", 1)
+        first.wait_for_lines(" samples/s, ", 1)
         process.terminate()
         assert first.finish(within_s=400) == 143, first.lines
     finally:

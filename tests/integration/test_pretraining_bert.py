@@ -69,7 +69,7 @@ def test_the_manuals_commands_lead_from_parquet_to_a_classifier(directory):
     assert download.startswith("hf download")
     printed = [run(command, directory) for command in commands]
 
-    assert [text.count(" EVAL ") for text in printed[2:4]] == [2, 2]
+    assert [text.count(": eval_loss ") for text in printed[2:4]] == [2, 2]
     assert "initial weights from phase-1" in printed[3] and "warning" not in "".join(printed[:5])
     tokens = hf.AutoTokenizer.from_pretrained(directory / "tuned-classifier").tokenize("The old bird left.")
     assert tokens == ["the", "old", "bird", "left", "."]

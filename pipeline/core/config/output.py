@@ -109,6 +109,12 @@ class LoggingConfig(Config):
     trace_steps: int = flag(4, "number of final steps shown in the timeline", ge=1)
     trace: str | None = flag(None, "record every rank's actions in DIR, for analysis by heturun trace", metavar="DIR")
     disp_batches: int = flag(20, "batches between progress lines", ge=1)
+    log_style: str | None = flag(
+        None,
+        "progress lines: steps gives the step, loss, learning rate, speed and time left; sdpipe gives the lines of "
+        "SDPipe (default: steps with --preset, else sdpipe)",
+        choices=("steps", "sdpipe"),
+    )
     log_level: str | None = flag(
         None, "least severe messages to print (default: info)", choices=("debug", "info", "warning", "error")
     )

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass
 class LossScaler:
-    """The loss scale (Micikevicius et al., 2018, section 3.2); the stages of a pipeline keep identical copies."""
+    """The loss scale (Micikevicius et al., 2018, section 3.2); the stages of a pipeline keep identical copies.
+
+    Attributes:
+        overflows: the updates that any stage has skipped since this process started.
+    """
 
     scale: float = 1.0
     growth_interval: int = 2000
     good_steps: int = 0
+    overflows: int = field(default=0, compare=False)
 
     def update(self, finite: bool, *, used: float | None = None) -> None:
         """Halve the scale after an overflow, and double it after `growth_interval` updates without one.
@@ -20,6 +25,7 @@ class LossScaler:
             used: the scale of that update, if it may be an earlier one. All overflows at one scale halve it only once.
         """
         if not finite:
+            self.overflows += 1
             self.scale = max(min(self.scale, (used or self.scale) / 2), 1.0)
             self.good_steps = 0
             return

@@ -77,7 +77,7 @@ _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroni
 _OF_HOST = (
     "data vocab bert_config device workers profile no_memory_check no_shared_memory timeout tf32 cudnn_benchmark "
     "no_encryption require_encryption hetero checkpoint_every snapshot_every grace keep keep_every name runs "
-    "metrics report_to out no_plots trace trace_steps disp_batches log_level stay_split val_labels preset"
+    "metrics report_to out no_plots trace trace_steps disp_batches log_style log_level stay_split val_labels preset"
 )
 _GIVEN_OR_NOT = ("checkpoint", "init", "export")  # paths that all hosts must have, or none
 _COMPARED_WEIGHTS = 4

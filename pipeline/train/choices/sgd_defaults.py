@@ -70,6 +70,8 @@ def choose_sgd_defaults(
             of_checkpoint[name] = value
         elif value != option_default:
             lowered[name] = value
+    if "learning_rate" in of_checkpoint and stored.get("rate_batch"):  # --scale-lr starts from the same batch
+        decided["rate_batch"] = stored["rate_batch"]
     if of_checkpoint:
         logger.info(
             f"keeping {_as_options(of_checkpoint)} from the checkpoint; set {_names(of_checkpoint)} to override"

@@ -33,10 +33,11 @@ from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.loading.sampler import TrainSampler
+from pipeline.models.criterion import NO_LOG_LINES
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.static import StaticReplicas
-from pipeline.report.duration import DurationForecast, steps_line
-from pipeline.report.log_format import metrics_line
+from pipeline.report.duration import DurationForecast
+from pipeline.report.live_batch import LiveBatch
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
@@ -49,6 +50,7 @@ from pipeline.train.loop.averaged_weights import ForAverage, describe_average, m
 from pipeline.train.loop.build_replicas import plan_segments
 from pipeline.train.loop.hand_back import ElasticHandBack, StaticHandBack
 from pipeline.train.loop.interrupts import Interrupts
+from pipeline.train.loop.run_lines import log_changed_options, log_export_command, log_schedule
 from pipeline.train.loop.session import Session, Vote
 from pipeline.train.loop.worker import Worker, host_ranks, input_ranks
 from pipeline.train.lr.scheduler import LRScheduler
@@ -81,7 +83,10 @@ class FitLoop(Worker):
         self._stop_position: DataPosition | None = None  # if batches were handed back from among trained ones
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._segment_start = 0.0
-        self._is_first_loss_due = self.settings.task == FIT  # the scripts keep to SDPipe's lines
+        self._is_first_loss_due = self.settings.task == FIT  # SDPipe has no such line
+        if self.settings.logs_steps:  # unless the first step gets a progress line anyway
+            self._is_first_loss_due = self.settings.disp_batches > self.step_schedule.accumulate
+        self._imitates_other_system = self.task.criterion.log_format == NO_LOG_LINES  # whose script has other flags
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
@@ -89,7 +94,10 @@ class FitLoop(Worker):
         self.checkpoints.best_steps = self.monitor.best_steps
         self.session = Session(self)
         self._forecast = DurationForecast(
-            self.step_schedule, self.settings, info=self.log.info, warning=self.log.warning
+            self.step_schedule,
+            self.settings,
+            info=logger.debug if self.settings.logs_steps else self.log.info,  # each of those lines has the time left
+            warning=self.log.warning,
         )
         self._interrupts = Interrupts(self.step_schedule, self.world, self.replicas, self._wants_sync_point)
 
@@ -168,8 +176,9 @@ class FitLoop(Worker):
         self.log.pause()
         if isinstance(replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
             replicas.log = self.log
-        if self.settings.task != FIT and first_batch_index is not None:
-            self.log.info(steps_line(self.step_schedule))
+        if first_batch_index is not None:
+            log_changed_options(self.log, self.plan)
+            log_schedule(self.log, self.plan, self.lr_scheduler, warns=not self._imitates_other_system)
         self._begin()
         # A callback may change the data, which only new loader processes would see.
         if not self.task.evaluation.callbacks and self.task.on_epoch_end is None:
@@ -245,6 +254,8 @@ class FitLoop(Worker):
             if self._is_first_loss_due:
                 self._is_first_loss_due = False
                 self._log_first_loss(batches_done, sums)
+            if self.collectives.is_elastic:
+                self.log.see_pipelines(batches_done, self.replicas.participants().live)
             self.log.updated(batches_done, batch_index, sums, self.stage.grad_norm)
             self._forecast.updated(batches_done)
 
@@ -264,8 +275,7 @@ class FitLoop(Worker):
         elif self.world.num_pipelines > 1:  # they need not be at the same step
             scope = f" in pipeline {self.world.pipeline}"
         loss = self.task.criterion.means(totals)["loss"]
-        step = self.step_schedule.updates_after(batches)
-        self.log.info(metrics_line(step, {"loss": loss}) + scope)
+        self.log.metrics(batches, {"loss": loss}, remark=scope)
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
@@ -500,9 +510,14 @@ class FitLoop(Worker):
                 saved = self.checkpoints.save_collected(self.batches, snapshots.final_directory)
                 if saved:
                     logger.info(f"the final checkpoint is {saved} on {self.world.host}")
+        self.log.finished(self.batches)
+        best = None
         if self.settings.load_best_model_at_end:
             self._load_best()
+            best = self.monitor.best_checkpoint()
         self._predict()
+        if not self._imitates_other_system:
+            log_export_command(self.log, self.plan, best=None if best is None else best[0])
         self.monitor.end(self.batches)
 
     def _load_best(self) -> None:
@@ -528,7 +543,7 @@ class FitLoop(Worker):
             if evaluated is not None:
                 self.test_output = PredictionOutput(*evaluated.outputs, prefixed(evaluated.metrics, "test"))
         if self.test_output.metrics:
-            self.log.info(metrics_line(self.step_schedule.updates_after(self.batches), self.test_output.metrics))
+            self.log.metrics(self.batches, self.test_output.metrics)
             self.monitor.log(self.batches, self.test_output.metrics)
 
     def evaluate(self) -> None:
@@ -621,6 +636,10 @@ class FitLoop(Worker):
     def make_log(self) -> TrainingLog | NullTrainingLog:
         collectives = self.collectives
         synchronous_exchange = SynchronousExchange(self.collectives)
+        live_batch = None
+        if collectives.is_elastic:
+            batch = self.plan.batch
+            live_batch = LiveBatch(self.step_schedule, batch.sizes, batch.global_size * self.step_schedule.accumulate)
         return TrainingLog(
             self.settings,
             self.step_schedule,
@@ -638,4 +657,12 @@ class FitLoop(Worker):
             recover=self._health.stay_out,
             on_window=self.monitor.log_window,
             of_updates=describe_updates(self.plan, self.world.placement.depths),
+            live_batch=live_batch,
+            loss_scale=self._loss_scale if self.settings.amp == "fp16" else None,
         )
+
+    def _loss_scale(self) -> tuple[float, int]:
+        """Return the loss scale, and this pipeline's overflows; under all-reduce, the first reports those of all."""
+        scaler = self.stage.scaler
+        reports_overflows = self.collectives.is_elastic or self.world.pipeline == 0
+        return scaler.scale, scaler.overflows if reports_overflows else 0

@@ -66,6 +66,10 @@ class LRScheduler:
         """Return the rate that the log shows for an update."""
         return self(update) * self._first_group
 
+    def planned(self, update: int) -> float:
+        """Return that rate before any plateau, for an update of the schedule, whose numbers a resume may shift."""
+        return self._schedule(update) * self._first_group
+
     def advance(self, updates: int) -> None:
         """Do nothing: unlike a torch scheduler, these schedules need no stepping."""
 

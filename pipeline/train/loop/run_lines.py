@@ -1,0 +1,58 @@
+"""The lines with which the loop of `fit` and the scripts begins and ends a run."""
+
+from __future__ import annotations
+
+import os
+import shlex
+
+from pipeline.checkpointing.changed_options import changed_options
+from pipeline.cluster.snapshots.store import local_snapshot
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
+from pipeline.report.duration import steps_line
+from pipeline.report.training_log import NullTrainingLog, TrainingLog
+from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
+from pipeline.train.lr.scheduler import LRScheduler
+from pipeline.train.lr.user_scheduler import UserLRScheduler
+from pipeline.train.plan import RunPlan
+
+Log = TrainingLog | NullTrainingLog
+
+
+def log_changed_options(log: Log, plan: RunPlan) -> None:
+    """List the options that differ from those of the resumed checkpoint; a snapshot is of this very job."""
+    if plan.resume is None or local_snapshot(plan.resume.folder):
+        return
+    changes = changed_options(plan.resume.settings, plan.settings)
+    if not changes:
+        return
+    line = f"these options differ from the checkpoint's: {', '.join(changes)}"
+    preset = plan.resume.settings["preset"]
+    if preset is not None and plan.settings.preset is None:
+        log.warning(f"warning: {line}; to continue the same training, give --preset {preset}")
+    else:
+        log.info(line)
+
+
+def log_schedule(log: Log, plan: RunPlan, scheduler: LRScheduler | UserLRScheduler, *, warns: bool) -> None:
+    """State the length of the run and its learning rates, and warn if they do not fit together."""
+    settings = plan.settings
+    if isinstance(scheduler, UserLRScheduler):
+        log.info(f"{steps_line(plan.steps)}; the learning rate follows the script's optimiser")
+        return
+    log.info(f"{steps_line(plan.steps)}; {describe_rates(settings, plan.steps, scheduler.planned)}")
+    is_timed_trial = is_switched_on(os.environ, TRIAL) and settings.max_steps is not None
+    if not warns or is_timed_trial or settings.emulate is not None:
+        return
+    for warning in (warmup_warning(settings, plan.steps), unreached_decay_warning(settings)):
+        if warning:
+            log.warning(warning)
+
+
+def log_export_command(log: Log, plan: RunPlan, *, best: str | None) -> None:
+    """Say how to export the weights of a run that has written only checkpoints; `best` is the one that it ends with."""
+    settings = plan.settings
+    is_measurement = settings.emulate is not None or is_switched_on(os.environ, TRIAL)
+    if settings.checkpoint is None or plan.decisions.asked.export is not None or is_measurement:
+        return
+    command = shlex.join(["heturun", "export", best or settings.checkpoint, os.path.join(settings.out, "model")])
+    log.info(f"to export the weights, run: {command}")

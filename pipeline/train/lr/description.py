@@ -1,0 +1,77 @@
+"""What a run says of its learning-rate schedule at its start."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from pipeline.core.config.optimizer import WARMUP_LENGTHS, LearningRateConfig
+from pipeline.core.options.piecewise_lr import parse_lr_pieces
+from pipeline.loading.epochs import StepSchedule
+
+USUAL_WARMUP_SHARE = 0.1
+
+
+def describe_rates(config: LearningRateConfig, steps: StepSchedule, rate_at: Callable[[int], float]) -> str:
+    """Return the peak, the warm-up and the end of a schedule; `rate_at` takes the number of an update in it."""
+    length = _length(steps)
+    warmup = config.warmup_updates(steps.updates_per_epoch)
+    peak = max(rate_at(min(max(0, update), length - 1)) for update in _turning_points(config, steps, warmup))
+    if warmup >= length:
+        return f"the learning rate rises to {peak:.4g}, in a warm-up of {_steps(warmup)}"
+    text = f"the learning rate peaks at {peak:.4g}"
+    text += f" after a warm-up of {_steps(warmup)}" if warmup else ", without a warm-up"
+    if config.lr_schedule == "plateau":
+        return f"{text}, and falls on plateaus"
+    return f"{text}, and ends at {rate_at(length - 1):.3g} ({config.lr_schedule})"
+
+
+def _turning_points(config: LearningRateConfig, steps: StepSchedule, warmup: int) -> Iterator[int]:
+    """Yield the updates at which a schedule may have its peak."""
+    yield from (0, warmup - 1, warmup, _length(steps) - 1)
+    if config.lr_pieces is not None:
+        for piece in parse_lr_pieces(config.lr_pieces):
+            end = round(piece.end * steps.updates_per_epoch)
+            yield from (end - 1, end)
+
+
+def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
+    """Return a warning if the warm-up of a new run takes over half of it, else "".
+
+    A run that only tries a command out gets none: --max-steps cuts it short, and nobody has chosen its warm-up.
+    """
+    length = _length(steps)
+    warmup = config.warmup_updates(steps.updates_per_epoch)
+    if 2 * warmup <= length or steps.made:
+        return ""
+    is_cut_short = not config.steps_set_length and length < config.epochs * steps.updates_per_epoch
+    if is_cut_short and all(getattr(config, name) is None for name in WARMUP_LENGTHS):
+        return ""
+    remedy = f"--warmup-steps {round(USUAL_WARMUP_SHARE * length)}"
+    if is_cut_short:
+        remedy += " --steps-set-length"
+    return f"warning: the warm-up of {_steps(warmup)} takes over half of the run's {length:,}; give {remedy}"
+
+
+def unreached_decay_warning(config: LearningRateConfig) -> str:
+    """Return a warning if a preset's schedule decays at epochs that a typed --epochs no longer reaches, else ""."""
+    if "epochs" in config.from_preset or config.steps_set_length:
+        return ""
+    if "lr_milestones" in config.from_preset and config.lr_milestones:
+        flag = "--lr-milestones"
+        is_unreached = config.lr_milestones[-1] >= config.epochs
+    elif "lr_pieces" in config.from_preset and config.lr_pieces:
+        flag = "--lr-pieces"
+        is_unreached = parse_lr_pieces(config.lr_pieces)[-1].end > config.epochs
+    else:
+        return ""
+    if not is_unreached:
+        return ""
+    return f"warning: the preset's {flag} reach past --epochs {config.epochs}; give {flag} for this length"
+
+
+def _length(steps: StepSchedule) -> int:
+    return max(1, steps.total_updates - steps.shift)
+
+
+def _steps(count: int) -> str:
+    return f"{count:,} step{'s' * (count != 1)}"
