@@ -72,7 +72,7 @@ def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path, monkeypat
     shown += [command for command in commands("README.md") if "--dataset digits" in command]
     assert len(shown) >= 5
     for command in shown:
-        assert ("--dry-run" in command) != ("TRAIN" in run(command, project))
+        assert ("--dry-run" in command) != bool(re.search("TRAIN|eval_loss", run(command, project)))
     assert (project / "out/timeline.png").exists() and any((project / "checkpoints/digits").glob("step-*"))
 
 
