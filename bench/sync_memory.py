@@ -110,7 +110,7 @@ def main() -> None:
         argv = [*argv_of(sync, options.replicas), *shlex.split(options.more)]
         settings = parse_resnet(argv)
         both = measured(argv), sync_footprint(settings, options.replicas, moments=num_moments(settings))
-        print(f"| `{sync}` | {' | '.join(', '.join(f'{n:.1f}' for n in each) for each in both)} |", flush=True)
+        print(f"| `{sync}` | {' | '.join(', '.join(f'{n:.1f}' for n in each[:3]) for each in both)} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ def synchronisers_as_markdown() -> str:
 def memory_as_markdown() -> str:
     """Return the table of each synchroniser's memory, in copies of a stage's weights."""
     rows = (
-        f"| `{name}` | {' | '.join(f'{copies:g}' for copies in entry.footprint)} |"
+        f"| `{name}` | {' | '.join(f'{copies:g}' for copies in entry.footprint[:3])} |"
         for name, entry in SYNCHRONISERS.items()
     )
     header = "| `--sync` | during forward and backward | at an update | at a sync point |"

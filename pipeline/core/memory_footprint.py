@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+STAGED_SHARE = 0.08  # of a GPU's peak memory, which corrections may take while they wait for an update
+
 
 class Footprint(NamedTuple):
     """Memory in copies of a stage's weights.
@@ -17,11 +19,13 @@ class Footprint(NamedTuple):
         kept: state and buffers held during forwards and backwards.
         exchange: at an update, in addition to the gradients.
         stop: at a sync point, when the pipeline is drained and all replicas average their weights.
+        staged: corrections that a GPU holds at any time, but only up to `STAGED_SHARE` of its peak.
     """
 
     kept: float = 0.0
     exchange: float = 0.0
     stop: float = 0.0
+    staged: float = 0.0
 
     def plus(self, other: Footprint, times: float) -> Footprint:
         return Footprint(*(mine + times * more for mine, more in zip(self, other, strict=True)))

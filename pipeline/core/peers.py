@@ -69,9 +69,11 @@ class Group(NamedTuple):
         members: the pipelines, in ascending order.
         generations: if known, each member's generation when the group was formed. A member that was lost since then
             will not take part.
+        parts: the most that a member has proposed for a round in the background.
     """
 
     round: int
     members: tuple[int, ...]
     reason: str = ""
     generations: Mapping[int, int] | None = None
+    parts: int = 0

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS, MEASURED_LAUNCH_COSTS
-from pipeline.core.memory_footprint import NO_FOOTPRINT
+from pipeline.core.memory_footprint import NO_FOOTPRINT, STAGED_SHARE
 from pipeline.core.nccl_kernels import transfer_cost
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
@@ -126,7 +126,10 @@ class CostTables:
             scratch = self.problem.scratch.of_all * trained + self.problem.scratch.of_largest * self._largest
             update = sync.exchange * trained + waiting + scratch
             worst = np.maximum(self._gradients + np.maximum(backward, update), sync.stop * trained)
-            self._needs[key] = self.weights + (versions - 1 + self.problem.moments) * trained + worst + messages
+            needs = self.weights + (versions - 1 + self.problem.moments) * trained + worst + messages
+            if sync.staged:
+                needs = needs + np.minimum(sync.staged * trained, STAGED_SHARE * needs)
+            self._needs[key] = needs
         return self._needs[key]
 
     def held(self, stages: int) -> list[tuple[int, int, int]]:

@@ -24,6 +24,7 @@ from pipeline.loading.batch_dispatch import BatchDispatcher
 from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.background import BackgroundRunner, InlineRunner
+from pipeline.replicas.background_mixer import BackgroundMixer
 from pipeline.replicas.carrier import Carrier, mixes_on_device
 from pipeline.replicas.comm_overlap import EarlyGradients
 from pipeline.replicas.consensus_distance import ConsensusProbe
@@ -296,6 +297,17 @@ class ReplicaBuilder:
                 background=self.runtime.background("exchanging a fragment"),
                 now=self.runtime.now,
                 health=health,
+            )
+        if sync.timing == "background" and declares(sync, "mix_is_mean"):
+            return BackgroundMixer(
+                section.vector,
+                self._comm_context(section.endpoint, "weights"),
+                guard=stage.guard,
+                background=self.runtime.background("mixing in the background"),
+                now=self.runtime.now,
+                health=health,
+                event_log=self.group.event_log,
+                sections=len(self.sections),
             )
         on_device = mixes_on_device(self.options.replica_transport, sync)
         pushes = pushes_early(sync, norm=self.options.norm)

@@ -61,8 +61,8 @@ class SectionGroups:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
 
-    def ready(self, step: int, scope: str = "") -> Future[Group]:
-        return self._client.ready(step, scope, self._section)
+    def ready(self, step: int, scope: str = "", *, parts: int = 0) -> Future[Group]:
+        return self._client.ready(step, scope, self._section, parts=parts)
 
     def pushed(self, wave: int) -> Future[int]:
         return self._client.pushed(wave, self._section)

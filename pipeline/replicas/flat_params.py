@@ -29,6 +29,21 @@ def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]
     return section.statistics if section else averaged_homes(stage.modules)
 
 
+def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, slice]]:
+    """Yield the number of each tensor in a row that a span overlaps, and where: in that tensor, and in the span.
+
+    >>> list(_overlaps([4, 4, 4], slice(3, 6)))
+    [(0, slice(3, 4, None), slice(0, 1, None)), (1, slice(0, 2, None), slice(1, 3, None))]
+    """
+    offset = 0
+    for number, size in enumerate(sizes):
+        start = max(span.start, offset)
+        stop = min(span.stop, offset + size)
+        if start < stop:
+            yield number, slice(start - offset, stop - offset), slice(start - span.start, stop - span.start)
+        offset += size
+
+
 class StageVector:
     """Reads and writes a stage's newest weights as a vector, (n,), in the widest dtype of the weights.
 
@@ -67,6 +82,7 @@ class StageVector:
         self._slots = [replace(slot, offset=slot.offset - self._spans[slot.dtype].start) for slot in slots]
         self._sizes = {dtype: span.stop - span.start for dtype, span in self._spans.items()}
         self._dtype = reduce(torch.promote_types, self._spans, torch.float32)
+        self._copied_statistics: list[Tensor] = []
 
     def _flats(self) -> Mapping[torch.dtype, Tensor]:
         """Return the live weights of each dtype."""
@@ -82,6 +98,18 @@ class StageVector:
     def weights(self) -> int:
         """The number of leading elements that are weights."""
         return sum(self._sizes.values())
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._dtype
+
+    @property
+    def device(self) -> torch.device:
+        return self._stage.weights.device
+
+    @property
+    def nbytes(self) -> int:
+        return self.size * self._dtype.itemsize
 
     def read(self) -> Tensor:
         """Return a copy of the vector, (n,)."""
@@ -130,15 +158,64 @@ class StageVector:
         weights.pending = wait
         weights.change(replace)
 
-    @torch.no_grad()
     def add(self, delta: Tensor) -> None:
         """Add `delta`, (n,), to the vector."""
+        self.add_span(slice(0, len(delta)), delta)
+
+    @torch.no_grad()
+    def add_span(self, span: slice, delta: Tensor) -> None:
+        """Add `delta` to these elements of the vector. The result does not depend on how it is divided into spans."""
         self._stage.make_writable()
-        for live, part, name in self._named_pairs(delta):
-            if name is None:
-                live.add_(part.view_as(live).to(live.dtype))
-            else:
-                round_into(live, part + live, rounding_seed(name, self._stage.update_seed))
+        flats = self._flats()
+        tensors = [*flats.values(), *self._extras()]
+        for number, inside, of_span in _overlaps([tensor.numel() for tensor in tensors], span):
+            live = tensors[number]
+            values = delta[of_span]
+            if number < len(flats) and live.dtype in DROPPED_BITS:
+                self._add_rounded(live, inside, values)
+                continue
+            flat = live.flatten()
+            flat[inside].add_(values.to(live.dtype))
+            if not live.is_contiguous():  # then `flat` is a copy
+                live.copy_(flat.view_as(live))
+
+    def _add_rounded(self, flat: Tensor, span: slice, delta: Tensor) -> None:
+        """Add to a span of a buffer of 16-bit weights, by parameter, so as to round alike in any partition."""
+        for slot in self._slots:
+            start = max(span.start, slot.offset)
+            stop = min(span.stop, slot.offset + slot.size)
+            if slot.dtype == flat.dtype and start < stop:
+                live = flat[start:stop]
+                values = delta[start - span.start : stop - span.start] + live
+                round_into(live, values, rounding_seed(slot.name, self._stage.update_seed), start=start - slot.offset)
+
+    @torch.no_grad()
+    def views(self, span: slice) -> list[Tensor]:
+        """Return the flat pieces of a span, for immediate reading; statistics are those of `copy_statistics`."""
+        tensors = [*self._flats().values(), *self._stashed(), *self._state(), *self._copied_statistics]
+        overlaps = _overlaps([tensor.numel() for tensor in tensors], span)
+        return [tensors[number].flatten()[inside] for number, inside, _ in overlaps]
+
+    def copy_statistics(self) -> None:
+        """Copy the running statistics for another thread, since every forward changes them."""
+        buffers = floating_buffers(self._statistics)
+        if buffers:
+            self._stage.weights.wait_for_copy()  # which may read the earlier ones
+            self._copied_statistics = [buffer.clone() for buffer in buffers]
+
+    def write_after(self, event: torch.cuda.Event) -> None:
+        """Make the next change of the vector wait for a copy of its `views` on another stream."""
+        self._stage.weights.copied = event
+
+    def elements_in(self, span: slice) -> list[tuple[str, int, int]]:
+        """Return (name, start, stop) for each parameter that has elements in a span, counted in its own memory."""
+        elements = []
+        for part in self.parts:
+            start = max(0, span.start - part.start)
+            stop = min(part.shape.numel(), span.stop - part.start)
+            if start < stop:
+                elements.append((part.name, start, stop))
+        return elements
 
     @torch.no_grad()
     def read_parts(self, parts: Sequence[Part]) -> Tensor:

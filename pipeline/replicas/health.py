@@ -3,7 +3,8 @@
     before a round   all finite? ── no ──► the coordinator declares the pipeline lost ──► it rejoins as a healthy copy
                          └── yes: warn if the weights have jumped away from the result of the last round
 
-The other members of the round see a lost pipeline, and keep their own weights.
+The other members of the round see a lost pipeline, and keep their own weights. A round in the background checks each
+part before it travels, and looks for a jump at its end.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.log import get_logger
+from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 
 logger = get_logger(__name__)
@@ -64,9 +66,13 @@ class ReplicaHealth:
         if not self.may_share(x):
             self._client = None
 
-    def may_share(self, x: Tensor) -> bool:
-        """Return whether the weights in `x` are fit for other replicas; safe to call from any thread."""
-        return self._client is None or all_finite(x[: self._weights])
+    @property
+    def is_on(self) -> bool:
+        return self._client is not None
+
+    def may_share(self, x: Tensor, start: int = 0) -> bool:
+        """Return whether the weights in `x`, from element `start` on, are fit for other replicas; thread-safe."""
+        return self._client is None or all_finite(x[: max(0, self._weights - start)])
 
     def stay_out(self) -> bool:
         """Report that this replica has diverged; return whether its pipeline is now fenced, and so will rejoin."""
@@ -86,12 +92,19 @@ class ReplicaHealth:
         """
         return x if self.may_share(x) or not self.stay_out() else torch.zeros_like(x)
 
+    def screen_part(self, x: Tensor, start: int) -> bool:
+        """Return whether the part that begins at element `start` may be sent; if not, fence the pipeline."""
+        if self.may_share(x, start):
+            return True
+        self.stay_out()
+        return not self.is_on
+
     def measure(self, x: Tensor) -> Measures | None:
         """Compute what `before_round` judges, without waiting for a GPU; None if the checks are off."""
         if self._client is None:
             return None
-        sample = self._sample(x)
-        last = sample if self._last is None else self._last
+        sample = self.sample(x)
+        last = sample if self._last is None else self._last.to(sample.device)
         values = [x[: self._weights].sum().float(), torch.dist(sample, last), torch.linalg.vector_norm(last)]
         return Measures(sample, torch.stack(values))
 
@@ -107,11 +120,21 @@ class ReplicaHealth:
         total, distance, norm = measures.values.tolist()  # one wait, if they are on a GPU
         if not isfinite(total) and not self.may_share(x):
             return self.screen(x)
-        is_first = self._last is None
-        updates = max(1, step - self._step)
+        self._note_distance(distance, norm, step)
         self._last = measures.sample
+        return x
+
+    def after_parts(self, sent: Tensor, mean: Tensor, step: int, copier: HostCopier) -> None:
+        """Warn if the weights of a round in the background had jumped, given the `sample` of them and of their mean."""
+        (last,) = copier.to_host([sent if self._last is None else self._last])
+        self._note_distance(float(torch.dist(sent, last)), float(torch.linalg.vector_norm(last)), step)
+        self._last = mean
+
+    def _note_distance(self, distance: float, norm: float, step: int) -> None:
+        """Compare the distance from the last round's result, which has this norm, with the usual ones."""
+        updates = max(1, step - self._step)
         self._step = step
-        if not is_first and not self._client.fenced:
+        if self._last is not None and self._client is not None and not self._client.fenced:
             usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
             if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
                 logger.warning(
@@ -120,19 +143,19 @@ class ReplicaHealth:
                     "its data, and resume from an earlier checkpoint"
                 )
             self._speeds.append(distance / updates)
-        return x
 
     def after_round(self, x: Tensor) -> None:
         """Note the weights that a round has agreed on."""
         if self._client is not None:
-            self._last = self._sample(x)
+            self._last = self.sample(x)
 
     def rejoined(self) -> None:
         """Forget the weights from before the copy."""
         self._last = None
 
-    def _sample(self, x: Tensor) -> Tensor:
-        return x[: self._weights : self._stride].to(torch.float32, copy=True)
+    def sample(self, x: Tensor, start: int = 0) -> Tensor:
+        """Return the sampled weights in `x`, which begins at element `start` of the vector."""
+        return x[-start % self._stride : max(0, self._weights - start) : self._stride].to(torch.float32, copy=True)
 
 
 NO_CHECKS = ReplicaHealth()

@@ -5,7 +5,7 @@ these decisions and no values. For one stage of one pipeline:
 
     weights after update n       the initial ones + updates 1 to n + the corrections applied by then
     offer to a round at step n   the initial ones + updates 1 to n + the corrections of all its earlier rounds
-    correction                   the mean of the members' offers - its own offer
+    correction                   the mean of the members' offers - its own offer, in the elements that were averaged
 
 That covers partial reduce with and without overlap, AD-PSGD and local SGD, for one segment without faults.
 """
@@ -22,11 +22,18 @@ from torch import Tensor, nn
 
 
 class Round(NamedTuple):
-    """An average of the weights after update `step`, whose result was applied after update `applied`."""
+    """An average of the weights after update `step`, whose result was applied after update `applied`.
+
+    Attributes:
+        number, weights: if it averaged one part of the weights, its group's number and that part's elements, as
+            (parameter, start, stop).
+    """
 
     step: int
     members: list[int]
     applied: int
+    number: int | None = None
+    weights: list[tuple[str, int, int]] | None = None
 
 
 class History(NamedTuple):
@@ -42,7 +49,8 @@ class History(NamedTuple):
             if event["event"] == "update":
                 history.updates.append(event["batches"])
             elif event["event"] == "round" and len(event["members"]) > 1:
-                history.rounds.append(Round(event["step"], event["members"], event["applied"]))
+                part = event.get("round"), event.get("weights")
+                history.rounds.append(Round(event["step"], event["members"], event["applied"], *part))
         return history
 
 
@@ -134,7 +142,18 @@ class Replay:
         for member in members:
             their_number = self._rounds_with(member, stage, members)[meeting]
             offers.append(self._offer(member, stage, their_number))
-        return torch.stack(offers).mean(0) - offers[members.index(pipeline)]
+        correction = torch.stack(offers).mean(0) - offers[members.index(pipeline)]
+        return correction * self._averaged_elements(stage, self.histories[pipeline][stage].rounds[number])
+
+    def _averaged_elements(self, stage: int, finished: Round) -> Tensor:
+        """Return 1 for each of a stage's weights that a round has averaged, and 0 for the others."""
+        if finished.weights is None:
+            return torch.ones_like(self._initial[stage])
+        averaged = torch.zeros_like(torch.cat(self._initial))
+        by_name = self._by_name(averaged)
+        for name, start, stop in finished.weights:
+            by_name[name].view(-1)[start:stop] = 1
+        return averaged.chunk(self.stages)[stage]
 
     def _rounds_with(self, pipeline: int, stage: int, members: list[int]) -> list[int]:
         rounds = self.histories[pipeline][stage].rounds

@@ -485,12 +485,11 @@ class Executor:
         self._apply_update = self.lagged_norm.send(action.microbatch)
 
     def _update(self, action: Action) -> None:
-        if self._apply_update:
-            rate = self._learning_rate(action.microbatch)
-            with self._guard:
-                self.stage.update(rate)
+        with self._guard:  # a round in the background reads the weights together with their step
+            if self._apply_update:
+                self.stage.update(self._learning_rate(action.microbatch))
+            self.mixer.updated()
         self._apply_update = True
-        self.mixer.updated()
 
     def _learning_rate(self, microbatch: int) -> float:
         """Return the learning rate of the next update, which follows this micro-batch."""

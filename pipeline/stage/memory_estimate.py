@@ -20,7 +20,7 @@ from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
-from pipeline.core.memory_footprint import BUCKETS, NO_FOOTPRINT, Footprint
+from pipeline.core.memory_footprint import BUCKETS, NO_FOOTPRINT, STAGED_SHARE, Footprint
 from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
@@ -138,7 +138,7 @@ def estimate_memory(
     if spec.ordered:
         ahead = _received_ahead(stages, links, schedule, steady, worker, feed)
         ahead += MAX_QUEUED_FORWARDS * _messages(stages, spec)  # sends that the host has queued ahead of its GPU
-    return WorkerMemory(
+    memory = WorkerMemory(
         weights=weights + sum(tie.nbytes for tie in borrowed),
         versions=(versions - 1) * trained,
         optimiser=round(moments * trained) + stepping,
@@ -146,6 +146,8 @@ def estimate_memory(
         activations=activations,
         communication=_messages(stages, spec) + lent + ahead + round(exchanged),
     )
+    staged = min(trained * footprint.staged, STAGED_SHARE * memory.total)
+    return replace(memory, communication=memory.communication + round(staged))
 
 
 def bytes_by_link(

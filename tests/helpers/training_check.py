@@ -86,4 +86,4 @@ def discard_averages() -> None:
     from pipeline.replicas.group_mean_mixer import GroupMeanMixer
 
     GroupMeanMixer._average_in_place = lambda self, x, group: None
-    StageVector.add = lambda self, delta: None
+    StageVector.add_span = lambda self, span, delta: None

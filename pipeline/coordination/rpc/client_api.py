@@ -143,9 +143,9 @@ class ClientApi(ABC):
         """Report values that are not finite. Fails with `Fenced` if this pipeline is to copy a healthy one."""
         return self.ask(Diverged())
 
-    def ready(self, step: int, scope: str = "", section: int | None = None) -> Future[Group]:
+    def ready(self, step: int, scope: str = "", section: int | None = None, *, parts: int = 0) -> Future[Group]:
         """Request a group to average with. A pipeline that is not live gets a group of one."""
-        return self.ask(JoinGroup(step, scope, section))
+        return self.ask(JoinGroup(step, scope, section, parts))
 
     def final(self, segment: int, attempt: int = 0, section: int | None = None) -> Future[Group]:
         """Request the group of all live replicas, formed once all have drained. After a loss, raise `attempt`."""

@@ -214,11 +214,15 @@ class BatchList(NamedTuple):
 
 
 class JoinGroup(NamedTuple):
-    """Request a group after `step` updates; `scope` "host" limits it to the replicas of the same host."""
+    """Request a group after `step` updates; `scope` "host" limits it to the replicas of the same host.
+
+    `parts` proposes how many parts a round in the background has.
+    """
 
     step: int
     scope: str
     section: int | None = None
+    parts: int = 0
 
 
 class JoinFinal(NamedTuple):
@@ -233,13 +237,14 @@ class GroupFormed(NamedTuple):
     """The pipelines to average with. `round` is -1 for a pipeline that is not live and stays alone.
 
     `generations` has (pipeline, generation) for each member whose generation was not 0 when the group was formed. All
-    members must see the same values, however late this reply reaches them.
+    members must see the same values, however late this reply reaches them. `parts` is their largest proposal.
     """
 
     round: int
     members: tuple[int, ...]
     reason: str
     generations: tuple[tuple[int, int], ...] = ()
+    parts: int = 0
 
 
 class WavePushed(NamedTuple):

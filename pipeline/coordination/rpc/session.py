@@ -383,10 +383,10 @@ class Session:
 
     def group_of(self, formed: GroupFormed) -> Group:
         """The group, with the generation that each member had when the coordinator formed it."""
-        number, members, reason, generations = formed
+        number, members, reason, generations, parts = formed
         if not generations and len(members) == len(self.generations):
-            return Group(number, members, reason, _all_zero(len(members)))
-        return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations))
+            return Group(number, members, reason, _all_zero(len(members)), parts)
+        return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations), parts)
 
     def _welcomed(self, reply: WelcomeReply) -> Welcome:
         self.generation = reply.generation

@@ -217,7 +217,8 @@ def ready(job: JobState, requester: Requester, request: JoinGroup, now: float) -
         return GroupFormed(ALONE, alone, reason, job.membership.generations_of(alone))
     section = job.membership.section(member, request.section)
     elapsed_s = now - job.first_batch_at.get(job.segment.segment, now)
-    return job.join_round(requester, Ready(section, member.pipeline, request.step, request.scope, elapsed_s), now)
+    event = Ready(section, member.pipeline, request.step, request.scope, elapsed_s)
+    return job.join_round(requester, event, now, parts=request.parts)
 
 
 def final(job: JobState, requester: Requester, request: JoinFinal, now: float) -> Message | None:

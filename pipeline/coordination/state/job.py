@@ -86,6 +86,7 @@ class JobState:
         self._scheduler: GroupScheduler | None = None  # None until the job starts
         self._rounds: dict[tuple[int, int], Requester] = {}  # (section, pipeline) -> its request for a group
         self._steps: dict[tuple[int, int], int] = {}  # the step of that request, if its scope is all replicas
+        self._proposed_parts: dict[tuple[int, int], int] = {}  # in that request
         self._synced_step = 0  # the last such step of this segment at which a group was formed, at any stage
         self._wake_at = NEVER  # the scheduler's next deadline
         self.first_batch_at: dict[int, float] = {}  # of the latest segment that has handed one out
@@ -651,12 +652,13 @@ class JobState:
 
     # --- groups
 
-    def join_round(self, requester: Requester, event: Ready | Final, now: float) -> Refusal | None:
+    def join_round(self, requester: Requester, event: Ready | Final, now: float, *, parts: int = 0) -> Refusal | None:
         """Pass a live pipeline's request for a group to the scheduler; return a refusal if it is invalid."""
         place = (event.stage, event.pipeline)
         if place in self._rounds:
             return Refusal("refused", f"{listed([(requester.member.stage, event.pipeline)])} already waits for a group")
         self._rounds[place] = requester
+        self._proposed_parts[place] = parts
         self._steps[place] = event.step if isinstance(event, Ready) and not event.scope else 0
         request = JoinGroup if isinstance(event, Ready) else JoinFinal
         self.replies.wait(requester, request, now, event.stage)
@@ -688,7 +690,8 @@ class JobState:
             if requester.number in requester.member.waiting:  # it has not timed out
                 waiting.append(requester)
         generations = self.membership.generations_of(form.members)
-        self.replies.reply(waiting, GroupFormed(form.round, form.members, form.reason, generations))
+        parts = max(self._proposed_parts[form.stage, pipeline] for pipeline in form.members)
+        self.replies.reply(waiting, GroupFormed(form.round, form.members, form.reason, generations, parts))
 
 
 def reject_unknown_worker(message: Ping | RequestHeader, serializer: Serializer) -> Payload:

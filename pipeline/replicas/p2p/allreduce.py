@@ -62,6 +62,11 @@ class _Slice:
     sends: list[futures.Future[None]] = field(default_factory=list)
 
 
+def spread_lag(num_hosts: int) -> int:
+    """Return how many further slices are read before a slice's mean is written: one for each phase between hosts."""
+    return min(num_hosts - 1, 2)
+
+
 class GroupAverage:
     """One member's work in one average.
 
@@ -88,16 +93,16 @@ class GroupAverage:
             PeerLost: a member did not answer before the deadline.
         """
         numbers = range(len(self._vector))
-        spread_lag = min(len(self._hosts) - 1, 2)  # one step for each phase between hosts
+        lag = spread_lag(len(self._hosts))
         try:
-            for step in range(len(numbers) + spread_lag):
+            for step in range(len(numbers) + lag):
                 self._tcp.restart_clock()
                 if step in numbers:
                     self._combine(step)
                 if step - 1 in numbers and len(self._hosts) > 1:
                     self._reduce(self._under_way[step - 1])
-                if step - spread_lag in numbers:
-                    self._spread(step - spread_lag)
+                if step - lag in numbers:
+                    self._spread(step - lag)
         finally:
             sends = [send for unfinished in self._under_way.values() for send in unfinished.sends]
             running = [send for send in sends if not send.cancel()]
@@ -107,7 +112,7 @@ class GroupAverage:
     def _combine(self, number: int) -> None:
         tcp = self._tcp
         x = self._vector.read(number)
-        two_phases = in_two_phases(len(self._hosts), x.nbytes)
+        two_phases = in_two_phases(len(self._hosts), self._vector.x.nbytes)
         routes = plan_routes(self._hosts, tcp.pipeline, len(x), two_phases=two_phases)
         part = 2 * part_of_slice(self._part, number)
         mean = self._vector.buffer(number)

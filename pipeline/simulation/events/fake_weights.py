@@ -23,10 +23,13 @@ class FakeWeights:
 
     Attributes:
         vectors: how many weight-sized vectors are concatenated in `x`.
+        initial: the first value of `x`.
         moved: the sum of all steps.
+        corrected: the sum of all corrections of parts.
         trained: stands in for the stage's `Weights`.
     """
 
+    pairs = 1
     size = 2
     vectors = 1
     waited_s = 0.0
@@ -34,7 +37,8 @@ class FakeWeights:
     parts: tuple[Part, ...] = ()
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
-        self.x = torch.tensor([1.0, float(stage)], dtype=torch.float64)
+        self.x = torch.tensor([1.0, float(stage)] * self.pairs, dtype=torch.float64)
+        self.initial = self.x.clone()
         self._seed = seed
         self._place = (stage, pipeline)
         self._slot = SimpleNamespace(name="x", dtype=self.x.dtype)
@@ -42,6 +46,19 @@ class FakeWeights:
         self.in_flight: list[int] = []
         self.updates = 0
         self.moved = torch.zeros_like(self.x)
+        self.corrected = torch.zeros_like(self.x)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self.x.dtype
+
+    @property
+    def device(self) -> torch.device:
+        return self.x.device
+
+    @property
+    def nbytes(self) -> int:
+        return self.x.nbytes
 
     def read(self) -> Tensor:
         return self.x.clone()
@@ -54,6 +71,16 @@ class FakeWeights:
 
     def add(self, delta: Tensor) -> None:
         self.x = self.x + delta
+
+    def views(self, span: slice) -> list[Tensor]:
+        return [self.x[span]]
+
+    def add_span(self, span: slice, delta: Tensor) -> None:
+        self.writable_weights()[span] += delta
+        self.corrected[span] += delta.nan_to_num()
+
+    def copy_statistics(self) -> None:
+        return None
 
     def read_parts(self, parts: Sequence[Part]) -> Tensor:
         return torch.cat([self.x[:0], *(part_view(self.x, part) for part in parts)])
@@ -121,9 +148,14 @@ class FakeWeights:
         return None
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
-        """Return the gradient, shape (2,): the next step."""
+        """Return the gradient, shape (2 * pairs,): the next step."""
         rng = draw(self._seed, *self._place, self.updates)
-        return torch.tensor([rng % 1000 / 1000 - 0.5, rng // 1000 % 1000 / 1000 - 0.5], dtype=torch.float64)
+        first = rng % 1000 / 1000 - 0.5
+        second = rng // 1000 % 1000 / 1000 - 0.5
+        step = []
+        for factor in range(1, self.pairs + 1):
+            step += [factor * first, factor * second]
+        return torch.tensor(step, dtype=torch.float64)
 
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
         return {self._slot.name: flat}
@@ -135,3 +167,10 @@ class FakeWeights:
         self.updates += 1
         self.x = self.x + step
         self.moved = self.moved + step
+
+
+class ManyWeights(FakeWeights):
+    """Enough elements for a round of more parts than one update takes."""
+
+    pairs = 20
+    size = 2 * pairs

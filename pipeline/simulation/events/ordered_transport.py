@@ -105,6 +105,6 @@ class ObservedGroups:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._groups, name)
 
-    def ready(self, step: int, scope: str = "", section: int | None = None) -> Future[Group]:
+    def ready(self, step: int, scope: str = "", section: int | None = None, *, parts: int = 0) -> Future[Group]:
         self._transport.begin_round()
-        return self._groups.ready(step, scope, section)
+        return self._groups.ready(step, scope, section, parts=parts)

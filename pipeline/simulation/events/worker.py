@@ -44,6 +44,7 @@ from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
+from pipeline.simulation.events.checked_averages import CheckedCommunicator
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -256,6 +257,9 @@ class VirtualWorker:
             for section in self.sections
             for name in [f"{self.machine.name}.{section}" if job.sections else self.machine.name]
         )
+        for communicator, weights in zip((*others, p2p), self.sections.values(), strict=True):
+            if isinstance(communicator, CheckedCommunicator):
+                communicator.watch(weights)
         self.elastic_group = ElasticGroup(
             p2p,  # type: ignore[arg-type]
             stage=place.stage,

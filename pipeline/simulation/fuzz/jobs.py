@@ -11,6 +11,8 @@ The invariants:
 - All workers agree on where a segment has ended early, and the last checkpoint is written.
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
 - An average gives all members the same bits, of the mean of their vectors; a broken one changes no slice of them.
+- A round in the background sends only finite, current parts. Each that returns is corrected exactly once, and without
+  losses a replica averages all its weights equally often.
 - Replicas that share gradients do not drift apart.
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
 - Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
@@ -45,6 +47,8 @@ from pipeline.errors import UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
+from pipeline.simulation.events.checked_averages import CheckedCommunicator
+from pipeline.simulation.events.fake_weights import ManyWeights
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.tracing import record_job
@@ -168,6 +172,8 @@ class Case:
         chosen = {**DEFAULTS, **values}
         sync = NamedSync(chosen["sync"], chosen.get("team", 1), chosen.get("accumulate", 1))
         named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(chosen["hetero"])}
+        if chosen["sync"] == "preduce, overlapped":
+            named["numbers"] = ManyWeights
         return cls(VirtualJob(**{**chosen, **named}), chosen["sync"], chosen["hetero"])
 
     def but(self, **values: Any) -> Case:
@@ -204,6 +210,8 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
     faults = (*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count)))
     if draw(seed, 14) % 2:
         case = case.but(min_slice_bytes=ONE_ELEMENT)
+    if case.sync == "preduce, overlapped" and draw(seed, 33) % 2:  # rounds that span several updates
+        case = case.but(min_slice_bytes=ONE_ELEMENT, delay_s=0.03)
     case = case.but(prefetch=(0, 0, 5, 49)[draw(seed, 32) % 4])
     case = case.but(host_pattern=HOST_PATTERNS[draw(seed, 21) % len(HOST_PATTERNS)])
     if case.job.schedule == "1f1b" and case.sync in SYNCS and not unequal and draw(seed, 22) % 2:
@@ -398,6 +406,7 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
     if twice and not losses:
         yield f"batches {twice} were trained twice, although no pipeline was lost"
     yield from _replica_violations(case, run, losses=losses)
+    yield from _part_violations(case, run, losses=losses)
     yield from _checkpoint_violations(run)
     for worker in workers:
         if worker.ended == "finished":
@@ -460,7 +469,7 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
         workers = [worker for worker in run.workers.values() if stage in worker.sections]
         replicas = [worker.sections[stage] for worker in workers]
         moved = torch.stack([numbers.moved for numbers in replicas]).mean(0)
-        expected = torch.tensor([1.0, float(stage)], dtype=torch.float64) + moved
+        expected = replicas[0].initial + moved
         if not torch.allclose(replicas[0].x, expected, atol=1e-9):
             yield f"the mean of stage {stage} is {replicas[0].x.tolist()}, all updates make {expected.tolist()}"
         apart = max(cast(ElasticReplicas, worker.replicas).distance for worker in workers)
@@ -470,6 +479,19 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
             and apart > 1e-9
         ):
             yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last sync point"
+
+
+def _part_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+    """Report what rounds in the background have done wrong to the parts of a replica's weights."""
+    for worker in run.workers.values():
+        for weights, endpoint in zip(worker.sections.values(), worker.elastic_group.endpoints, strict=True):
+            p2p = cast(CheckedCommunicator, endpoint.p2p)
+            if p2p.has_sent_nan and not _may_stay_diverged(case.job):
+                yield f"{worker.machine.name} has sent a part that is not finite"
+            if worker.ended == "finished" and not torch.allclose(weights.corrected, p2p.owed, atol=1e-9):
+                yield f"{worker.machine.name} has not added the correction of every part exactly once"
+            if not losses and len(set(p2p.times_averaged.tolist())) > 1:
+                yield f"{worker.machine.name} has averaged some weights more often than others"
 
 
 def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iterator[str]:

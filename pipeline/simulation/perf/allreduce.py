@@ -6,7 +6,7 @@ F ─── B ─ R U
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -196,6 +196,11 @@ class AllReduceWorker(TimedWorker):
     @override
     def rounds(self) -> float:
         return 0.0  # it shares gradients
+
+    @property
+    @override
+    def ages(self) -> Counter[int]:
+        return Counter()
 
     @property
     @override

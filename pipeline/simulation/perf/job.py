@@ -55,6 +55,7 @@ class TimedJob(VirtualJob):
         launch_costs: given if the workers are GPUs that send over NCCL, and so run the ordered program.
         nccl_duplex: whether each direction between two such GPUs has its own communicator.
         launch_s: for each model stage, the host's time to launch the kernels of a micro-batch.
+        gpu_peak_bytes: by rank, if the workers are GPUs; corrections beyond a share of it are uploaded at an update.
         shares_counts: whether a static all-reduce of the loss normalisers begins every update.
         recompute: whether a backward reruns its forward.
         cores: host -> the slowdown of workers that share its cores.
@@ -84,6 +85,7 @@ class TimedJob(VirtualJob):
     launch_costs: LaunchCosts | None = None
     nccl_duplex: bool = False
     launch_s: tuple[float, ...] = ()
+    gpu_peak_bytes: tuple[int, ...] = ()
     shares_counts: bool = False
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)

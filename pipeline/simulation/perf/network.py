@@ -82,8 +82,12 @@ class HostLinks:
             return arrival
         return max(arrival, self._engine.now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=nbytes, members=1))
 
-    def mean_due(self, hosts: Sequence[str], nbytes: float) -> float:
-        """Return when an average of `nbytes` among elastic replicas on these hosts ends."""
+    def mean_due(self, hosts: Sequence[str], nbytes: float, *, followed: bool = False) -> float:
+        """Return when an average of `nbytes` among elastic replicas on these hosts ends.
+
+        Args:
+            followed: it is a part of a vector, and the result is when the next part may follow it.
+        """
         now = self._engine.now
         members = Counter(hosts)
         if len(members) == 1:
@@ -94,14 +98,17 @@ class HostLinks:
         link_bytes = 2 * nbytes / len(members) if has_two_phases else nbytes
         routes = list(permutations(members, 2))
         carried = self._all_due(dict.fromkeys(routes, 1), link_bytes)
-        if has_two_phases:
-            carried += max(self._latency_s(*route) for route in routes)
+        latency_s = max(self._latency_s(*route) for route in routes)
         link_s = max(link_bytes / self._speed_between(*route).bytes_per_s for route in routes)
         sent_bytes = link_bytes * (len(members) - 1)
         path_s = max(MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=n) for n in members.values())
         for host, count in members.items():
             if count > 1:
                 self.sent[host, host] += count * ring_bytes(nbytes, count)
+        if followed:  # its latency passes while two further parts are sent
+            return max(carried - latency_s, now + path_s, now + latency_s / 2)
+        if has_two_phases:
+            carried += latency_s
         return max(carried, now + path_s) + min(link_s, path_s) / slices
 
     def gather_due(self, hosts: Sequence[str], nbytes: float) -> float:

@@ -5,7 +5,7 @@ All replicas have the same weights, so their mean is any of them. If replicas ma
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -18,6 +18,8 @@ from typing_extensions import override
 from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken
 from pipeline.placement import Place
+from pipeline.replicas.p2p.allreduce import spread_lag
+from pipeline.replicas.p2p.slices import SlicedVector, part_of_slice
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
@@ -191,6 +193,29 @@ class TimedAveragingCommunicator(VirtualCommunicator):
             due = partial(self._run.network.mean_due, nbytes=nbytes)
             self._run.meetings.meet(self._place, (round, part), members, due)
         return x  # as in a group of one
+
+    @override
+    def average_slices(
+        self,
+        vector: SlicedVector,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> None:
+        """Average the parts of a round in the background: one event each, read as far ahead as over TCP."""
+        hosts = {self._run.job.hosts[self._place.stage][member] for member in members}
+        ahead = spread_lag(len(hosts))
+        last = len(vector) - 1
+        sent = deque(vector.read(number) for number in range(min(ahead, len(vector))))
+        for number in range(len(vector)):
+            if number + ahead <= last:
+                sent.append(vector.read(number + ahead))
+            x = sent.popleft()
+            due = partial(self._run.network.mean_due, nbytes=x.nbytes * self._bytes_scale, followed=number < last)
+            self._run.meetings.meet(self._place, (round, part_of_slice(part, number)), members, due)
+            vector.write(number, x)
 
 
 class TimedCommunicator(TimedAveragingCommunicator):

@@ -10,15 +10,17 @@ the time before a worker's first operation and after its last.
 from __future__ import annotations
 
 import gc
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from itertools import cycle, islice
 from statistics import mean
 from typing import Any
 
 from pipeline.core.io.formatting import human_bytes
 from pipeline.placement import Placement
+from pipeline.replicas.sync_driver import mean_of
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.simulation.perf.worker import TimedWorker
@@ -41,7 +43,12 @@ class WorkerPrediction:
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """A run from its first forward to its last average. Bubbles are fractions; `links` has (from, to, bytes)."""
+    """A run from its first forward to its last average. Bubbles are fractions; `links` has (from, to, bytes).
+
+    Attributes:
+        updates_per_round: from one average to the next, in the fastest pipeline and on average over its stages.
+        correction_age: the mean updates from reading weights for an average in the background to correcting them.
+    """
 
     samples_per_s: float
     seconds: float
@@ -52,6 +59,8 @@ class Prediction:
     workers: tuple[WorkerPrediction, ...]
     links: tuple[tuple[str, str, int], ...]
     is_unequal: bool = False  # whether the pipelines have different partitions
+    updates_per_round: float | None = None
+    correction_age: float | None = None
 
     def to_values(self) -> dict[str, Any]:
         """Return the prediction as JSON values."""
@@ -81,8 +90,12 @@ def predict_job(
     Raises:
         RuntimeError: the simulated job deadlocks.
     """
+    workers = list(placement.workers())
+    on_gpus = job.launch_costs is not None or all(worker.device.kind == "gpu" for worker in workers)
+    if on_gpus and all(memory_bytes):
+        job = replace(job, gpu_peak_bytes=tuple(islice(cycle(memory_bytes), len(workers))))
     with reduced_gc():
-        devices = {(worker.pipeline, worker.stage): str(worker.device) for worker in placement.workers()}
+        devices = {(worker.pipeline, worker.stage): str(worker.device) for worker in workers}
         return _summarise(run(job), devices=devices, memory_bytes=memory_bytes)
 
 
@@ -108,6 +121,10 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         )
         for rank, worker in enumerate(workers)
     )
+    fastest = max(predictions, key=lambda worker: worker.batches).pipeline
+    spans = [worker.updates_per_round for worker in predictions if worker.pipeline == fastest]
+    known_spans = [span for span in spans if span is not None]
+    ages = sum((worker.ages for worker in workers), Counter[int]())
     return Prediction(
         samples_per_s=run.job.samples * mean(run.job.batch_shares or (1,)) / seconds,
         seconds=seconds,
@@ -116,6 +133,8 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         span_bubble=1 - mean(worker.busy_s / (worker.last - worker.first) for worker in working),
         waited=mean(worker.waited for worker in predictions),
         workers=predictions,
+        updates_per_round=mean(known_spans) if known_spans else None,
+        correction_age=mean_of(ages) if ages else None,
         is_unequal=bool(run.job.partitions),
         links=tuple((source, to, round(nbytes)) for (source, to), nbytes in sorted(run.network.sent.items())),
     )
@@ -130,7 +149,10 @@ def _round_lines(prediction: Prediction) -> list[str]:
     spans = [worker.updates_per_round for worker in prediction.workers if worker.updates_per_round is not None]
     if not spans:
         return []
-    return [f"updates per average    {mean(spans):.1f}   (up to {max(spans):.1f} on one worker)"]
+    lines = [f"updates per average    {mean(spans):.1f}   (up to {max(spans):.1f} on one worker)"]
+    if prediction.correction_age is not None:
+        lines.append(f"age of a correction    {prediction.correction_age:.1f}   (updates since its weights were read)")
+    return lines
 
 
 def _host_lines(prediction: Prediction) -> list[str]:

@@ -73,11 +73,11 @@ class TimedClient(VirtualClient):
         self._groups: dict[int, Future[Group]] = {}
 
     @override
-    def ready(self, step: int, scope: str = "", section: int | None = None) -> Future[Group]:
+    def ready(self, step: int, scope: str = "", section: int | None = None, *, parts: int = 0) -> Future[Group]:
         header = self._session.once(READY)
         future: Future[Group] = self._engine.future()
         self._groups[header.number] = future
-        self.line.send((header, JoinGroup(step, scope, section)))
+        self.line.send((header, JoinGroup(step, scope, section, parts)))
         return future
 
     @override

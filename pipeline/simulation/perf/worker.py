@@ -8,8 +8,8 @@ core 1   0.9  1.0  1.2  0.9  1.0        1.1  1.0  1.2  1.2  1.0
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import count, cycle, islice, repeat
 from math import exp
@@ -23,6 +23,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
+from pipeline.core.memory_footprint import STAGED_SHARE
 from pipeline.core.stateless_rng import shuffled
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.hetero.straggler import Straggler, slowed
@@ -43,6 +44,7 @@ from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
+UPLOAD_BYTES_PER_S = 12e9  # from pinned memory, over PCIe 3 with 16 lanes
 JITTER_PERIOD = 20  # the jitter averages to 1 over this many batches, so short runs are unbiased
 
 
@@ -80,18 +82,36 @@ LOCAL_OPS = frozenset(  # operations that may run ahead: they depend on others o
 
 
 class ConstantWeights(FakeWeights):
-    """Weights that never change; only the time to send them matters."""
+    """Weights that never change; only the time to send them matters.
+
+    Args:
+        weight_bytes: of the weights that they stand for.
+
+    Attributes:
+        corrected_bytes: of the corrections that they have been given since it was reset.
+    """
 
     COUNT = 1024
     parts = (Part("weight", torch.Size([COUNT]), 0),)
     updates = 0
 
-    def __init__(self, vectors: int) -> None:
+    def __init__(self, vectors: int, weight_bytes: int = 0) -> None:
+        self._nbytes = vectors * weight_bytes
+        self.corrected_bytes = 0.0
         self.size = self.COUNT * vectors
         self.vectors = vectors
         self.x = torch.linspace(-1.0, 1.0, self.size)
         self.trained = SimpleNamespace(slots=(), gradients=[], device=self.x.device)
         self.in_flight = []
+
+    @property
+    @override
+    def nbytes(self) -> int:
+        return self._nbytes
+
+    @override
+    def add_span(self, span: slice, delta: Tensor) -> None:
+        self.corrected_bytes += self._nbytes * (span.stop - span.start) / self.size
 
     @override
     def read_into(self, x: Tensor) -> None:
@@ -208,7 +228,7 @@ class TimedWorker(VirtualWorker):
 
     @override
     def _make_numbers(self, section: int) -> FakeWeights:
-        return ConstantWeights(self.job.vectors)
+        return ConstantWeights(self.job.vectors, self.job.weight_bytes[section])
 
     @override
     def _make_sync(self, section: int) -> BaseSynchroniser:
@@ -253,9 +273,25 @@ class TimedWorker(VirtualWorker):
     def _timed(self, handlers: Handlers) -> Handlers:
         timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in LOCAL_OPS}
         timed |= {Op.LOAD: self._load} | self._computing(handlers) | self._messages()
+        if self.job.gpu_peak_bytes:
+            timed[Op.MIX] = partial(self._mix_and_upload, timed[Op.MIX])
         if self.job.hetero.slows(self.place):
             timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
         return self.run.watched(self.place, timed)
+
+    def _mix_and_upload(self, mix: Act, action: Action) -> None:
+        """Mix, and wait for the corrections that had no room on the GPU before (`replicas/live_weights.py`)."""
+        sections = cast(Collection[ConstantWeights], self.sections.values())
+        for weights in sections:
+            weights.corrected_bytes = 0.0
+        mix(action)
+        corrected_bytes = sum(weights.corrected_bytes for weights in sections)
+        if not corrected_bytes:
+            return
+        rank = sum(map(self.job.depth, range(self.place.pipeline))) + self.place.stage
+        late_bytes = corrected_bytes - STAGED_SHARE * self.job.gpu_peak_bytes[rank]
+        if late_bytes > 0:
+            self._engine.busy_until(self._engine.now + late_bytes / UPLOAD_BYTES_PER_S)
 
     def _load(self, action: Action) -> None:
         """Take no time: the loaders are taken to keep up."""
@@ -362,6 +398,11 @@ class TimedWorker(VirtualWorker):
     def rounds(self) -> float:
         """The averages with other replicas that each of its sections has made, on average."""
         return self.elastic_group.stats.now().mixed / len(self.sections)
+
+    @property
+    def ages(self) -> Counter[int]:
+        """How many of its corrections were added how many updates after their weights had been read."""
+        return self.elastic_group.stats.now().staleness
 
     @property
     def waited_s(self) -> float:

@@ -7,7 +7,7 @@ with pipelines: "SDPipe", VLDB 2023.
                              sum to 1, so the mean of the replicas is preserved
 
 The algorithm lies in the choice of the groups, which the coordinator makes: `coordination/groups/partial_reduce.py`.
-`sync/timing.py` says how a round overlaps training under --overlap-sync.
+Under --overlap-sync a round overlaps training, and takes the weights part by part: `replicas/background_mixer.py`.
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCH
 RING_NEIGHBOURS = 2  # the footprints in the registry are those of a ring
 NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
 MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
+IN_PARTS = Footprint(1.5, 1.5, 1.2)  # under --overlap-sync: the corrections, and the parts that travel
+IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # those lie in host memory
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 ROUND_VECTORS = 4  # copies of a fragment while its round runs
 OUTCOME_VECTORS = 3  # and from then until it is applied
@@ -44,7 +46,7 @@ def sync_footprint(
     entry = SYNCHRONISERS.get(name)
     footprint = AVERAGING if entry is None else entry.footprint
     if name == "preduce" and settings.overlap_sync:
-        footprint = AVERAGING
+        footprint = IN_PARTS_ON_GPU if on_gpu else IN_PARTS
     elif name == "preduce" and on_gpu:
         footprint = IN_PLACE
     if name == "local_sgd" and settings.team > 1:

@@ -1,0 +1,70 @@
+"""Partial reduce's rounds in the background on the simulated GPU, which fails on a race between its streams."""
+
+from collections import Counter
+from unittest import mock
+
+import pytest
+import torch
+
+from pipeline.replicas.flat_params import StageVector
+from pipeline.stage.weights import Weights
+from tests import simulated_gpu
+from tests.simulated_gpu import counters
+from tests.unit.replicas.test_background_mixer import Replica, mixed_stage, zeros
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
+
+
+def _train_during_a_round(peak_bytes):
+    """Return what was sent, the weights, and the bytes that have crossed PCIe."""
+    replica = Replica(StageVector(zeros("cuda")))
+    replica.while_travelling = lambda number: replica.update(2.0) if number == 1 else None
+    replica.update(2.0)
+    counters.pcie.clear()
+    with mock.patch("torch.cuda.max_memory_allocated", lambda device: peak_bytes):
+        replica.run_rounds()
+    replica.update(2.0)
+    pcie = Counter()
+    for key, nbytes in counters.pcie.items():
+        pcie[key.split(" ", 1)[1]] += nbytes
+    return torch.cat(replica.sent), replica.vector.read().cpu(), dict(pcie)
+
+
+@pytest.mark.parametrize(("peak_bytes", "staged_bytes"), [(0, 0), (1000, 128), (10**6, 256)])
+def test_corrections_wait_on_the_host_but_for_a_share_of_the_peak(peak_bytes, staged_bytes):
+    sent, weights, pcie = simulated_gpu.run(_train_during_a_round, peak_bytes)
+    assert set(sent.tolist()) <= {2.0, 4.0}
+    assert torch.equal(weights, 6 + (8 - sent) / 2)
+    assert pcie.pop("D2H pinned side") == 256
+    assert pcie.pop("H2D pinned side", 0) == staged_bytes
+    assert sum(pcie.values()) == 256 - staged_bytes and all("H2D pinned" in kind for kind in pcie)
+
+
+def _train_without_waiting_for_copies():
+    with mock.patch.object(Weights, "wait_for_copy", lambda weights: None):
+        _train_during_a_round(0)
+
+
+def test_an_update_that_did_not_wait_for_the_copy_of_a_part_would_be_found():
+    with pytest.raises(simulated_gpu.RankFailed, match="RACE"):
+        simulated_gpu.run(_train_without_waiting_for_copies)
+
+
+def _average_mixed_weights(device):
+    stage = mixed_stage(device)
+    replica = Replica(StageVector(stage, state=True, buffers=True), parts=32)
+    statistics = [buffer for _, module in stage.modules for buffer in module.buffers() if buffer.is_floating_point()]
+
+    def forward(number):
+        for buffer in statistics:
+            buffer.add_(1.0)
+
+    replica.while_travelling = forward
+    replica.update()
+    replica.run_rounds()
+    replica.update()
+    return replica.vector.read().cpu()
+
+
+def test_16_bit_weights_momenta_and_statistics_are_averaged_as_on_a_cpu():
+    torch.testing.assert_close(simulated_gpu.run(_average_mixed_weights, "cuda"), _average_mixed_weights("cpu"))
