@@ -253,7 +253,7 @@ class Run(TorchFunctionMode):
             for path, name, value in attributes:
                 module = unit.module.get_submodule(path)
                 if ".".join(filter(None, (unit.path, path, name))) not in self._plan.carried:
-                    self._shell.replaced.append((module, name, getattr(module, name, None)))
+                    self._shell.restore_afterwards(module, name)
                 setattr(module, name, value)
         return result
 

@@ -17,6 +17,8 @@ from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import FORWARD_DEVICE, Released, release
 from pipeline.models.tensor_access import placeholder
 
+_UNSET = object()
+
 
 class Home(NamedTuple):
     """Where a module keeps a parameter or a persistent buffer, which may be None, and which a forward may replace."""
@@ -134,7 +136,7 @@ class Shell:
         self._temporary = {} if blocks is None else plan.temporary
         self._code: dict[str, Any] | None = None
         self.buffers: dict[int, Tensor] = {}
-        self.replaced: list[tuple[nn.Module, str, Any]] = []
+        self._replaced: list[tuple[nn.Module, str, Any]] = []  # (module, attribute, its value before)
 
     def placeholder(self, shape: Any, dtype: torch.dtype, *, on_host: bool = False) -> Tensor:
         """Return a tensor of this shape that takes no memory."""
@@ -151,7 +153,7 @@ class Shell:
         """Context of one forward, after which no replayed value is left in another stage's state.
 
         It also sets `buffers`, id -> each persistent buffer at its start. Holding them keeps their ids from being used
-        again. `replaced` collects (module, attribute, value before) of what a replayed unit leaves in attributes.
+        again.
         """
         before = [(home, is_local, home.tensor) for home, is_local in self._buffers]
         self.buffers = {id(tensor): tensor for _, _, tensor in before if tensor is not None}
@@ -171,10 +173,17 @@ class Shell:
             for home, is_local, tensor in before:
                 if not is_local and home.tensor is not tensor:
                     home.table[home.key] = _after_replay(home, tensor)
-            while self.replaced:
-                module, name, value = self.replaced.pop()
-                vars(module)[name] = value
+            while self._replaced:
+                module, name, value = self._replaced.pop()
+                if value is _UNSET:
+                    vars(module).pop(name, None)
+                else:
+                    vars(module)[name] = value
             self.buffers = {}
+
+    def restore_afterwards(self, module: nn.Module, name: str) -> None:
+        """Let an attribute that a replayed unit is about to set be as it is now when the forward ends."""
+        self._replaced.append((module, name, vars(module).get(name, _UNSET)))
 
     def _temporary_state(self, loss: Any) -> PythonState | None:
         if not self._temporary:
