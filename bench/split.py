@@ -2,7 +2,7 @@
 
     python bench/split.py [--rounds 3] [--host]
 
-The loop is `split_script.py`. Every process has one thread. The first update is not timed. Memory is the worst
+The loop is `split_script.py`. Every process has one thread. The first updates are not timed. Memory is the worst
 process's peak of resident memory, start-up included, above that after the script's imports. Linux only.
 """
 

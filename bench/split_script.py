@@ -17,7 +17,8 @@ VOCABULARY = 1024
 WIDTH = 384
 LAYERS = 12
 TOKENS = 256
-ACCUMULATIONS = (2, 8, 8, 1, 1, 1, 1)  # of each update; the first is not timed
+ACCUMULATIONS = (8, 8, 8, 8, 8, 8, 1, 1, 1, 1)  # of each update
+UNTIMED = 4  # updates; they make the optimiser's state, and --split compares its stages often during their 32 calls
 
 
 class Gpt(nn.Module):
@@ -49,7 +50,7 @@ def main():
     model = Gpt()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     seconds = defaultdict(list)
-    for accumulation in ACCUMULATIONS:
+    for update, accumulation in enumerate(ACCUMULATIONS):
         start = time.perf_counter()
         for _ in range(accumulation):
             tokens = torch.randint(VOCABULARY, (1, TOKENS + 1))
@@ -59,7 +60,8 @@ def main():
         optimizer.step()
         optimizer.zero_grad()
         model.embedding.weight[0, 0].item()  # so that the first stage's step is timed too
-        seconds[accumulation].append(time.perf_counter() - start)
+        if update >= UNTIMED:
+            seconds[accumulation].append(time.perf_counter() - start)
     peaks = [resident_mib(stage.pid, "VmHWM") - imports_mib for stage in psutil.Process().parent().children()]
     figures = {"eight_s": statistics.mean(seconds[8]), "one_s": statistics.mean(seconds[1]), "memory_mib": max(peaks)}
     print("RESULT", json.dumps(figures | {"loss": loss.item()}))
