@@ -59,8 +59,10 @@ __all__ = [
     "has_storage",
     "import_dynamo",
     "is_alias_of",
+    "is_caching_parametrisations",
     "is_fake",
     "is_forward_ad_active",
+    "is_in_backward",
     "is_jit_tracing",
     "loader_worker",
     "parse_to",
@@ -124,6 +126,16 @@ is_jit_tracing: Callable[[], bool] = _C._is_tracing
 
 def is_forward_ad_active() -> bool:
     return torch.autograd.forward_ad._current_level >= 0
+
+
+def is_caching_parametrisations() -> bool:
+    """Whether a context of `parametrize.cached` is active."""
+    return bool(torch.nn.utils.parametrize._cache_enabled)
+
+
+def is_in_backward() -> bool:
+    """Whether this thread runs a node of a backward pass."""
+    return bool(_C._current_graph_task_id() != -1)
 
 
 def backward_retains_graph() -> bool:

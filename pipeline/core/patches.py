@@ -414,7 +414,8 @@ GUARDED_TENSORS = Patch(
     "torch",
     "Tensor.__class__",
     "Optimisers and closures keep the model's tensors, so those are made remote, watched, absent or promised in place.",
-    assigned_in="split/remote.py split/deferral.py split/refusal.py unchanged/mapped_loading/promised.py",
+    assigned_in="split/remote.py split/deferral.py split/refusal.py split/running_probe.py "
+    "unchanged/mapped_loading/promised.py",
 )
 ONE_DEVICE = Patch(
     "torch",
@@ -453,6 +454,16 @@ INTACT_CHECKPOINTS = Patch(
     "torch",
     "torch.save",
     "After a refusal or a lost stage, it would empty the last checkpoint before it fails to fetch the weights.",
+)
+MUTED_OUTPUT = Patch(
+    "io",
+    "BufferedWriter.write builtins.open Logger.callHandlers warnings.showwarning FileWriter.add_event Run._log",
+    "Trial calls, and the code between the layers on a serving stage, would repeat what a forward prints and logs.",
+)
+PADDED_POSITIONS = Patch(
+    "torch",
+    "TransformerEncoder.forward",
+    "It zeroes padded positions only on a path that replay and remote tensors turn off.",
 )
 SILENT_TRACKERS = Patch(
     "torch",

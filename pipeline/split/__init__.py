@@ -11,8 +11,10 @@ their shares, and they serve: they compute their layers, and what the program do
     gpu_choice.py   each stage's GPU
     program.py      takes over the calls of models; `choice.py` finds those, `adapters.py` their adapters
     sender.py       hands a model to a `receiver.py`, over `lines.py`, as `pickling.py` writes it
-    bindings.py     compares what its code reaches on both sides, and `stage_trial.py` what it computes
-    graph_trial.py  that trial's look at the backward
+    bindings.py     compares what its code reaches on both sides, and `comparison.py` what it computes
+    stage_trial.py  the trial call for that, and `graph_trial.py` its look at the backward
+    rechecks.py     repeats the comparison during training, in a `running_probe.py`
+    muting.py       hides the output of trials, and of code that several stages run
     serving_process.py   a stage until it has its model; a repeated start, behind `private_files.py`
     startup.py      cuts the model; `balance.py` chooses the cut, and `division.py` says which stage has what
     driver.py       the last stage's part of a call and of a backward
@@ -20,6 +22,7 @@ their shares, and they serve: they compute their layers, and what the program do
     failures.py     errors in a forward; `local_call.py` runs the calls that the stages cannot follow
     updates.py      an optimiser's state and step, and clipping
     forward.py      one stage's forward, with the model's own outputs
+    padding.py      the results of torch's `TransformerEncoder` at padded positions
     deferral.py     when a backward may wait for the next call, and what ends the wait
     remote.py       tensors whose values are on another stage
     operations.py   where an operation on them runs

@@ -175,6 +175,15 @@ class Attributes:
         finally:
             before.restore()
 
+    @contextmanager
+    def state_restored(self) -> Iterator[None]:
+        """Context after which the model's state is as before."""
+        before = PythonState({name: self.holders[name] for name in self.names_of_state()})
+        try:
+            yield
+        finally:
+            before.restore()
+
     def value(self, holder_name: str, key: Any) -> Any:
         """Return an entry of a dict, None if it has been deleted, or the contents of any other holder."""
         holder = self.holders[holder_name]

@@ -48,6 +48,10 @@ def gradient_hook_refusal(name: str) -> UserError:
     return refusal(f"{name} has a gradient hook, but is on another stage; change its .grad after the backward")
 
 
+def _shared_by_backwards(name: str) -> UserError:
+    return refusal(f"the backwards of several stages change {name}; give each layer a value of its own")
+
+
 class Agreement:
     """The state of the program's model as the serving stages know it.
 
@@ -72,7 +76,28 @@ class Agreement:
         self._copied: dict[int, tuple[Tensor, object]] = {}  # what serving stages have copies of, with its checksum
         self._members: set[int] = set()
         self._watched: set[int] = set()
+        self._weights = {  # by position, those that a serving stage has
+            position: tensor
+            for position, tensor in enumerate(self.tensors)
+            if isinstance(tensor, nn.Parameter)
+            and not tensor.is_inference()
+            and division.users(tensor) != {division.last}
+        }
+        self._versions = self._versions_of_weights()
         self._find_copied()
+
+    def _versions_of_weights(self) -> dict[int, int]:
+        with DisableTorchFunction():
+            return {position: weight._version for position, weight in self._weights.items()}
+
+    def send_versions(self) -> None:
+        """Tell the stages which weights autograd counts as changed. Their own operators count no writes."""
+        versions = self._versions_of_weights()
+        if versions != self._versions:
+            positions = [position for position, version in versions.items() if version != self._versions[position]]
+            for stage in self._servers.stages:
+                self.post(stage, "count_writes", positions)
+            self._versions = versions
 
     def _find_copied(self) -> None:
         division = self._division
@@ -246,6 +271,38 @@ class Agreement:
         if self.attributes.accept(changed):
             self._find_copied()
         return written
+
+    def after_backward(self, stages: Iterable[int]) -> bool:
+        """Wait for these stages' backwards, and carry what they have changed to all others; return whether anything."""
+        ask = self._servers.ask
+        answers = {stage: ask(stage, "of_model", self._division.number, "effects_of_backward") for stage in stages}
+        if not any(effects for effects, _ in answers.values()):
+            return False
+        changed_here = self.changed(weights=False)
+        to_send = dict(changed_here.entries)
+        received: dict[str, tuple[str, Any]] = {}
+        written = {id(tensor): tensor for tensor in changed_here.tensors}
+        for stage, (effects, parcel) in answers.items():
+            if effects is None:
+                continue
+            entries = self.attributes.unpack(effects["attributes"], partial(self._received, stage, parcel))
+            for name, place in entries.items():
+                if name in to_send or name in received:
+                    raise _shared_by_backwards(name)
+                if self._division.owners(name) != {stage}:
+                    to_send[name] = place
+            received |= entries
+            for position, node in effects["tensors"]:
+                tensor = self.tensors[position]
+                if id(tensor) in written:
+                    raise _shared_by_backwards(self.attributes.tensors[id(tensor)][0].strip())
+                written[id(tensor)] = tensor
+                tensor.data.copy_(parcel.take(node))
+        self.changed(weights=False)  # it notes the new checksums
+        self.send(Changed(to_send, list(written.values()), is_frozen_anew=False))
+        if self.attributes.accept(received):
+            self._find_copied()
+        return True
 
     def _received(self, stage: int, parcel: Parcel, node: Node) -> Tensor:
         if node[0] == "value":

@@ -7,7 +7,7 @@ plain tensor or a gradient completes the backward first, as any use of a remote 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, ClassVar, NoReturn
 
 import torch
@@ -18,9 +18,11 @@ from typing_extensions import override
 from pipeline.core import patches
 from pipeline.core.program_code import is_users_file
 from pipeline.models.forward_code import may_recompute, may_watch_gradients
+from pipeline.models.tensor_access import tensors_in
 from pipeline.split.operations import is_shared
 from pipeline.split.refusal import refusal
-from pipeline.split.remote import is_query
+from pipeline.split.remote import is_query, only_read
+from pipeline.split.servers import Settle
 from pipeline.torch_internals import DisableTorchFunctionSubclass, tree_flatten, tree_unflatten
 
 COPIED_BYTES = 16 << 20  # an output up to this size is a copy, which the program may change after its backward
@@ -118,16 +120,18 @@ def nodes_below(outputs: Sequence[Any]) -> set[Any]:
 class Watched(Tensor):
     """A tensor of this stage while a backward is incomplete; `settle` completes that, and gives it its class back."""
 
-    settle: ClassVar[Callable[[], None]]
+    settle: ClassVar[Settle]
 
     @classmethod
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if is_query(function):
-            with DisableTorchFunctionSubclass():
-                return function(*args, **(kwargs or {}))
-        Watched.settle()
-        return function(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        if not is_query(function):
+            Watched.settle(only_read(function, args, kwargs))
+            if not any(isinstance(tensor, Watched) for tensor in tensors_in((args, kwargs))):
+                return function(*args, **kwargs)
+        with DisableTorchFunctionSubclass():
+            return function(*args, **kwargs)
 
     @override
     def __deepcopy__(self, memo: Any) -> Any:

@@ -105,7 +105,7 @@ class Division:
     weights, and those that no stage owns, such as a table of positions. The stages that use them have copies.
 
     Attributes:
-        blocks: those of this stage.
+        ranges, blocks: the blocks of each stage, and of this one.
         number: how many models were cut before this one.
     """
 
@@ -113,15 +113,16 @@ class Division:
         self.model = traced.model
         self.plan = traced.plan
         self.batches = traced.batches
+        self.conditions = traced.conditions
         self.outside = traced.outside
         self.number = number
         self.tree = ModuleTree(self.model, self.plan)
         self.stage = stage
         self.last = len(counts) - 1
-        ranges = [range(*bounds) for bounds in stage_ranges(counts)]
-        self.blocks = ranges[stage]
+        self.ranges = [range(*bounds) for bounds in stage_ranges(counts)]
+        self.blocks = self.ranges[stage]
         self._of_path = defaultdict[str, set[int]](set)  # of the units, and of the state outside them
-        for owner, blocks in enumerate(ranges):
+        for owner, blocks in enumerate(self.ranges):
             for block in blocks:
                 for path in (*self.plan.contents[block].units, *self.plan.contents[block].tensors):
                     self._of_path[path].add(owner)
@@ -136,9 +137,11 @@ class Division:
         for scale in attached_tensors(self.model):
             self._of_tensor[id(scale.tensor)] |= self._of_tensor[id(scale.parameter)]
 
-    def shell(self, device: torch.device, compute: Compute) -> Shell:
+    def shell(self, device: torch.device, compute: Compute, stage: int | None = None) -> Shell:
+        """Return the model as a stage sees it; by default, as this one does."""
+        blocks = self.blocks if stage is None else self.ranges[stage]
         with registered(self.model, self.outside):
-            return Shell(self.tree, self.blocks, device, compute)
+            return Shell(self.tree, blocks, device, compute)
 
     def state(self) -> list[Tensor]:
         """Return the parameters and buffers, with those that the program keeps outside the model."""

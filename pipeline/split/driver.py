@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from threading import get_ident
 from typing import Any
 
 import torch
@@ -13,8 +14,10 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
+from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError, first_line
 from pipeline.models.boundary import Tensors
+from pipeline.models.forward_code import may_watch_gradients
 from pipeline.models.nested import Node
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.tensor_access import hook_tables, leaves, tensors_in
@@ -24,6 +27,7 @@ from pipeline.split.deferral import (
     Root,
     Watch,
     feeds_other_outputs,
+    has_users_hooks,
     is_pause,
     nodes_below,
     paused,
@@ -37,10 +41,12 @@ from pipeline.split.forward import Call, StageForward, is_cache
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import ACTIVATIONS, EFFECTS, GRADIENTS, Parcel
 from pipeline.split.local_call import LocalCalls
-from pipeline.split.modes import Modes, pack_generators, set_generators
+from pipeline.split.modes import Modes, generator_state, pack_generators, set_generators
+from pipeline.split.muting import Outputs
 from pipeline.split.operations import Operations
+from pipeline.split.rechecks import Rechecks
 from pipeline.split.refusal import as_refusal, lasting, raise_failure, reason_of, refusal, tentatively
-from pipeline.split.remote import Remote, fetch, received_remote
+from pipeline.split.remote import GRAD, Remote, fetch, received_remote
 from pipeline.split.servers import Handle
 from pipeline.torch_internals import (
     DisableTorchFunction,
@@ -50,6 +56,8 @@ from pipeline.torch_internals import (
     is_jit_tracing,
     tree_map_only,
 )
+
+logger = get_logger(__name__)
 
 
 class _NotFollowed(Exception):
@@ -101,6 +109,7 @@ class Driver:
     Args:
         written: the names of the state that the model's forward changes.
         evaluation_problem: why the stages differ from the whole model in evaluation mode, or "".
+        outputs: mutes the hooks of the other stages' layers, which run here too; None lets them write.
 
     Attributes:
         is_in_forward: whether the model's own code is running.
@@ -111,13 +120,17 @@ class Driver:
         division: Division,
         operations: Operations,
         agreement: Agreement,
+        rechecks: Rechecks,
         *,
         written: Collection[str],
         evaluation_problem: str,
+        outputs: Outputs | None,
     ) -> None:
         self.division = division
         self._operations = operations
         self.agreement = agreement
+        self._rechecks = rechecks
+        self._outputs = outputs if any(map(has_users_hooks, division.model.modules())) else None
         self._written = written
         self._evaluation_problem = evaluation_problem
         self._servers = operations.servers
@@ -142,6 +155,10 @@ class Driver:
         self._is_overlapping = False
         self._unsent: list[tuple[int, Handle, list[Any]]] = []  # backwards, each with the call that it is to follow
         self._with_gradients: set[int] = set()  # the stages whose gradients the program has not seen yet
+        self._training_thread = get_ident()  # the one that has asked for the last backward
+        self._has_effects = may_watch_gradients(division.model)  # whether a backward may change the model's state
+        self._has_run_backward = False
+        self._awaited: set[int] = set()  # the stages that have not yet told what their backward has changed
 
     def stop_deferring(self) -> None:
         """Let every backward run at once, since the stages must take those of several models in one order."""
@@ -151,7 +168,7 @@ class Driver:
     @contextmanager
     def _at_work(self) -> Iterator[None]:
         """Context in which this stage's tensors are plain; they are watched afterwards if a backward is incomplete."""
-        with signals_postponed():
+        with signals_postponed(), self._servers.turn():
             self._depth += 1
             self._watch.stop()
             try:
@@ -186,6 +203,7 @@ class Driver:
             self._operations.before_call(trains=modes.grad)
             try:
                 inputs = self._prepare(call)
+                self._recheck(inputs, modes)
                 return self._call_stages(call, inputs, modes, may_undo=may_be_local)
             except _NotFollowed as stop:
                 if not may_be_local:
@@ -202,7 +220,28 @@ class Driver:
             inputs = flat_inputs(self.division, call)
             changed = self.agreement.changed()
         self._send_changes(changed)
+        self.agreement.send_versions()
         return inputs
+
+    @contextmanager
+    def _in_forward(self) -> Iterator[None]:
+        self.is_in_forward = True
+        try:
+            yield
+        finally:
+            self.is_in_forward = False
+
+    def _sends_all(self, inputs: Tensors) -> bool:
+        """Whether a call is not as the traced one was, so that the plan may not know what a later stage reads."""
+        return not self.agreement.is_as_traced or (bool(inputs) and is_host_data(inputs[-1]))
+
+    def _recheck(self, inputs: Tensors, modes: Modes) -> None:
+        if self._accumulates or not self._rechecks.count_call(modes):  # the former is a checkpoint's recomputation
+            return
+        self._run_waiting()
+        self._send_backwards()
+        with self._in_forward():
+            self._rechecks.run(self.agreement.attributes, inputs, modes, sends_all=self._sends_all(inputs))
 
     def _call_stages(self, call: Call, inputs: Tensors, modes: Modes, *, may_undo: bool) -> Any:
         handles = self._start_forward(inputs, modes, may_undo=may_undo)
@@ -220,6 +259,7 @@ class Driver:
             if undo is not None:
                 self.agreement.undo_forward(undo)
             raise
+        self._rechecks.after_call()
         if modes.grad and not trained_inputs and self._may_defer():
             return paused(output, self._roots)
         return output
@@ -237,11 +277,11 @@ class Driver:
         division = self.division
         forward = _LastForward(self._shell, division.plan, division.blocks, sends_all=False, has_failed=has_failed)
         forward.programs_call = call
-        self.is_in_forward = True
+        gates = nullcontext() if self._outputs is None else self._outputs.gated()
         try:
-            forward.run(division.batches, self._joined(message, parcel, handles, trained_inputs))
+            with self._in_forward(), gates:
+                forward.run(division.batches, self._joined(message, parcel, handles, trained_inputs))
         finally:
-            self.is_in_forward = False
             written = self.agreement.after_forward(message["effects"])
         _write_back(call, forward, [*written, *forward.written_inputs().items()])
         output = forward.take_output()
@@ -251,11 +291,8 @@ class Driver:
 
     def _call_locally(self, call: Call, reason: str) -> Any:
         self._servers.settle()
-        self.is_in_forward = True
-        try:
+        with self._servers.turn(), self._in_forward():
             return self._local_calls.run(call, reason)
-        finally:
-            self.is_in_forward = False
 
     def _may_defer(self) -> bool:
         if self.why_not_deferred or self._is_bypassed or self._accumulates:
@@ -288,7 +325,7 @@ class Driver:
         """Tell every serving stage of a call; return the handles of the graphs that they may keep."""
         servers = self._servers
         self._calls += 1
-        sends_all = not self.agreement.is_as_traced or (bool(inputs) and is_host_data(inputs[-1]))
+        sends_all = self._sends_all(inputs)
         handles = [servers.new_handle(stage) for stage in servers.stages]
         with self._link.lock:
             parcel = servers.parcels[0]
@@ -324,12 +361,17 @@ class Driver:
 
     def backward(self, engine: Callable[..., Any], outputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Stands for torch's `_engine_run_backward`, which both `backward` and `autograd.grad` call."""
+        with self._servers.turn():
+            return self._backward(engine, outputs, *args, **kwargs)
+
+    def _backward(self, engine: Callable[..., Any], outputs: Any, *args: Any, **kwargs: Any) -> Any:
         gradients, keeps_graph, creates_graph, targets, *rest = args
         if self._depth:  # a reentrant checkpoint, or a backward within the model's forward or within a hook
             with self._running(accumulates=not targets):
                 return engine(outputs, *args, **kwargs)
         raise_failure()
         modes = Modes.current(self._device)
+        self._training_thread = get_ident()
         with self._at_work():
             self.update_stages()
             self._run_waiting()
@@ -352,10 +394,26 @@ class Driver:
                 result = engine(outputs, gradients, keeps_for_both, creates_graph, targets, *rest, **kwargs)
             self._waiting = modes, keeps_graph
             if self._is_bypassed or any(not isinstance(output, Tensor) or output.numel() > 1 for output in outputs):
-                self._run_waiting()  # the gradients of several values are the program's own tensors
+                self._run_waiting(is_late=False)  # the gradients of several values are the program's own tensors
+            if self._is_awaited():
+                self._await_backward()
             if self._roots:
                 self._stamps = self.agreement.stamps()
         return result
+
+    def _is_awaited(self) -> bool:
+        """Whether the program waits for a backward to end on all stages. The first shows if the others need that."""
+        return self._has_effects or not self._has_run_backward
+
+    def _await_backward(self) -> None:
+        has_reached_model = bool(self._roots or self._awaited)
+        try:
+            self._run_waiting(is_late=False)
+            self._send_backwards()
+            self._has_effects |= self.agreement.after_backward(sorted(self._awaited))
+        finally:
+            self._has_run_backward |= has_reached_model
+            self._awaited.clear()
 
     def before_hook(self, name: str, tensor: Tensor) -> None:
         """Refuse `register_hook` or `retain_grad` where it would see only a part of the tensor's gradient."""
@@ -397,7 +455,7 @@ class Driver:
         finally:
             self._accumulates.pop()
 
-    def _run_waiting(self, changes: Changes | None = None, *, overlaps: bool = False) -> None:
+    def _run_waiting(self, changes: Changes | None = None, *, overlaps: bool = False, is_late: bool = True) -> None:
         """Run the model's part of the last backward, in the state of that moment; `changes` have been made since."""
         if not self._roots or self._accumulates:
             return
@@ -409,6 +467,7 @@ class Driver:
         self._stamps = []
         self.agreement.check_unwritten(stamps)
         self._is_overlapping = overlaps
+        generator = generator_state(self._device)
         try:
             with self.agreement.attributes.undone(changes or {}), modes.applied(self._device):
                 torch.autograd.backward(edges, gradients, retain_graph=keeps_graph)
@@ -420,12 +479,19 @@ class Driver:
             raise refusal(f"a backward has failed while it ran beside the model's next call ({what})") from error
         finally:
             self._is_overlapping = False
+        if generator_state(self._device) != generator:  # the program's own draws must come after these
+            if is_late and not self._is_bypassed:
+                logger.warning(
+                    "warning: --split: random numbers were drawn during a delayed backward, and so in another order "
+                    "than in one process; no further backward is delayed"
+                )
+            self._is_bypassed = True
 
     def _send_gradients(self, graphs: _Graphs, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Start a backward on the earlier stages; return the gradients of the call's inputs."""
         link = self._link
         accumulates = self._accumulates[-1]
-        arguments = [backward_retains_graph(), accumulates, Modes.current(self._device)]
+        options = [backward_retains_graph(), accumulates, self._is_awaited(), Modes.current(self._device)]
         parcel = link.parcel()
         nodes = [None if gradient is None else parcel.add(gradient) for gradient in gradients]
         link.send(link.last - 1, GRADIENTS, {"result": nodes}, parcel)
@@ -435,7 +501,9 @@ class Driver:
             to: int | None = handle.stage - 1
             if handle is graphs.handles[0]:
                 to = link.last if graphs.has_inputs else None
-            self._unsent.append((self._calls + lead, handle, [*arguments, to]))
+            self._unsent.append((self._calls + lead, handle, [self.division.number, options, to]))
+            if self._is_awaited():
+                self._awaited.add(handle.stage)
             if accumulates:
                 self._with_gradients.add(handle.stage)
         self._send_backwards(self._calls if self._is_overlapping and not graphs.has_inputs else None)
@@ -453,11 +521,24 @@ class Driver:
             else:
                 self._unsent.append((call, handle, arguments))
 
-    def settle(self) -> None:
-        """Complete the backwards that the program has asked for, so that every `.grad` is as in one process."""
-        if self._depth == 0 and (self._roots or self._with_gradients):
-            with self._at_work():
-                self._complete()
+    def settle(self, read: Any = None) -> None:
+        """Complete the backwards that the program has asked for, so that every `.grad` is as in one process.
+
+        Args:
+            read: the tensors whose values are about to be read, if that is all. A thread that saves in the background
+                then leaves the backward to the training thread, which would not wait for it with every tensor.
+        """
+        with self._servers.turn():
+            if self._depth or not (self._roots or self._with_gradients):
+                return
+            if read is None or get_ident() == self._training_thread or self._has_gradient_in(read):
+                with self._at_work():
+                    self._complete()
+
+    def _has_gradient_in(self, read: Any) -> bool:
+        with DisableTorchFunction():
+            gradients = {id(GRAD.__get__(tensor)) for tensor in self.agreement.tensors}
+        return not gradients.isdisjoint(map(id, tensors_in(read)))
 
     def _complete(self) -> None:
         if self._roots:

@@ -13,10 +13,12 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
 from pipeline.models.python_state import Reachable
 from pipeline.models.replay.batch import BatchFormat
+from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.plan import END, Origin, Plan
 from pipeline.models.replay.run import Run, _Leave
 from pipeline.models.replay.shell import Shell
 from pipeline.models.tensor_access import tensors_in
+from pipeline.split.muting import muted
 from pipeline.split.refusal import Unavailable, make_absent
 
 Call = list[Any]  # [args, kwargs, the method that the program has entered: "forward" or "__call__"]
@@ -55,7 +57,9 @@ def _parts(value: Any) -> list[Any]:
 def loss_of_all_outputs(model: nn.Module, call: Call) -> Tensor:
     """The loss that the splitter traces. It reads every output, since the program's own loss may."""
     total = torch.zeros(())
-    for tensor in output_tensors(call_model(model, call)):
+    with muted():  # only trials call this
+        output = call_model(model, call)
+    for tensor in output_tensors(output):
         values = tensor.abs() if tensor.is_complex() else tensor
         total = total + values.float().mean()
     return total
@@ -109,6 +113,13 @@ class StageForward(Run):
     def written_inputs(self) -> dict[int, Tensor]:
         """Return the inputs that this stage has changed in place, by their positions in `tensors_in(call)`."""
         return {index: tensor for index, (tensor, version) in enumerate(self._versions) if tensor._version != version}
+
+    @override
+    def _unit_event(self, unit: Unit, call: Callable[[], Any], arguments: Sequence[Any]) -> Any:
+        if self._replayed >= len(self._events):
+            return super()._unit_event(unit, call, arguments)
+        with muted():  # its hooks run again, but its own stage has shown their output
+            return super()._unit_event(unit, call, arguments)
 
     @override
     def _advance(self, position: int, arguments: Sequence[Any]) -> None:

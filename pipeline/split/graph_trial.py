@@ -7,7 +7,7 @@ backward of each `autograd.Function`, whose code the program may have changed in
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -15,11 +15,14 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import saved_tensors_hooks
 
+from pipeline.errors import PeerLost
 from pipeline.models.python_state import is_ours
 from pipeline.models.replay.check import fold
 from pipeline.models.tensor_access import tensors_in
-from pipeline.split.refusal import tentatively
+from pipeline.split.refusal import describe_failure, tentatively
 from pipeline.torch_internals import DisableTorchFunction, saved_tensors_show_hooks
+
+Sums = list[list[float]]  # the `fold` of each of several tensors
 
 
 class GraphTrial:
@@ -30,7 +33,8 @@ class GraphTrial:
 
     Attributes:
         leaves: how many tensors would get a gradient.
-        sums: of the gradients that the backwards have returned.
+        backwards: by the name of a Function, the gradients that its backward has returned.
+        failed_backwards: likewise, why it has not run. It may need more than a trial has kept.
     """
 
     def __init__(self, *, is_kept: bool) -> None:
@@ -39,7 +43,8 @@ class GraphTrial:
         self._nodes: set[Any] = set()
         self._tried: set[type] = set()
         self.leaves = 0
-        self.sums: list[list[float]] = []
+        self.backwards: dict[str, Sums] = {}
+        self.failed_backwards: dict[str, str] = {}
 
     def run(self, compute: Callable[[], Any]) -> Any:
         """Return the result of a forward or of a unit in it, after examining its new nodes."""
@@ -76,16 +81,22 @@ class GraphTrial:
         if _has_other_hooks(node):
             return  # a checkpoint would repeat its forward
         self._tried.add(type(node))
+        name = node._forward_cls.__name__
         generator = torch.Generator().manual_seed(0)
-        outputs = node._input_metadata
-        # It may need more than a trial has kept. If it fails on one side only, the sums differ.
-        with suppress(Exception), tentatively(), torch.no_grad():
-            gradients = [
-                torch.randn(output.shape, generator=generator, device="cpu").to(output.device, output.dtype)
-                for output in outputs
-            ]
-            results = tensors_in(node.apply(*gradients))
-            self.sums += [fold(result).tolist() for result in results if result.is_floating_point()]
+        try:
+            with tentatively(), torch.no_grad():
+                gradients = [
+                    torch.randn(output.shape, generator=generator, device="cpu").to(output.device, output.dtype)
+                    for output in node._input_metadata
+                ]
+                results = tensors_in(node.apply(*gradients))
+        except PeerLost:
+            raise
+        except Exception as error:
+            self.failed_backwards[name] = describe_failure(error)
+            return
+        sums = self.backwards.setdefault(name, [])
+        sums += [fold(result).tolist() for result in results if result.is_floating_point()]
 
 
 def _has_other_hooks(node: Any) -> bool:

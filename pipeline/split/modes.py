@@ -83,6 +83,12 @@ def pack_generators(device: torch.device, parcel: Parcel) -> dict[str, Node]:
     return states
 
 
+def generator_state(device: torch.device) -> bytes:
+    """Return what changes when a random number is drawn on a device."""
+    state = torch.cuda.get_rng_state(device) if device.type == "cuda" else torch.get_rng_state()
+    return state.numpy().tobytes()
+
+
 def set_generators(device: torch.device, states: dict[str, Node], parcel: Parcel) -> None:
     torch.set_rng_state(parcel.take(states["cpu"]))
     if device.type == "cuda" and "cuda" in states:

@@ -2,7 +2,7 @@
 
     the operator                                       runs
     draws random numbers                               in the program, with its generators
-    is registered only in the program                  there
+    is registered only in the program, or quantises    there
     writes to a tensor                                 where that tensor is
     reads one stage's tensors, and single numbers      on that stage, and its results stay there
     reads any others                                   in the program
@@ -15,12 +15,15 @@ stage, except for values, and for the layout of a result the first time that an 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
+from threading import current_thread, main_thread
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import increment_version
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.models.dtypes import dtype_name
@@ -41,6 +44,7 @@ from pipeline.torch_internals import (
 
 MAX_LAYOUTS = 100_000
 DATA = vars(TensorBase)["data"]  # torch's own `Tensor.data`
+_QUANTISED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)  # such tensors cannot travel
 _COPY = torch.ops.aten.copy_.default
 
 Arguments = dict[str, Any]  # by name
@@ -114,6 +118,7 @@ class Operations:
         watched_tensors: the ids of those, and of the plain tensors that the model's code can reach.
         data_uses: how often the program has taken or assigned the `.data` of each of them.
         data_aliases: has the living results of their `.data` as its keys; a write to one leaves no trace.
+        array_source: describes the last tensor of which the program has got a read-only array.
     """
 
     def __init__(self, servers: Servers) -> None:
@@ -122,10 +127,21 @@ class Operations:
         self.watched_tensors: set[int] = set()
         self.data_uses = Counter[int]()
         self.data_aliases: Any = WeakIdKeyDictionary()
+        self.array_source = ""
         self._layouts: dict[Any, Node] = {}  # of results, by the operator and its operands' layouts
         self._custom_operators: dict[str, bool] = {}  # whether the stages have each
         self._snapshots: dict[Any, Tensor] = {}
         self._assigned: dict[int, tuple[str, Tensor, int]] = {}  # by the target's id: its name, the value, its version
+
+    @contextmanager
+    def unwatched(self) -> Iterator[None]:
+        """Context in which a use of `.data` is not the program's."""
+        watched = self.watched_tensors
+        self.watched_tensors = set()
+        try:
+            yield
+        finally:
+            self.watched_tensors = watched
 
     def run(self, operator: Any, args: Sequence[Any], kwargs: Arguments) -> Any:
         traits = traits_of(operator)
@@ -137,7 +153,8 @@ class Operations:
             raise refusal(f"{operator._opname} cannot be used on {describe(remote)}; assign to its .data instead")
         if traits.written:
             self._snapshots.clear()
-        if operator.namespace != "aten" and not self._is_on_all_stages(traits.full_name):
+        is_custom = operator.namespace != "aten" and not self._is_on_all_stages(traits.full_name)
+        if is_custom or arguments.get("dtype") in _QUANTISED:
             return self._run_at(None, operator, arguments)
         if traits.takes_lists:
             return self._run_by_position(operator, arguments)
@@ -168,6 +185,8 @@ class Operations:
             row = {name: value[position] for name, value in lists.items() if isinstance(value[position], Tensor)}
             written = [row[name] for name in traits.written if name in row]
             positions[place_of(list(row.values()), written)].append(position)
+        if traits.written and operator._opname.startswith("_foreach_"):  # their kernels count the writes themselves
+            increment_version([tensor for tensor in arguments[traits.written[0]] if isinstance(tensor, Remote)])
         results: dict[int, Tensor] = {}
         for place in sorted(positions, key=lambda stage: stage is None):  # the stages compute beside the program
             chosen = positions[place]
@@ -251,6 +270,8 @@ class Operations:
             # Keeping the handle keeps the stage from using the address again.
             (self._snapshots[key],) = fetch([remote], CPU)
             vars(self._snapshots[key])["source"] = handle
+        if current_thread() is not main_thread():  # training may go on while this thread still reads the memory
+            vars(remote)["snapshot_in_use"] = self._snapshots[key]
         return self._snapshots[key]
 
     # --- tensor.data = value

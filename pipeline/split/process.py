@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 import traceback
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
@@ -61,6 +62,10 @@ def run_split(name: str, arguments: Sequence[str], run: Callable[[], None], foll
     ignore_root_logger()
     try:
         _Worker(name, follower).run(run, shows_help=bool({"-h", "--help"} & set(arguments)))
+    except UserError as error:
+        if "HETURUN_CONTROL" not in os.environ:
+            raise
+        raise UserError(f"error: {error}") from None  # the launcher prints it as it is, below the program's own lines
     except PeerLost as error:
         with suppress(OSError, EOFError, ValueError):
             if (control := control_channel()) is not None:
@@ -96,6 +101,7 @@ class _Worker:
         self._partition = partition_in(os.environ)
         self._program: Program | None = None
         self._repeat = Repeat.of_this_process()
+        self._show_output: Callable[[], None] = lambda: None  # of a serving stage, which hides that of its start
         self._typed_answers: list[str] = []
         self._timeout_s = float(os.environ.get("HETURUN_TIMEOUT") or ANSWER_TIMEOUT_S)
         self._key = bytes.fromhex(os.environ.get("HETURUN_KEY", "")) if "HETURUN_CONTROL" in os.environ else b""
@@ -125,7 +131,12 @@ class _Worker:
                 run()
                 return
             serving_process.note_first_variables()
-            self._run_patched(run, shows_help=shows_help)
+            try:
+                self._run_patched(run, shows_help=shows_help)
+            except BaseException as error:
+                if self._program is not None:
+                    self._program.explain(error)
+                raise
             if self._program is not None:
                 self._program.finish()
                 if self._program.has_run_whole:
@@ -151,7 +162,11 @@ class _Worker:
         except OSError as error:
             raise PeerLost(f"--split: stage {self._me.rank} cannot reach the program at {address}: {error}") from error
         keep_to_own_gpu(self._me)
-        with suppress(PeerLost), self._job_hidden(), serving_process.without_output():  # the program says why it ends
+        with (
+            suppress(PeerLost),  # the program says why it ends
+            self._job_hidden(),
+            serving_process.without_output() as self._show_output,
+        ):
             serving_process.take_on(line.receive()[0])
             serving_process.silence_trackers()
             when_imported("torch", _compile_nothing)
@@ -175,7 +190,7 @@ class _Worker:
                 raise SystemExit(ERROR_STATUS) from None
 
     def _run_patched(self, run: Callable[[], None], *, shows_help: bool) -> None:
-        _seed_alike()
+        _seed_alike(self._follower.lineage)
         when_imported("torch", self._patch_torch)
         install_hooks()
         _refuse_other_parallelism()
@@ -264,6 +279,7 @@ class _Worker:
         timeout_s = self._timeout_s
         if self._repeat is not None:
             self._repeat.marker.touch()
+            self._show_output = self._repeat.show_output
             serving_process.discard_output()
         with self._job_visible():  # a repeated start may take any time; the launcher notices its end
             world = join_world(f"{me.size}x1", timeout_s=MAX_TIMEOUT_S, directory=Path())
@@ -273,6 +289,7 @@ class _Worker:
         if not self.is_program:
             timeout_s = MAX_TIMEOUT_S  # the program may do anything between two calls; its end closes the connection
             _ignore_signals()
+            self._show_output()
         hosts = tuple(world.hosts_of_pipeline)
         return Link(TorchTransport(group, who=WorkerId(me.rank, 0, hosts), timeout_s=timeout_s), me.rank, hosts)
 
@@ -303,14 +320,24 @@ def _compile_nothing(torch: Any) -> None:
     patches.ONE_DEVICE.set(torch, compile=compile_eagerly)
 
 
-def _seed_alike() -> None:
-    """Let an unseeded program draw the same on every stage, in case they must repeat its start."""
+def _seed_alike(lineage: str) -> None:
+    """Let an unseeded program draw the same on every stage, in case they must repeat its start.
+
+    Args:
+        lineage: as `Follower.lineage`; each of the program's children draws other numbers.
+    """
     if SPLIT_SEED not in os.environ:
         return
-    seed = int(os.environ[SPLIT_SEED])
+    seed = zlib.crc32(lineage.encode(), int(os.environ[SPLIT_SEED]))
+    process = os.getpid()
+
+    def seed_unless_forked(set_seed: Callable[[int], object]) -> None:
+        if os.getpid() == process:  # forks that import the library themselves draw different numbers
+            set_seed(seed)
+
     random.seed(seed)
-    when_imported("numpy.random", lambda module: module.seed(seed))
-    when_imported("torch", lambda torch: torch.default_generator.manual_seed(seed))
+    when_imported("numpy.random", lambda module: seed_unless_forked(module.seed))
+    when_imported("torch", lambda torch: seed_unless_forked(torch.default_generator.manual_seed))
 
 
 @cache

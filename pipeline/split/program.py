@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
@@ -41,9 +42,11 @@ from pipeline.split.interrupts import signals_postponed
 from pipeline.split.lines import Line
 from pipeline.split.link import Link
 from pipeline.split.modes import Modes
+from pipeline.split.muting import Outputs
 from pipeline.split.operations import DATA
+from pipeline.split.padding import zeroing_padding
 from pipeline.split.receiver import OwnModel, Receiver
-from pipeline.split.refusal import as_refusal, raise_failure, reason_of, refusal
+from pipeline.split.refusal import as_refusal, first_refusal, raise_failure, reason_of, refusal
 from pipeline.split.remote import Remote, remote_class
 from pipeline.split.server import Server
 from pipeline.split.startup import Peers, Startup, StaysWhole
@@ -58,7 +61,7 @@ Leave = Callable[[Link], NoReturn]  # ends a serving stage's run
 def receive_and_serve(line: Line, peers: Peers, leave: Leave) -> Node:
     """Be a serving stage that gets its model from the program. It returns only if the start must be repeated."""
     receiver = Receiver(line)
-    with _checkpoints_without_reentry(), patches.ONE_DEVICE.applied(nn.DataParallel, forward=_forward_on_one_device):
+    with _checkpoints_without_reentry(), _adapted_modules():
         typed_answers = receiver.listen()
         if typed_answers is not None:
             return typed_answers
@@ -93,6 +96,7 @@ class Program:
         self._adapters = WeakKeyDictionary[nn.Module, set[int]]()
         self._memory_line = ""
         self._place_state = updates.StatePlacer()
+        self._has_optimizer = False
         self._has_stepped = False
         self._is_in_trial = False
         self._runs_whole = False
@@ -116,12 +120,24 @@ class Program:
             stack.enter_context(patches.SPLIT_MODEL.applied(Optimizer, __init__=initialise_and_look))
             backward = partial(self._backward, engine)
             stack.enter_context(patches.SPLIT_BACKWARD.applied(torch.autograd, _engine_run_backward=backward))
-            stack.enter_context(patches.ONE_DEVICE.applied(nn.DataParallel, forward=_forward_on_one_device))
+            stack.enter_context(_adapted_modules())
             try:
                 yield
             finally:
                 if self._startup is not None:
                     self._startup.close()
+
+    def explain(self, error: BaseException) -> None:
+        """Raise the refusal that has caused an error which ends the program, if there is one."""
+        if isinstance(error, UserError | SystemExit | KeyboardInterrupt):
+            return
+        if self.drivers:
+            Remote.operations.servers.check_forks()
+            source = Remote.operations.array_source
+            if source and isinstance(error, ValueError) and "read-only" in str(error):
+                refusal(f"the program writes to the NumPy array of {source}; write to the tensor, or copy the array")
+        if (cause := first_refusal()) is not None:  # a library may have wrapped it
+            raise cause from None
 
     def finish(self) -> None:
         """Raise what has gone wrong unnoticed, after the program has ended."""
@@ -139,11 +155,18 @@ class Program:
             if self.drivers and len(weights) > 1 and not any(isinstance(weight, Remote) for weight in weights):
                 self._report_memory()  # a new model, as of the next fold
             return
+        self._has_optimizer = True
         self._optimizers.add(optimizer)
         self._adapters.clear()
         groups = [group for known in self._optimizers for group in known.param_groups]
+        trained = [weight for group in groups for weight in group["params"]]
         modules = live_modules()
-        possible = possible_models(modules, [weight for group in groups for weight in group["params"]])
+        possible = possible_models(modules, trained)
+        if not possible and gc.get_freeze_count():  # which hides the objects that existed then
+            gc.unfreeze()
+            modules = live_modules()
+            gc.freeze()
+            possible = possible_models(modules, trained)
         least_size = min(map(size_of, possible), default=0)
         others = [*possible, *outermost_models(modules, possible)]
         self._possible = WeakSet(possible)
@@ -253,7 +276,9 @@ class Program:
         for _, module in Reachable(model).modules.values():  # such as adapters, which no trial may move
             if model not in module.modules():
                 moves.keep_whole(module)
-        outside = find_outside_weights(model, call, Conditions(device, modes.autocast_dtype))
+        outputs = Outputs(keeps_warnings=True)
+        with outputs.silenced():
+            outside = find_outside_weights(model, call, Conditions(device, modes.autocast_dtype))
         if not (outside or model in self._possible or _needs_gradients(model, call)):
             raise StaysWhole("no gradient passes through it")
         if self._startup is not None:
@@ -273,7 +298,7 @@ class Program:
             Server(link, OwnModel(model, call, device)).serve()
             self._leave(link)
         self._keep_larger_than(model)
-        self._startup = Startup(self._peers, device, self._partition)
+        self._startup = Startup(self._peers, device, self._partition, outputs)
         self.drivers = self._startup.drivers
         self._startup.cut_first(model, call, modes, outside)
 
@@ -293,9 +318,9 @@ class Program:
             self._memory_line = line
             logger.info(line)
 
-    def _settle(self) -> None:
+    def _settle(self, read: Any = None) -> None:
         for driver in self.drivers:
-            driver.settle()
+            driver.settle(read)
 
     def _guard_tensors(self) -> None:
         """Patch what must know of remote tensors."""
@@ -330,6 +355,12 @@ class Program:
         for driver in reversed(self.drivers):
             engine = partial(driver.backward, engine)
         raise_failure()
+        if not self._has_optimizer:
+            raise refusal(
+                "the program runs a backward, but has made no optimiser that is a torch.optim.Optimizer, by which "
+                "heturun finds the model; make one before the model's first call (in fastai, give the Learner "
+                "opt_func=partial(OptimWrapper, opt=torch.optim.AdamW))"
+            )
         if self.model is None:
             raise refusal(
                 "the program runs a backward, but has called no module through which the gradients of a torch.optim "
@@ -341,6 +372,7 @@ class Program:
         if self._further and not self._has_stepped:  # a model that no gradient has passed by now waits no longer
             moves.settle_for_split(live_modules(), ())
         self._has_stepped = True
+        self._settle()  # another thread may be completing the backward
         self._place_state(optimizer)
 
     def _adapt_optimizer(self, kind: Any) -> None:
@@ -412,9 +444,19 @@ def _unless_failed(save: Callable[..., None]) -> Callable[..., None]:
     @wraps(save)
     def checked(*args: Any, **kwargs: Any) -> None:
         raise_failure()
+        servers = Remote.operations.servers
+        if servers.is_in_fork() and any(isinstance(tensor, Remote) for tensor in tensors_in((args, kwargs))):
+            servers.check_reachable()  # before the file is emptied
         save(*args, **kwargs)
 
     return checked
+
+
+@contextmanager
+def _adapted_modules() -> Iterator[None]:
+    """Context in which torch's own containers compute in stages what they would in one process."""
+    with patches.ONE_DEVICE.applied(nn.DataParallel, forward=_forward_on_one_device), zeroing_padding():
+        yield
 
 
 def _checkpoints_without_reentry() -> AbstractContextManager[None]:

@@ -24,7 +24,7 @@ from pipeline.split.adapters import find_outside_weights, registered
 from pipeline.split.attributes import Attributes
 from pipeline.split.balance import describe_device
 from pipeline.split.bindings import MISSING, Address, digest
-from pipeline.split.division import Traced, cut_for_call, fingerprint, live_objects, named_tensors, traced_of
+from pipeline.split.division import Division, Traced, cut_for_call, fingerprint, live_objects, named_tensors, traced_of
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
 from pipeline.split.link import CPU, Parcel, not_sendable
@@ -32,8 +32,8 @@ from pipeline.split.modes import Modes, set_starting_switches
 from pipeline.split.pickling import receive_pickle
 from pipeline.split.private_files import writing_privately
 from pipeline.split.refusal import reason_of, tentatively
-from pipeline.split.stage_trial import arithmetic_of, run_stage_trial
-from pipeline.torch_internals import DisableTorchFunction, MultiProcessingLoaderIter
+from pipeline.split.stage_trial import try_first_call, unpack_inputs
+from pipeline.torch_internals import DisableTorchFunction, MultiProcessingLoaderIter, import_dynamo
 from pipeline.train.profiling.benchmark import benchmark
 from pipeline.unchanged.mapped_loading import promised
 
@@ -111,6 +111,7 @@ class Receiver(ModelSource):
             self.device = torch.device("cuda", torch.cuda.current_device())
         elif not program_has_gpu and torch.cuda.is_available():
             raise UserError("there is a GPU, which the program's host lacks")
+        import_dynamo()  # the first optimiser would, for seconds in the middle of an update
         for name in modules:
             import_module(name)
         set_starting_switches(switches)
@@ -149,10 +150,8 @@ class Receiver(ModelSource):
                     tensor.data = memory.as_strided(tensor.shape, stride, offset)
 
     def try_call(self, counts: list[int], stage: int, nodes: list[Node], training: bool) -> Node:
-        parcel = Parcel(self.device, self._blobs)
-        inputs = tuple(parcel.take(node).requires_grad_(has_graph) for node, has_graph in nodes)
-        trial = run_stage_trial(self._traced, counts, stage, inputs, training)
-        return [trial.sums, trial.leaves, *arithmetic_of(self.device)]
+        inputs = unpack_inputs(nodes, Parcel(self.device, self._blobs))
+        return try_first_call(Division(self._traced, counts, stage), stage, inputs, training).results
 
 
 class OwnModel(ModelSource):

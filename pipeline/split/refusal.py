@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.errors import UserError, problem_of
+from pipeline.errors import UserError, first_line, problem_of
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.torch_internals import DisableTorchFunctionSubclass
 
@@ -41,6 +41,11 @@ def reason_of(error: Exception) -> str:
     return problem_of(error).removeprefix("--split: ")
 
 
+def describe_failure(error: BaseException) -> str:
+    """Return why a trial has failed, in a few words."""
+    return reason_of(error) if isinstance(error, UserError) else f"{type(error).__name__}: {first_line(error):.200}"
+
+
 @contextmanager
 def tentatively() -> Iterator[None]:
     """Context whose refusal does not last, since the caller has another way."""
@@ -50,6 +55,11 @@ def tentatively() -> Iterator[None]:
     except UserError:
         del _failures[count:]
         raise
+
+
+def first_refusal() -> UserError | None:
+    """Return the first lasting error, if it is a refusal."""
+    return _failures[0] if _failures and isinstance(_failures[0], UserError) else None
 
 
 def raise_failure() -> None:

@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.nested import Node
-from pipeline.models.tensor_access import METADATA, function_name, tensors_in
+from pipeline.models.tensor_access import METADATA, function_name, tensors_in, writes_in_place
 from pipeline.split.link import CPU
 from pipeline.split.refusal import refusal
 from pipeline.split.servers import Handle, Servers
@@ -46,6 +46,13 @@ def is_query(function: Any) -> bool:
     return name in _QUERIES or (name == "requires_grad" and function.__name__ == "__get__")
 
 
+def only_read(function: Any, args: Any, kwargs: Any) -> Any:
+    """Return the arguments of a torch function that reads only their values; None if it writes, or reads `.grad`."""
+    if writes_in_place(function) or function_name(function) == "grad" or "out" in kwargs:
+        return None
+    return args, kwargs
+
+
 class Remote(Tensor):
     """A tensor on another stage.
 
@@ -62,9 +69,10 @@ class Remote(Tensor):
     @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        servers = cls.operations.servers
         if not is_query(function):
-            cls.operations.servers.settle()
-        with DisableTorchFunctionSubclass():
+            servers.settle(only_read(function, args, kwargs))
+        with servers.turn(), DisableTorchFunctionSubclass():
             name = function_name(function)
             if name in _BY_VALUE:
                 return _read(function, name, args, kwargs)
@@ -72,13 +80,16 @@ class Remote(Tensor):
                 return function(cls.operations.snapshot(args[0]), *args[1:], **kwargs)
             if name in MEMORY or name in _REFUSED or (name in _HOOKS and args[0].is_leaf):
                 remote = next(tensor for tensor in tensors_in(args) if isinstance(tensor, Remote))
-                raise refusal(f"{name} cannot be used on {describe(remote)}; use torch's operators on it instead")
+                raise refusal(
+                    f"{name} cannot be used on {describe(remote)}; use torch's operators on it instead, and save it "
+                    "with torch.save or safetensors"
+                )
             return function(*args, **kwargs)
 
     @classmethod
     @override
     def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        with DisableTorchFunction():
+        with cls.operations.servers.turn(), DisableTorchFunction():
             return cls.operations.run(operator, args, kwargs or {})
 
     @property  # type: ignore[explicit-override]
@@ -109,8 +120,9 @@ class Remote(Tensor):
 
     @override
     def __reduce_ex__(self, protocol: Any) -> Any:
-        self.operations.servers.settle()
-        (value,) = fetch([self], CPU)
+        self.operations.servers.settle(self)
+        with self.operations.servers.turn():
+            (value,) = fetch([self], CPU)
         if isinstance(self, nn.Parameter):
             value = nn.Parameter(value, self.requires_grad)
             vars(value).update(_attributes(self))
@@ -118,7 +130,9 @@ class Remote(Tensor):
 
 
 def _attributes(remote: Remote) -> dict[str, Any]:
-    return {key: value for key, value in vars(remote).items() if key not in ("_handle", "weight_name")}
+    return {
+        key: value for key, value in vars(remote).items() if key not in ("_handle", "snapshot_in_use", "weight_name")
+    }
 
 
 @cache
@@ -211,6 +225,7 @@ def _read(function: Callable[..., Any], name: str, args: Any, kwargs: Any) -> An
     result = function(value.requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
     if name in ("numpy", "__array__"):
         result.flags.writeable = False  # a write would be lost
+        Remote.operations.array_source = describe(args[0])
     return result
 
 

@@ -6,6 +6,7 @@ import random
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import partial
 from time import perf_counter
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -19,11 +20,11 @@ from pipeline.errors import first_line
 from pipeline.models.nested import SCALARS, Node
 from pipeline.models.python_state import HolderKey, Variable, contents_of
 from pipeline.models.replay.batch import BatchFormat
-from pipeline.models.replay.check import HALF_TOLERANCE, NOISE
 from pipeline.models.tensor_access import as_bytes
 from pipeline.split.attributes import Attributes
 from pipeline.split.bindings import CONSTANTS, Address, ForwardSearch, address_of, digest, is_importable
 from pipeline.split.code_search import function_of
+from pipeline.split.comparison import Tolerances, Verdict, compare
 from pipeline.split.division import Division, Traced, span_of
 from pipeline.split.forward import Call
 from pipeline.split.lines import Line
@@ -31,7 +32,7 @@ from pipeline.split.link import Parcel, class_name, not_sendable
 from pipeline.split.modes import starting_switches
 from pipeline.split.pickling import ModelPickler, is_ordinary
 from pipeline.split.refusal import Unavailable
-from pipeline.split.stage_trial import arithmetic_of, difference, run_stage_trial
+from pipeline.split.stage_trial import Results, pack_inputs, try_first_call
 from pipeline.torch_internals import DisableTorchFunction
 
 SAME_DEVICE_TOLERANCE = 1e-6
@@ -185,35 +186,37 @@ class Sender:
 
     def check_first_calls(
         self, traced: Traced, call: Call, counts: Sequence[int], *, evaluates: bool, tolerance: float
-    ) -> None:
+    ) -> Verdict:
         """Compare what each stage computes for the first call, in both modes, with what the program would.
 
         Args:
             tolerance: for a stage with another kind of device.
+
+        Raises:
+            NotSent: it differs.
         """
         example = list(traced.batches.example)
         for position, given in enumerate(traced.batches.flatten(call)):
             if given.requires_grad:  # a frozen model has no graph otherwise
                 example[position] = example[position].detach().requires_grad_()
+        division = Division(traced, counts, len(self.lines))
+        tolerances = Tolerances(SAME_DEVICE_TOLERANCE, tolerance)
+        obstacle = ""
         for training in (True, False) if evaluates else (True,):
             inputs = tuple(example)
             for stage in range(len(self.lines)):
                 parcel = Parcel(self._device)
-                nodes = [[parcel.add(tensor), tensor.requires_grad] for tensor in inputs]
+                nodes = pack_inputs(inputs, parcel)
                 blobs = [blob.numpy() for blob in parcel.blobs]
-                sums, leaves, *device = self.ask(stage, "try_call", counts, stage, nodes, training, blobs=blobs)
-                expected = run_stage_trial(traced, counts, stage, inputs, training)
-                if leaves != expected.leaves:
-                    raise NotSent(f"gradients reach {leaves} tensors on stage {stage}, instead of {expected.leaves}")
-                error = difference(expected.sums, sums)
-                is_same_device = device == arithmetic_of(self._device)
-                if error > (SAME_DEVICE_TOLERANCE if is_same_device else tolerance):
-                    noise = difference(expected.sums, run_stage_trial(traced, counts, stage, inputs, training).sums)
-                    draws_alike = is_same_device or not expected.has_drawn_on_gpu
-                    if draws_alike and error > min(NOISE * noise, HALF_TOLERANCE):
-                        mode = "training" if training else "evaluation"
-                        raise NotSent(f"stage {stage} computes other results or gradients in {mode} mode")
-                inputs = expected.outputs
+                theirs = Results(*self.ask(stage, "try_call", counts, stage, nodes, training, blobs=blobs))
+                try_here = partial(try_first_call, division, stage, inputs, training)
+                inputs, ours = try_here()
+                verdict = compare(ours, theirs, tolerances, try_here)
+                if verdict.difference:
+                    mode = "training" if training else "evaluation"
+                    raise NotSent(f"{verdict.difference} differs on stage {stage} in {mode} mode")
+                obstacle = obstacle or verdict.obstacle
+        return Verdict(obstacle=obstacle)
 
     def finish(self) -> None:
         """Let the stages go on to serve."""

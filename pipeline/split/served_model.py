@@ -5,31 +5,36 @@ from __future__ import annotations
 import gc
 import random
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.autograd.graph import increment_version
 from typing_extensions import override
 
 from pipeline.core.program_code import installed_package, program_packages
 from pipeline.errors import UserError
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.dtypes import dtype_name
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.nested import Node
 from pipeline.models.python_state import PythonState, Reachable, Variable, contents_of
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.released import release
-from pipeline.split.attributes import Attributes, is_hook_table
+from pipeline.split.attributes import LARGE_BYTES, Attributes, Changes, is_hook_table
 from pipeline.split.division import Division
 from pipeline.split.failures import Undo, describe_error
 from pipeline.split.forward import Call, StageForward
 from pipeline.split.link import CPU, EFFECTS, Link, Parcel, has_own_class
-from pipeline.split.modes import Modes, pack_generators, set_generators
-from pipeline.split.refusal import Unavailable, refusal, tentatively
+from pipeline.split.modes import Modes, generator_state, pack_generators, set_generators
+from pipeline.split.muting import muted
+from pipeline.split.refusal import Unavailable, describe_failure, refusal, tentatively
+from pipeline.split.stage_trial import try_later_call, unpack_inputs
 from pipeline.torch_internals import DisableTorchFunction
 
 _STAYS = "the program reads {name}, which stays on another stage; let the model's forward return it"
@@ -87,6 +92,15 @@ class ServedModel:
         self._shell = division.shell(self._device, self._compute)
         self._attributes = Attributes(division.model)
         self._caches = _caches_of_packages(self._attributes.holders)
+        self._changed_by_forwards: set[str] = set()
+        self._written_by_backward: set[int] = set()  # positions
+        self._copies = {  # the program has values of its own for these
+            position: name
+            for position, (name, tensor) in enumerate(tensors.items())
+            if tensor is not None
+            and not (tensor.is_meta or tensor.is_inference())
+            and division.server_of(tensor) is None
+        }
         self._find_outside()
         gc.collect()
         division.tune_malloc(self._device)
@@ -131,6 +145,11 @@ class ServedModel:
                 if tensor is not None and tensor.is_leaf and tensor.requires_grad != flag:
                     tensor.requires_grad = flag
 
+    def count_writes(self, positions: list[int]) -> None:
+        """Raise the versions of weights that the program has written to, by which a layer may find a cache stale."""
+        weights = [self._named[position] for position in positions]
+        increment_version([weight for weight in weights if weight is not None])
+
     def _find_outside(self) -> None:
         self._outside = {
             name: holder
@@ -152,6 +171,17 @@ class ServedModel:
         except UserError as error:
             return {"refusal": str(error), "effects": message["effects"]}
 
+    def try_call(self, nodes: list[Node], modes: list[Any], sends_all: bool) -> Node:
+        """Return the `Results` of a trial of this stage's part of a call, or why it has failed."""
+        division = self._division
+        inputs = unpack_inputs(nodes, self._kept.received)
+        try:
+            with tentatively(), muted(), kept_generators(self._device), _drawing_only_with_torch():
+                trial = try_later_call(division, self._attributes, division.stage, inputs, Modes(*modes), sends_all)
+        except Exception as error:  # the call itself shows whether that is the model's fault
+            return describe_failure(error)
+        return trial.results
+
     def undo_forward(self) -> None:
         assert self._undo is not None
         self._undo.restore()
@@ -160,12 +190,11 @@ class ServedModel:
     def _forward(self, number: int, modes: list[Any], sends_all: bool, message: Node, parcel: Parcel) -> Node:
         division = self._division
         set_generators(self._device, message["generators"], parcel)
-        other_generators = _other_generators()
         error = message["error"]
         self._run = _ServedForward(
             self._shell, division.plan, division.blocks, sends_all=sends_all, has_failed=bool(error)
         )
-        with Modes(*modes).applied(self._device):
+        with Modes(*modes).applied(self._device), muted(), _drawing_only_with_torch():
             tensors = zip(message["tensors"], message["have_graphs"], strict=True)
             received = [parcel.take(node).requires_grad_(has_graph) for node, has_graph in tensors]
             inputs = tuple(tensor.clone() if tensor.requires_grad else tensor for tensor in received)
@@ -173,8 +202,6 @@ class ServedModel:
                 outputs = self._run.run(division.batches, inputs)
             finally:
                 Unavailable.in_forward = False
-        if _other_generators() != other_generators:
-            raise refusal("the model's forward draws from Python's or NumPy's generator; draw with torch")
         if self._run.error is not None:
             error = error or describe_error(self._run.error, division.stage)
             traceback.clear_frames(self._run.error.__traceback__)  # they hold the activations
@@ -194,7 +221,8 @@ class ServedModel:
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> Any:
         """Compute a unit, which must not change what the program and the later stages have their own copies of."""
         before = PythonState(self._outside | self._run.arguments)
-        result = call()
+        with muted(False):  # unlike the code between the layers, it runs only here
+            result = call()
         for name in before.changes():
             raise refusal(
                 f"{unit.path} or a hook of it changes {name}, which the program would not see, since that layer is "
@@ -217,12 +245,77 @@ class ServedModel:
             "inputs": [[index, parcel.add(tensor)] for index, tensor in self._run.written_inputs().items()],
         }
         vars(self._run).clear()
+        self._changed_by_forwards |= changes.keys()
         if self._attributes.accept(changes):
             self._find_outside()
         if not (of_layers or parcel.blobs):
             return []
         link.send(link.last, EFFECTS, {"result": effects}, parcel)
         return [link.stage]
+
+    # --- backwards
+
+    @contextmanager
+    def watching_backward(self, *, is_awaited: bool) -> Iterator[None]:
+        """Context of a backward. Unless the program waits for its `effects_of_backward`, it must have none."""
+        generators = generator_state(self._device), _other_generators()
+        stamps = self._stamps(by_value=is_awaited)
+        yield
+        if (generator_state(self._device), _other_generators()) != generators:
+            raise refusal(
+                f"a backward draws random numbers on stage {self._link.stage}, which would not be those of one "
+                "process; draw them in the forward, and keep them for the backward"
+            )
+        written = {
+            position for position, stamp in self._stamps(by_value=is_awaited).items() if stamp != stamps[position]
+        }
+        if is_awaited:
+            self._written_by_backward |= written
+            return
+        # A checkpoint's recomputation repeats the changes of a forward. They travel with the next one.
+        changed = self._changes_of_backward().keys() - self._changed_by_forwards
+        for name in (*changed, *map(self._copies.__getitem__, written)):
+            raise refusal(
+                f"a backward changes {name} on stage {self._link.stage}, but the first did not, so the program no "
+                "longer waits for such changes; change it in every backward"
+            )
+
+    def _stamps(self, *, by_value: bool) -> dict[int, int]:
+        """Return what shows a write to each of the copied tensors; `by_value`, also one through `.data`."""
+        stamps = {}
+        with DisableTorchFunction():
+            for position in self._copies:
+                tensor: Any = self._named[position]
+                is_compared = by_value and not isinstance(tensor, nn.Parameter) and tensor.nbytes < LARGE_BYTES
+                stamps[position] = fast_checksum(tensor) if is_compared else tensor._version
+        return stamps
+
+    def _changes_of_backward(self) -> Changes:
+        attributes = self._attributes
+        changes = {}
+        for name, (holder_name, key) in attributes.changes().items():
+            if holder_name in attributes.of_process or holder_name in self._caches or is_hook_table(holder_name):
+                continue
+            value = attributes.value(holder_name, key)
+            if not (issubclass(type(value), Tensor) and value.grad_fn is not None):  # that would stay here anyway
+                changes[name] = holder_name, key
+        return changes
+
+    def effects_of_backward(self) -> Node:
+        """Return what the backwards have changed since the last time; None if nothing."""
+        changes = self._changes_of_backward()
+        written: list[Any] = [(position, self._named[position]) for position in sorted(self._written_by_backward)]
+        self._written_by_backward.clear()
+        if not (changes or written):
+            return None
+        reply = self._kept.reply
+        effects = {
+            "attributes": self._attributes.pack(changes, partial(self._for_program, reply), _STAYS),
+            "tensors": [[position, reply.add(tensor)] for position, tensor in written],
+        }
+        if self._attributes.accept(self._attributes.changes()):
+            self._find_outside()
+        return effects
 
     def _for_program(self, parcel: Parcel, tensor: Tensor) -> Node:
         if has_own_class(tensor) and id(tensor) not in self._positions:
@@ -237,6 +330,14 @@ class _ServedForward(StageForward):
     def before_model(self, call: Call) -> None:
         self.arguments = Reachable(None, {"an argument": call}, functions=False).holders
         Unavailable.in_forward = True
+
+
+@contextmanager
+def _drawing_only_with_torch() -> Iterator[None]:
+    before = _other_generators()
+    yield
+    if _other_generators() != before:
+        raise refusal("the model's forward draws from Python's or NumPy's generator; draw with torch")
 
 
 def _other_generators() -> tuple[Any, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
@@ -18,8 +18,9 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.split.division import Division
 from pipeline.split.link import ACTIVATIONS, COMMANDS, GRADIENTS, REPLIES, Link, Parcel, encode
 from pipeline.split.modes import Modes
+from pipeline.split.muting import Outputs, muted
 from pipeline.split.receiver import ModelSource, OwnModel, Receiver
-from pipeline.split.refusal import as_refusal
+from pipeline.split.refusal import as_refusal, refusal
 from pipeline.split.served_model import Kept, ServedModel
 from pipeline.split.updates import step_on_stage
 from pipeline.torch_internals import DisableTorchFunction
@@ -46,7 +47,7 @@ class Server:
     def serve(self) -> None:
         """Run commands until the program has ended or has gone away."""
         link = self._link
-        with Modes.current(self._device).plain().applied(self._device):
+        with Modes.current(self._device).plain().applied(self._device), Outputs(keeps_warnings=False).gated():
             while True:
                 try:
                     commands, self._kept.received = link.receive(link.last, COMMANDS)
@@ -103,7 +104,8 @@ class Server:
 
     def receive_model(self) -> None:
         assert isinstance(self._source, Receiver)
-        self._source.listen()
+        with muted():  # it imports the program's modules
+            self._source.listen()
 
     def trace(self, tree: Node, nodes: list[Node], modes: list[Any], plain_values: Node) -> None:
         assert isinstance(self._source, OwnModel)
@@ -162,9 +164,15 @@ class Server:
                 arguments["device"] = self._device
             result = _operator(name)(**arguments)
             if numbers is None:
-                return encode(result, self._kept.as_remote)
+                return encode(result, self._kept.as_remote, partial(self._refuse_result, name))
             self._objects.update(zip(numbers, tensors_in(result), strict=False))
             return None
+
+    def _refuse_result(self, operator: str, result: Any) -> NoReturn:
+        raise refusal(
+            f"{operator} returns a {type(result).__name__}, which cannot be sent from stage {self._link.stage}; do "
+            "this with the model's checkpoint in a run without heturun"
+        )
 
     # --- updates
 
@@ -195,26 +203,27 @@ class Server:
             message, parcel = self._receive(stage - 1, ACTIVATIONS)
         self._send_result(stage + 1, ACTIVATIONS, partial(self.of_model, model, "forward", options, message, parcel))
 
-    def backward(self, number: int, keeps_graph: bool, accumulates: bool, modes: list[Any], to: int | None) -> None:
+    def backward(self, number: int, model: int, options: list[Any], to: int | None) -> None:
         """Run the backward of a call, and send the gradients of this stage's inputs `to` a stage."""
         self._forwards_in_a_row = 0
         nodes, parcel = self._receive(self._link.stage + 1, GRADIENTS)
-        run = partial(self._backward, number, nodes, parcel, keeps_graph, accumulates, Modes(*modes))
+        run = partial(self._backward, number, model, options, nodes, parcel)
         if to is None:
             self._attempt(run)
         else:
             self._send_result(to, GRADIENTS, run)
 
     def _backward(
-        self, number: int, nodes: Sequence[Node], parcel: Parcel, keeps_graph: bool, accumulates: bool, modes: Modes
+        self, number: int, model: int, options: list[Any], nodes: Sequence[Node], parcel: Parcel
     ) -> list[Node]:
+        keeps_graph, accumulates, is_awaited, modes = options
         if number not in self._objects:
             raise RuntimeError("Trying to backward through the graph a second time; give retain_graph=True")
         inputs, outputs = self._objects[number] if keeps_graph else self._objects.pop(number)
         pairs = [(output, parcel.take(node)) for output, node in zip(outputs, nodes, strict=True) if node is not None]
         if pairs and (accumulates or inputs):
             roots, gradients = zip(*pairs, strict=True)
-            with modes.applied(self._device):
+            with Modes(*modes).applied(self._device), self._models[model].watching_backward(is_awaited=is_awaited):
                 torch.autograd.backward(roots, gradients, keeps_graph, inputs=None if accumulates else inputs)
         results = [None if tensor.grad is None else self._kept.reply.add(tensor.grad) for tensor in inputs]
         for tensor in inputs:

@@ -2,20 +2,33 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count
-from typing import Any
+from threading import RLock
+from typing import Any, Protocol
 
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.nested import Node
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import COMMANDS, REPLIES, Link, Parcel
 from pipeline.split.refusal import lasting, raise_failure, refusal
+from pipeline.torch_internals import is_in_backward
 
 BATCH = 48  # commands in a message; they fit one frame
 _ERRORS = {"refusal": UserError, "lost": PeerLost, "error": RuntimeError}
+_OUTSIDE_PROGRAM = (
+    "a forked process or an exit handler uses a tensor of another stage; do that in the program itself, or in a thread"
+)
+
+
+class Settle(Protocol):
+    """Completes every backward that the program has asked for; see `Driver.settle`."""
+
+    def __call__(self, read: Any = None) -> None: ...
 
 
 class Handle:
@@ -36,19 +49,48 @@ class Servers:
     """Commands run in the order in which they are posted. A stage reports a failure with its next answer.
 
     Attributes:
-        settle: completes every backward that the program has asked for.
         parcels: the tensors of each stage's next message. Hold `link.lock` from adding one until it is posted.
     """
 
     def __init__(self, link: Link) -> None:
         self.link = link
         self.stages = range(link.last)
-        self.settle: Callable[[], None] = lambda: None
+        self.settle: Settle = lambda read=None: None
         self.parcels = [link.parcel() for _ in self.stages]
         self._queues = [deque[Node]() for _ in self.stages]
         self._numbers = count()  # a stage's own numbers are negative
         self._process = os.getpid()
         self._has_ended = False
+        self._turn = RLock()
+        self._used_in_fork = mmap.mmap(-1, 1)  # forks share this byte
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """Context in which no other thread of the program calls a model, runs a backward or uses a remote tensor."""
+        is_held = self._turn.acquire(blocking=False)
+        # Autograd's threads work for the thread whose turn it is. A fork may have lost that thread.
+        if not is_held and not is_in_backward() and not self.is_in_fork():
+            is_held = self._turn.acquire()
+        try:
+            yield
+        finally:
+            if is_held:
+                self._turn.release()
+
+    def is_in_fork(self) -> bool:
+        return os.getpid() != self._process
+
+    def check_reachable(self) -> None:
+        """Refuse to work after the end, or in a fork; the program then learns of that in `check_forks`."""
+        if self.is_in_fork():
+            self._used_in_fork[0] = 1
+        if self._has_ended or self.is_in_fork():
+            raise refusal(_OUTSIDE_PROGRAM)
+
+    def check_forks(self) -> None:
+        """Refuse if a fork has been refused, since the program may not look at how that has ended."""
+        if self._used_in_fork[0]:
+            raise refusal(_OUTSIDE_PROGRAM)
 
     def new_handle(self, stage: int) -> Handle:
         return Handle(self, stage, next(self._numbers))
@@ -58,10 +100,7 @@ class Servers:
 
     def post(self, stage: int, *command: Any, at_once: bool = False) -> None:
         """Queue a command: the name of a method of `Server`, and its arguments."""
-        if self._has_ended or os.getpid() != self._process:
-            raise refusal(
-                "a forked process or an exit handler uses a tensor of another stage; do that in the program itself"
-            )
+        self.check_reachable()
         with self.link.lock:
             queue = self._queues[stage]
             queue.append(command)
@@ -74,6 +113,8 @@ class Servers:
     def ask(self, stage: int, *command: Any) -> tuple[Node, Parcel]:
         """Run a command, and return its result."""
         raise_failure()
+        self.check_reachable()
+        self.check_forks()
         with signals_postponed(), self.link.lock:
             self.post(stage, "answer", *command, at_once=True)
             return self.receive(stage, REPLIES)

@@ -7,6 +7,7 @@ process repeats the program's start.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -24,6 +25,7 @@ from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 from pipeline.errors import UserError
 from pipeline.split.gpu_choice import SCRIPTS_GPUS, VISIBLE_GPUS
+from pipeline.split.muting import TENSORBOARD_WRITERS
 
 FIRST_VARIABLES = "HETURUN_SPLIT_FIRST_VARIABLES"  # checksums of those that the program was started with
 REPEAT = "HETURUN_SPLIT_REPEAT"  # a `Repeat`
@@ -49,7 +51,7 @@ def _checksums_of_variables() -> dict[str, int]:
 
 
 def programs_surroundings() -> dict[str, Any]:
-    """Return the variables that the program has changed, its directory, its arguments and its import path."""
+    """Return the variables that the program has changed, its directory, arguments, import path and log level."""
     before = json.loads(os.environ.get(FIRST_VARIABLES) or "null") or _checksums_of_variables()
     now = _checksums_of_variables()
     changed = {name: os.environ.get(name) for name in before | now if before.get(name) != now.get(name)}
@@ -59,6 +61,7 @@ def programs_surroundings() -> dict[str, Any]:
         "directory": os.getcwd(),
         "arguments": list(map(str, sys.argv)),
         "path": list(map(str, sys.path)),
+        "log_level": logging.getLogger().level,
     }
 
 
@@ -72,17 +75,24 @@ def take_on(surroundings: Mapping[str, Any]) -> None:
         os.chdir(surroundings["directory"])
     sys.argv = surroundings["arguments"]
     sys.path[:] = dict.fromkeys([*surroundings["path"], *sys.path])
+    if surroundings["log_level"] != logging.WARNING:
+        logging.basicConfig(level=surroundings["log_level"])
 
 
 # --- a repeated start
 
 
 class Repeat(NamedTuple):
-    """One attempt to repeat the start: its private directory, what the user has typed, and which files it hides."""
+    """One attempt to repeat the start: its private directory, what the user has typed, and which files it hides.
+
+    Attributes:
+        stage_process: the id of the process that has started it.
+    """
 
     root: str
     typed_answers: list[str]
     hidden_since: float
+    stage_process: int
 
     @staticmethod
     def of_this_process() -> Repeat | None:
@@ -93,6 +103,12 @@ class Repeat(NamedTuple):
         """The file that exists once the start has reached the model's call."""
         return Path(self.root, "arrived")
 
+    def show_output(self) -> None:
+        """Write to the stage's own output from now on. A child that trains would not have inherited it."""
+        for descriptor in (1, 2):
+            with suppress(OSError), open(f"/proc/{self.stage_process}/fd/{descriptor}", "ab") as output:
+                os.dup2(output.fileno(), descriptor)
+
 
 def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int:
     """Run this worker's command in a child, which then serves; return its exit status.
@@ -101,7 +117,7 @@ def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int
     """
     for hidden_since in (inf, started_at):
         with tempfile.TemporaryDirectory(prefix="heturun.stage.", ignore_cleanup_errors=True) as root:
-            repeat = Repeat(root, typed_answers, hidden_since)
+            repeat = Repeat(root, typed_answers, hidden_since, os.getpid())
             log = Path(root, "output")
             with log.open("wb") as output:
                 status = subprocess.call(
@@ -127,8 +143,8 @@ def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int
 def silence_trackers() -> None:
     os.environ.update(_SILENT_TRACKERS)
     os.environ["MLFLOW_TRACKING_URI"] = Path(tempfile.gettempdir(), f"heturun-mlflow-{os.getpid()}").as_uri()
-    when_imported("torch.utils.tensorboard.writer", _silence_tensorboard)
-    when_imported("tensorboardX.writer", _silence_tensorboard)
+    for name in TENSORBOARD_WRITERS:
+        when_imported(name, _silence_tensorboard)
 
 
 def discard_output() -> None:
@@ -138,18 +154,23 @@ def discard_output() -> None:
 
 
 @contextmanager
-def without_output() -> Iterator[None]:
+def without_output() -> Iterator[Callable[[], None]]:
+    """Discard this process's output until the body ends, or calls the function that is yielded."""
     sys.stdout.flush()
     sys.stderr.flush()
     originals = {descriptor: os.dup(descriptor) for descriptor in (1, 2)}
-    discard_output()
-    try:
-        yield
-    finally:
+
+    def show_output() -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         for descriptor, original in originals.items():
             os.dup2(original, descriptor)
+
+    discard_output()
+    try:
+        yield show_output
+    finally:
+        show_output()
 
 
 class _NoWriter:

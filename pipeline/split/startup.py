@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
+from torch.nn.utils.parametrize import is_parametrized
 
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError
@@ -32,6 +33,7 @@ from pipeline.split.adapters import OutsideWeight, registered
 from pipeline.split.attributes import Attributes
 from pipeline.split.balance import StageDevice, balanced_counts, describe_device, expected_gain, why_uneven
 from pipeline.split.changes import Agreement, gradient_hook_refusal
+from pipeline.split.comparison import Verdict
 from pipeline.split.deferral import has_users_hooks
 from pipeline.split.division import (
     Division,
@@ -48,12 +50,14 @@ from pipeline.split.forward import Call
 from pipeline.split.lines import Line
 from pipeline.split.link import Link, has_own_class, not_sendable
 from pipeline.split.modes import Modes
+from pipeline.split.muting import Outputs
 from pipeline.split.operations import Operations, is_shared
+from pipeline.split.rechecks import Rechecks
 from pipeline.split.refusal import reason_of, refusal, tentatively
 from pipeline.split.remote import Remote, become, received_remote
 from pipeline.split.sender import NotSent, Sender
 from pipeline.split.servers import Servers
-from pipeline.torch_internals import has_saved_tensors_hooks
+from pipeline.torch_internals import has_saved_tensors_hooks, is_caching_parametrisations
 from pipeline.train.profiling.benchmark import benchmark
 
 logger = get_logger(__name__)
@@ -84,12 +88,13 @@ class StaysWhole(Exception):
 
 
 class _Cut(NamedTuple):
-    """A checked cut; see `Driver` for the last two."""
+    """A checked cut; see `Driver` for `written` and `evaluation_problem`, and `Rechecks` for `verdict`."""
 
     counts: Sequence[int]
     gain: float | None
     written: list[str]
     evaluation_problem: str
+    verdict: Verdict | None = None
 
 
 class Startup:
@@ -97,13 +102,15 @@ class Startup:
 
     Args:
         partition: the blocks per stage, as in --partition; None balances them.
+        outputs: where trial calls must not write.
 
     Attributes:
         drivers: one for each model that is cut.
         servers: None until the stages are connected.
     """
 
-    def __init__(self, peers: Peers, device: torch.device, partition: str | None) -> None:
+    def __init__(self, peers: Peers, device: torch.device, partition: str | None, outputs: Outputs) -> None:
+        self._outputs = outputs
         self._peers = peers
         self._partition = partition
         self._sender = Sender(peers.open_lines(), device)
@@ -175,7 +182,11 @@ class Startup:
     def _trace(self, model: nn.Module, call: Call, modes: Modes, outside: Sequence[OutsideWeight]) -> CutModel:
         check_transforms()
         check_arguments(call)
-        with registered(model, outside):
+        if is_caching_parametrisations() and any(map(is_parametrized, model.modules())):
+            raise refusal(
+                "the model is called under parametrize.cached(), whose cache the stages cannot share; leave it out"
+            )
+        with registered(model, outside), self._outputs.gated():
             return cut_for_call(model, call, modes, self.device)
 
     def _send(self, cut_model: CutModel, traced: Traced, call: Call) -> _Cut:
@@ -193,8 +204,10 @@ class Startup:
         cut = self._choose(cut_model, traced)
         sender.send_values(Division(traced, cut.counts, len(sender.lines)))
         evaluates = traced.plan.evaluation_error == "" and not cut.evaluation_problem
-        sender.check_first_calls(traced, call, cut.counts, evaluates=evaluates, tolerance=_tolerance(cut_model.recipe))
-        return cut
+        tolerance = _tolerance(cut_model.recipe)
+        with self._outputs.silenced():
+            verdict = sender.check_first_calls(traced, call, cut.counts, evaluates=evaluates, tolerance=tolerance)
+        return cut._replace(verdict=verdict)
 
     def _connect(self) -> Servers:
         link = self._peers.connect()
@@ -232,7 +245,7 @@ class Startup:
     def _choose(self, cut_model: CutModel, traced: Traced) -> _Cut:
         model = traced.model
         attributes = Attributes(model)
-        with attributes.libraries_restored(), registered(model, traced.outside):
+        with attributes.libraries_restored(), registered(model, traced.outside), self._outputs.silenced():
             counts, gain = self._choose_counts(cut_model)
             problem = cut_model.check([first for first, _ in stage_ranges(counts)])
             written = _written_by_forward(cut_model)
@@ -292,8 +305,15 @@ class Startup:
         _divide(self.servers, division, counts, tensors)
         division.tune_malloc(self.device)
         agreement = Agreement(division, Remote.operations, tensors)
+        rechecks = Rechecks(division, Remote.operations, self._outputs, _tolerance(cut_model.recipe), cut.verdict)
         driver = Driver(
-            division, Remote.operations, agreement, written=cut.written, evaluation_problem=cut.evaluation_problem
+            division,
+            Remote.operations,
+            agreement,
+            rechecks,
+            written=cut.written,
+            evaluation_problem=cut.evaluation_problem,
+            outputs=None if self._is_repeated else self._outputs,  # the files of a repeated start are private
         )
         self.drivers.append(driver)
         firsts = [cut_model.blocks[first].name for first, _ in stage_ranges(counts)[1:]]

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import increment_version
 from torch.optim import Optimizer
 
 from pipeline.models.dtypes import dtype_name
@@ -127,7 +128,7 @@ def stepping_on_stages(step: Callable[..., Any]) -> Callable[..., Any]:
             return step(optimizer, *args, **kwargs)
         Remote.operations.servers.settle()
         all_weights = [group["params"] for group in groups]
-        with signals_postponed():
+        with signals_postponed(), Remote.operations.servers.turn():
             try:
                 with DisableTorchFunction():
                     for group in groups:
@@ -178,7 +179,10 @@ def _post_steps(optimizer: Any, group: dict[str, Any]) -> list[Tensor]:
         settings = encode([options, arguments], not_sendable)
     except NotSendable:
         return list(group["params"])
+    if len(set(map(id, group["params"]))) < len(group["params"]):  # a weight that is listed twice takes two steps
+        return list(group["params"])
     others = []
+    stepped = []
     rows = defaultdict[int, list[Node]](list)
     counters = []
     for weight in group["params"]:
@@ -188,12 +192,15 @@ def _post_steps(optimizer: Any, group: dict[str, Any]) -> list[Tensor]:
             others.append(weight)
             continue
         rows[weight._handle.stage].append(row)
+        stepped.append(weight)
         if type(state.get("step")) is Tensor:
             counters.append(state["step"])
         elif type(state.get("step")) is int:
             state["step"] += 1
     Remote.operations.before_write()
     kind = type(optimizer)
+    if library_of(kind) == "torch.optim" and not group.get("fused"):  # other kernels do not count their writes
+        increment_version(stepped)
     for stage, weights in rows.items():
         Remote.operations.servers.post(stage, "step", library_of(kind), kind.__name__, settings, weights, at_once=True)
     if counters:

@@ -22,6 +22,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import wraps
+from itertools import count
 from pathlib import Path
 from threading import current_thread, main_thread
 from types import FrameType
@@ -39,6 +40,7 @@ from pipeline.unchanged.child_command import ChildCommand, child_command, split_
 logger = get_logger(__name__)
 
 FOLLOWED = "--followed"
+_MARKERS = "heturun.followed."  # the prefix of their directory
 
 
 class _Child(NamedTuple):
@@ -64,6 +66,7 @@ class Follower:
         self._pid = os.getpid()
         self._has_begun = False
         self._children: list[_Child] = []
+        self._ordinals = count()
 
     @classmethod
     def from_words(cls, entry: str, words: Sequence[str]) -> tuple[Follower, Sequence[str]]:
@@ -77,6 +80,11 @@ class Follower:
     def is_child(self) -> bool:
         """Whether a parent waits for this process, which then need not train."""
         return self._marker is not None
+
+    @property
+    def lineage(self) -> str:
+        """Tells this process from the others of its rank: "2/0" is the first child of the program's third."""
+        return str(self._marker or "").rpartition(_MARKERS)[2].partition("/")[2]
 
     @property
     def has_children(self) -> bool:
@@ -241,9 +249,10 @@ class Follower:
 
     def _new_marker(self) -> Path:
         if self._directory is None:
-            self._directory = Path(tempfile.mkdtemp(prefix="heturun.followed."))
+            self._directory = Path(tempfile.mkdtemp(prefix=_MARKERS))
             atexit.register(shutil.rmtree, self._directory, ignore_errors=True)
-        return self._directory / str(len(self._children))
+        ordinal = next(self._ordinals)  # threads and forks may start children at the same time
+        return self._directory / (str(ordinal) if os.getpid() == self._pid else f"{os.getpid()}.{ordinal}")
 
     def _replace_handlers(self, old: Any, new: Any) -> None:
         if current_thread() is main_thread():  # no other may set handlers

@@ -22,7 +22,7 @@ model = nn.Sequential(nn.Embedding(32, 64), *layers, nn.Linear(64, 32)).cuda()
 tokens = torch.zeros(2, 8, dtype=torch.int64).cuda()
 for kernels in ("foreach", "fused"):
     optimizer = torch.optim.AdamW(model.parameters(), **{kernels: True})
-    for _ in range(4):
+    for _ in range(5):  # the stages are not compared at calls 5 and 10
         before = cuda_stand_in.counts().synchronisations
         model(tokens).square().mean().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)

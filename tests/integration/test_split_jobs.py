@@ -17,7 +17,7 @@ from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, ROOT, RunningJob, clean_environment, end, heturun
 from tests.helpers.netns import two_hosts
-from tests.split_programs.habits import HABITS
+from tests.split_programs.remedies import HABITS, unadvised
 
 PROGRAM = str(ROOT / "tests/helpers/own_loop_program.py")
 MODULE = "tests.helpers.own_loop_program"
@@ -28,6 +28,13 @@ QUICK = [
     *("batches_that_fail_on_another_stage_are_skipped", "validation_takes_another_path_midway"),
     *("errors_keep_a_local_class_and_a_file_name", "the_start_patches_what_a_backward_finds_by_its_name"),
     *("a_later_hook", "a_refusal_that_the_program_catches", "a_lost_stage"),
+    *(
+        "a_layer_changes_its_class",
+        "comparisons_come_between_the_calls_of_one_backward",
+        "every_backward_records_a_norm",
+    ),
+    *("an_encoder_is_validated_with_padding", "a_thread_reads_the_gradients_and_steps", "a_weight_is_listed_twice"),
+    *("the_forward_sums_the_balance_losses_of_its_layers", "the_model_and_its_layers_append_rows"),
 ]
 LONG = [name for name in (*HABITS, *map(str, range(40))) if name not in QUICK]
 if not hasattr(torch.jit, "script"):  # this torch has no TorchScript
@@ -45,6 +52,10 @@ def problems_of(names: list[str], count: int | None = None) -> dict[str, str]:
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     assert len(lines) == (count or len(names)), done.stderr
     return {line["name"]: line["problem"] for line in lines if line["problem"]}
+
+
+def test_each_refused_program_has_one_that_follows_the_advice():
+    assert unadvised() == set()
 
 
 def test_programs_are_equal_or_refused():

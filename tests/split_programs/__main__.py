@@ -22,7 +22,7 @@ def programs(words: list[str]) -> dict:
     if words == ["two_models"]:
         import_module("tests.split_programs.two_models")
         return HABITS
-    import_module("tests.split_programs.habits")
+    import_module("tests.split_programs.remedies")  # and with it all other habits
     chosen = {}
     for word in words:
         if word == "habits":

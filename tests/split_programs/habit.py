@@ -24,6 +24,7 @@ class Habit:
     models: int = 1  # that are cut
     repeats: bool = False  # whether the stages must repeat its start
     calls_locally: bool = False  # whether a call runs in the program
+    says: str = ""  # why it cannot always be compared, as a warning must say once
     resume = None
 
     def __call__(self, folder: Path):

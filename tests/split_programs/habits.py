@@ -1238,7 +1238,15 @@ def a_layer_draws_with_python(folder):
     train(model)
 
 
-@habit(refusal="has called no module")
+@habit(refusal="put the model into one nn.Module")
+def the_layers_are_called_one_by_one(folder):
+    layers = [nn.Linear(WIDTH, WIDTH) for _ in range(4)]
+    optimizer = torch.optim.SGD([weight for layer in layers for weight in layer.parameters()], 0.1)
+    functools.reduce(lambda x, layer: layer(x), layers, batch()[1]).sum().backward()
+    optimizer.step()
+
+
+@habit(refusal="has made no optimiser that is a torch.optim.Optimizer")
 def no_optimiser(folder):
     plain_loss(Net()).backward()
 

@@ -128,6 +128,7 @@ class Loop:
     models = 1
     repeats = False
     calls_locally = False
+    says = ""
 
     @property
     def tolerance(self) -> float:

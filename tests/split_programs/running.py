@@ -167,7 +167,11 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
     generate = running.without_cache(GenerationMixin.generate)
     try:
         with patches.GENERATION_WITHOUT_CACHE.applied(GenerationMixin, generate=generate), running.patched():
-            result = program(folder)
+            try:
+                result = program(folder)
+            except BaseException as error:
+                running.explain(error)
+                raise
             torch.save(result, folder / "result.pt")  # while the stages still serve
             running.finish()
     finally:
@@ -177,6 +181,8 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
     assert len(running.drivers) == program.models, f"{len(running.drivers)} models were cut: {output}"
     assert peers.has_repeated == program.repeats, f"repeated start: {peers.has_repeated}: {output}"
     assert ("runs in the program" in output) == program.calls_locally, output
+    assert output.count("cannot always be compared") == bool(program.says), output
+    assert program.says in output, output
     return torch.load(folder / "result.pt", weights_only=False)
 
 

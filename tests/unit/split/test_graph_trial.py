@@ -35,13 +35,14 @@ def examine(factor, *, is_kept=True, runs_backward=False):
 
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_the_sums_show_a_change_that_only_the_backward_has(is_kept):
-    (plain,) = examine(1, is_kept=is_kept).sums
-    (doubled,) = examine(2, is_kept=is_kept).sums
+    (plain,) = examine(1, is_kept=is_kept).backwards["Scaling"]
+    (doubled,) = examine(2, is_kept=is_kept).backwards["Scaling"]
     assert any(plain)
     assert doubled == [2 * value for value in plain]
 
 
-def test_a_backward_that_cannot_run_gives_no_sums():
-    for trial in (examine(None), examine(1, runs_backward=True)):
-        assert trial.sums == []
+def test_a_backward_that_cannot_run_is_recorded_with_its_error():
+    for trial, error in ((examine(None), "TypeError"), (examine(1, runs_backward=True), "RuntimeError")):
+        assert trial.backwards == {}
+        assert trial.failed_backwards["Scaling"].startswith(error)
         assert trial.leaves == 1

@@ -1,0 +1,62 @@
+"""When a stage is compared with the program's own model, and what counts as a difference."""
+
+import pytest
+
+from pipeline.split.comparison import Tolerances, Verdict, compare, is_due
+from pipeline.split.stage_trial import Results, StageTrial
+
+TOLERANCES = Tolerances(alike=1e-5, unlike=1e-2)
+
+
+def results(second=2.0, *, device="A100", **fields):
+    """Return the results of two layers."""
+    values = {
+        "layers": [("first", [[1.0]]), ("second", [[second]])],
+        "outputs": {"3": [[second]]},
+        "backwards": {},
+        "failed_backwards": {},
+        "leaves": 4,
+        "hooks": 0,
+        "has_drawn_on_gpu": False,
+        "arithmetic": [device, "host", 1],
+    }
+    return Results(**values | fields)
+
+
+def verdict(ours, theirs, again=None):
+    return compare(ours, theirs, TOLERANCES, lambda: StageTrial((), again or ours))
+
+
+def test_comparisons_become_rarer_down_to_one_in_a_few_hundred_calls():
+    assert [call for call in range(2, 1100) if is_due(call)] == [2, 4, 8, 16, 32, 64, 128, 256, 512, 768, 1024]
+
+
+def test_the_first_layer_that_differs_is_named():
+    assert verdict(results(), results(2.001)) == Verdict(difference="the result of second")
+    assert verdict(results(), results(outputs={"3": [[3.0]]})).difference == "the result of the code after second"
+    assert verdict(results(), results(layers=results().layers[:1])).difference == "the result of second"
+
+
+def test_rounding_and_noise_raise_no_alarm():
+    assert verdict(results(), results(2.001, device="T4")) == Verdict()
+    assert verdict(results(), results(2.001), again=results(2.0005)) == Verdict()
+    assert "other results each time" in verdict(results(), results(3.0), again=results(1.0)).obstacle
+
+
+def test_dropout_cannot_be_compared_only_on_unlike_gpus():
+    ours = results(has_drawn_on_gpu=True)
+    assert verdict(ours, results(3.0, device="T4")) == Verdict(
+        obstacle="unlike GPUs draw other random numbers, as for dropout"
+    )
+    assert verdict(ours, results(3.0, arithmetic=["A100", "other host", 8])).difference == "the result of second"
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_backward_that_fails_on_one_side_differs(order):
+    sides = [results(backwards={"Scaling": [[1.0]]}), results(failed_backwards={"Scaling": "KeyError"})]
+    assert verdict(*sides[::order]) == Verdict(difference="the backward of Scaling")
+
+
+def test_a_backward_that_fails_on_both_sides_does_not_count_as_equal():
+    failed = results(failed_backwards={"Scaling": "KeyError"})
+    assert verdict(failed, failed) == Verdict(obstacle="the backward of Scaling fails in a trial (KeyError)")
