@@ -29,6 +29,7 @@ from pipeline.split.forward import Call
 from pipeline.split.lines import Line
 from pipeline.split.link import CPU, Parcel, not_sendable
 from pipeline.split.modes import Modes, set_starting_switches
+from pipeline.split.muting import muted
 from pipeline.split.pickling import receive_pickle
 from pipeline.split.private_files import writing_privately
 from pipeline.split.refusal import reason_of, tentatively
@@ -170,7 +171,7 @@ class OwnModel(ModelSource):
         _free_all_but(named_tensors(model, attributes), attributes)
         call = self._first_batches.build(tree, tuple(tensors))
         attributes.unpack(plain_values, not_sendable)
-        with modes.for_trials().applied(self.device), attributes.libraries_restored():
+        with modes.for_trials().applied(self.device), attributes.libraries_restored(), muted():
             outside = find_outside_weights(model, call, Conditions(self.device, modes.autocast_dtype))
             with registered(model, outside):
                 cut_model = cut_for_call(model, call, modes, self.device)

@@ -165,6 +165,28 @@ def comparisons_come_between_the_calls_of_one_backward(folder):
     return train(Net(batch_norm=True, dropout=0.2), lambda model: sum(plain_loss(model) for _ in range(5)))
 
 
+class Frugal(Layer):
+    """Fails if the program has fetched more than its own weights."""
+
+    def forward(self, x):
+        fetched = [
+            weight
+            for weight in self.model[0].parameters()
+            if type(weight) is nn.Parameter and "_handle" in vars(weight)
+        ]
+        assert len(fetched) <= len(list(self.parameters()))
+        return super().forward(x)
+
+
+@habit("4,1")
+def a_comparison_fetches_one_layer_at_a_time(folder):
+    model = Net()
+    model.layers = nn.ModuleList(Frugal() for _ in model.layers)
+    for layer in model.layers:
+        layer.model = [model]
+    return train(model)
+
+
 class Initialising(Layer):
     """A hook scales its first results, and then removes itself."""
 
