@@ -1,7 +1,7 @@
 """HetPipe and error-feedback SGD in one process, to tell an algorithm's shortfall from heturun's.
 
     apt-get install dataset-fashion-mnist
-    python bench/plain_algorithms.py      about 20 seconds per variant
+    python bench/plain_algorithms.py      about half a minute per variant
 
 With `examples/algorithms.py`, three pipelines train the 256-128-100 perceptron on Fashion-MNIST for 8 epochs, with
 batches of 128 and a cosine schedule. The first of their two stages has one layer.
@@ -55,7 +55,6 @@ VARIANTS = {
     "HetPipe, momentum 0.5, rate 0.25": Variant(HETPIPE, 0.5, 0.25),
     "sign, momentum 0.5": Variant(ScaledSign, 0.5),
     "sign, momentum 0.5, rate 0.25": Variant(ScaledSign, 0.5, 0.25),
-    "sign, momentum 0.5, rate 0.25, 1F1B": Variant(ScaledSign, 0.5, 0.25, in_flight=(1, 1)),
 }
 
 

@@ -1,4 +1,4 @@
-"""Regenerate the tables in docs/ from the code's registries (`make tables`).
+"""Regenerate the tables in docs/ from the code's registries and the measured sample efficiencies (`make tables`).
 
 <!-- table models -->        everything between the two markers is replaced
 | `--model` | description |
@@ -8,8 +8,10 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from pipeline.checkpointing.resume import table_as_markdown
@@ -24,6 +26,17 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.zoo.registry import MODELS
+
+EFFICIENCIES = Path(__file__).resolve().parent.parent / "pipeline/planning/sample_efficiency.csv"
+MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
+    "allreduce": "all-reduce",
+    "ef_sgd": "`ef_sgd` with `int8`",
+    "powersgd": "PowerSGD",
+    "preduce": "partial reduce",
+    "adpsgd": "AD-PSGD",
+    "local_sgd": "local SGD",
+    "hetpipe": "HetPipe",
+}
 
 
 def networks_as_markdown() -> str:
@@ -84,10 +97,59 @@ def optimisers_as_markdown() -> str:
     return "\n".join(["| `--optimizer` | update rule |", "|---|---|", *rows])
 
 
+def measured_layout(row: Mapping[str, str]) -> str:
+    layout = f"{row['stages']}x{row['replicas']}"
+    if row["schedule"] == "2bw":
+        return f"{layout}, 2BW"
+    if row["schedule"] != "pipedream" or row["predict_weights"] == "1":
+        return layout
+    if row["accumulate"] == "1":
+        return f"{layout}, no accumulation or prediction"
+    return f"{layout}, no prediction"
+
+
+def measured_synchroniser(row: Mapping[str, str]) -> str:
+    words = [MEASURED_SYNCHRONISERS[row["sync"]]]
+    length = row["updates_per_round"]
+    if row["sync"] == "local_sgd":
+        words.append(f"{length} steps")
+    elif row["sync"] == "preduce":
+        words.append({"0": "blocking", "1": "short rounds", "3": "long rounds"}[length])
+    if row["slowdown"] != "1":
+        words.append("straggler")
+    return ", ".join(words)
+
+
+def efficiencies_as_markdown(**wanted: str) -> str:
+    """Return the table of sample efficiencies. `wanted` selects rows, by a regular expression for each column."""
+
+    def position(row: Mapping[str, str]) -> list[int]:
+        sizes = [int(row[column]) for column in ("replicas", "updates_per_round", "slowdown")]
+        return [-int(row["stages"]), list(MEASURED_SYNCHRONISERS).index(row["sync"]), *sizes]
+
+    cells: dict[str, dict[str, str]] = {}
+    for row in sorted(csv.DictReader(EFFICIENCIES.read_text().splitlines()), key=position):
+        if all(re.fullmatch(pattern, row[column]) for column, pattern in wanted.items()):
+            cell = row["efficiency"] or "under 0.13"
+            if row["seeds"] != "1" and not wanted:
+                cell += f" ({row['lowest']} to {row['highest']})"
+            cells.setdefault(f"{measured_synchroniser(row)} | {measured_layout(row)}", {})[row["model"]] = cell
+    rows = [f"| {setting} | {cell['transformer']} | {cell['resnet']} |" for setting, cell in cells.items()]
+    return "\n".join(["| synchroniser | stages x replicas | transformer | ResNet |", "|---|---|---:|---:|", *rows])
+
+
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
+    "efficiency": efficiencies_as_markdown,
+    "efficiency_compression": partial(efficiencies_as_markdown, sync="ef_sgd|powersgd"),
+    "efficiency_hetpipe": partial(efficiencies_as_markdown, sync="hetpipe"),
+    "efficiency_local_sgd": partial(efficiencies_as_markdown, sync="local_sgd"),
+    "efficiency_partial_reduce": partial(
+        efficiencies_as_markdown, sync="preduce|adpsgd", stages="4", updates_per_round="1"
+    ),
+    "efficiency_schedules": partial(efficiencies_as_markdown, sync="allreduce"),
     "memory": memory_as_markdown,
     "models": models_as_markdown,
     "options": lambda: flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}),
