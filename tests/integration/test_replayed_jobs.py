@@ -144,7 +144,7 @@ def test_hetpipe_pulls_the_wave_of_both_pipelines_and_keeps_its_unpushed_updates
         from_all_ranks("finished", "")
         return flush(*arguments, **keywords)
 
-    job = Job(batches=31, momentum=0.5)
+    job = Job(batches=35, momentum=0.5)
     with mock.patch.object(HetPipe, "flush", flush_together):
         result = job.train("--pipeline hetpipe --wave 12 --staleness 0")
     if result.is_main:
