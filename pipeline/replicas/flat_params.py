@@ -293,9 +293,10 @@ class StageVector:
         zero.
         """
         x = self.empty()
-        for name, part in self.parameters(x).items():
-            if name in parts:
-                part.copy_(parts[name])
+        places = self.parameters(x)
+        names = [name for name in places if name in parts]
+        if names:  # on a GPU, a few launches for all parameters
+            torch._foreach_copy_([places[name] for name in names], [parts[name] for name in names])
         return x
 
     @torch.no_grad()
