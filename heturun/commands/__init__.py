@@ -40,7 +40,7 @@ COMMANDS: dict[str, RegistryEntry] = {
     ),
     "plan": RegistryEntry(
         entry_point="heturun.commands.plan:main",
-        help="search for the fastest placement, partition, schedule and synchroniser",
+        help="search for the best placement, partition, schedule and synchroniser",
     ),
     "simulate": RegistryEntry(
         entry_point="heturun.commands.simulate:main", help="predict a run's throughput without running it"

@@ -1,4 +1,4 @@
-"""Search for the placement, partition, schedule and synchroniser that train a model fastest."""
+"""Search for the placement, partition, schedule and synchroniser that reach a trained model soonest."""
 
 from __future__ import annotations
 

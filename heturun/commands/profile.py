@@ -15,7 +15,7 @@ EPILOG = """Without -c or -w, this machine is profiled. Options of `heturun run`
 COMMAND is the training command, with its options; nothing is trained:
 
   heturun profile -c config/w0_w1.yml --out w0_w1.json -- \\
-      python3 train_resnet.py --model resnet50 --dataset imagenet --data DIR
+      python3 train_resnet.py --preset resnet50-imagenet --data DIR
 
 For each block of the model and each device type of each host, FILE records the forward and backward time and the sizes
 of parameters, outputs and activations. For each pair of hosts it records transfer times for a range of message sizes.

@@ -50,9 +50,9 @@ EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
   heturun -w 2 --split python3 train.py --lr 0.1       a program with its own loop, on two devices
-  heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
-  heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic
-  heturun python3 train_resnet.py --dataset digits     in a Slurm job: on its nodes and GPUs
+  heturun -c config/w0_w1.yml python3 train_resnet.py --preset resnet50-imagenet --data DIR
+  heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --preset resnet50-imagenet --dataset synthetic
+  heturun python3 train.py --placement 2x4             in a Slurm job: on its nodes and GPUs
 
 The layout, which assigns each stage of each pipeline to a device, comes from COMMAND's --placement or else from the
 device_list.py next to its script. Without a layout, every host runs one process per worker.

@@ -37,6 +37,12 @@ class Launch:
     schedule: str | None = None  # replaces --pipeline
     samples_per_s: float | None = field(default=None, compare=False)
     only_measures: bool = False  # see `Attempt`
+    efficiency: float = field(default=1.0, compare=False)  # the estimate of its sample efficiency
+
+    @property
+    def progress(self) -> float:
+        """The predicted speed times the sample efficiency; 0 if the speed is not yet known."""
+        return (self.samples_per_s or 0.0) * self.efficiency
 
     @staticmethod
     def measuring(host: str) -> Launch:
@@ -66,6 +72,8 @@ class Launch:
             if len(set(shares)) > 1:
                 text += f", micro-batches {','.join(map(str, shares))}"
         speed = "not yet known" if self.samples_per_s is None else f"{self.samples_per_s:.1f} samples/s"
+        if self.efficiency < 1:
+            speed += f", at an estimated sample efficiency of {self.efficiency:.2f}"
         return f"{text}; predicted speed {speed}"
 
 
@@ -147,7 +155,10 @@ class Replanner:
             workload = self._with_links(Workload.from_json(self.workload), links)
             self._forecast = predict(workload, self._running_offers(), self.launch.layout)
             self.launch = replace(
-                self.launch, schedule=self._forecast.schedule, samples_per_s=self._forecast.samples_per_s
+                self.launch,
+                schedule=self._forecast.schedule,
+                samples_per_s=self._forecast.samples_per_s,
+                efficiency=self._forecast.efficiency,
             )
         return self._forecast
 
@@ -337,7 +348,7 @@ def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -
     shares = tuple(layout.microbatches[pipeline] for pipeline in order)
     placement = Placement.of_pipelines(NAME, [pipelines[pipeline] for pipeline in order])
     layout = layout._replace(partitions=partitions, microbatches=shares)
-    return Launch(placement, layout, best.schedule, best.samples_per_s)
+    return Launch(placement, layout, best.schedule, best.samples_per_s, efficiency=best.efficiency)
 
 
 def _guess(last: Launch, offers: Sequence[Offer]) -> Launch | None:

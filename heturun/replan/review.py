@@ -29,6 +29,14 @@ class _Proposal(NamedTuple):
     lacking_frozen: dict[str, float]
 
 
+def _compared(speed: float, launch: Launch, other_speed: float, other: Launch) -> str:
+    """Return two layouts' speeds in words, with their sample efficiencies if these differ."""
+    text = f"{speed:.1f} samples/s in place of {other_speed:.1f}"
+    if round(launch.efficiency, 2) != round(other.efficiency, 2):
+        text += f" (sample efficiency {launch.efficiency:.2f} in place of {other.efficiency:.2f})"
+    return text
+
+
 class Review:
     """Decides whether one attempt is to give way to another layout.
 
@@ -139,13 +147,13 @@ class Review:
         if faster is None:
             return None
         speed = self._meter.better_half()
-        saved_s = self._left_s() * (1 - speed / faster.samples_per_s)
+        saved_s = self._left_s() * (1 - speed * running.efficiency / faster.progress)
         if saved_s <= self.state.pause_s:
             self.trials = self.trials.ended()
             return None
         self.state = self.state.draining(now, optional=True, transfer_s=self.state.transfer_s)
         self.proposal = faster.launch
-        speeds = f"{speed:.1f} samples/s in place of {faster.samples_per_s:.1f}"
+        speeds = _compared(speed, running, faster.samples_per_s, faster.launch)
         return Decision(Step.DRAIN, f"the last relaunch has made the job slower, with {speeds}, so it goes back")
 
     def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
@@ -190,20 +198,21 @@ class Review:
             job.console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
             return None
         launch, lacking_frozen = future.result()
-        current = self._replanner.speed_without(lost)
+        current_speed = self._replanner.speed_without(lost)
         running = self._replanner.launch
+        current = current_speed * running.efficiency
         if lost and launch is not None and self.trials.trust(launch) < 1 and self._hosts.can_run(running):
             launch = self.trials.better(running, launch)
         if launch is None or self._objection(launch):
             self.why_unchanged = self._objection(launch)
             job.console.note(f"{reason}; the layout stays: {self.why_unchanged}")
             return None
-        predicted = launch.samples_per_s or 0.0
+        predicted = launch.progress
         proposed = self.trials.expected(launch, running)
         transfer_s = self._replanner.transfer_s(launch, lacking_frozen, lost)
         left_s = self._left_s()
         if not self.state.repays(current, proposed, left_s=left_s, transfer_s=transfer_s, restores=decision.restores):
-            why = f"{proposed:.1f} samples/s in place of {current:.1f} would not repay the pause"
+            why = f"{_compared(proposed / launch.efficiency, launch, current_speed, running)} would not repay the pause"
             if proposed < predicted:
                 why = "the job was measured to be slower with the other one"
             elif proposed <= current:

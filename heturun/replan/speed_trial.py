@@ -1,5 +1,7 @@
 """Judges an optional relaunch by measured speed, which covers any error of the cost model. It is pure.
 
+As in the planner, each layout's speed counts times its sample efficiency: "slower" means less progress.
+
 relaunch ──► slower than before? ──► go back, and distrust predictions for the hosts that it added
                                         └──► slower still, so the layout was not to blame? ──► return, for good
 """
@@ -15,7 +17,7 @@ from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import Device
 from pipeline.replan.workload import Layout
 
-SLOWER = 0.93  # of the earlier speed; a smaller loss may be noise
+SLOWER = 0.93  # of the earlier progress; a smaller loss may be noise
 LEAST_READINGS = 5
 LEAST_TRUST = 0.001
 TRIAL_S = 600.0  # of training, after which a layout has passed
@@ -94,12 +96,17 @@ class Baseline(NamedTuple):
     """A layout that the job has left, and its measured speed.
 
     Attributes:
-        promised: the speed that the planner's predicted gain would give; None if the job has gone back from it.
+        promised: the progress that the planner's predicted gain would give; None if the job has gone back from it.
     """
 
     launch: Launch
     samples_per_s: float
     promised: float | None
+
+    @property
+    def progress(self) -> float:
+        """The measured speed times the layout's sample efficiency."""
+        return self.samples_per_s * self.launch.efficiency
 
 
 @dataclass(frozen=True)
@@ -108,7 +115,7 @@ class SpeedTrials:
 
     Attributes:
         baseline: what the running layout must match; None if it is not on trial.
-        slower_hosts: for each host that has made the job slower, that layout's measured over its promised speed.
+        slower_hosts: for each host that has made the job slower, that layout's measured over its promised progress.
         slower_layouts: the same for layouts that had added no host.
     """
 
@@ -122,22 +129,23 @@ class SpeedTrials:
         return min(self.slower_layouts.get(launch.layout, 1.0), *factors)
 
     def better(self, *launches: Launch | None) -> Launch | None:
-        """Return the first of these layouts with the highest corrected speed."""
+        """Return the first of these layouts with the highest corrected progress."""
         known = [launch for launch in launches if launch is not None]
-        return max(known, key=lambda launch: self.trust(launch) * (launch.samples_per_s or 0.0), default=None)
+        return max(known, key=lambda launch: self.trust(launch) * launch.progress, default=None)
 
     def expected(self, proposed: Launch, running: Launch) -> float:
-        """Return the corrected speed of `proposed`, for comparison with the predicted speed of `running`."""
-        return (proposed.samples_per_s or 0.0) * self.trust(proposed) / self.trust(running)
+        """Return the corrected progress of `proposed`, for comparison with the predicted one of `running`."""
+        return proposed.progress * self.trust(proposed) / self.trust(running)
 
     def begun(self, running: Launch, meter: SpeedMeter, *, gain: float) -> SpeedTrials:
-        """Return the state once the job leaves `running` for a layout that is predicted to be `gain` times as fast."""
+        """Return the state once the job leaves `running` for a layout with `gain` times its predicted progress."""
         speed = meter.recent()
+        progress = speed * running.efficiency
         before = None if meter.spans(meter.window_s) else self.baseline
-        if before is not None and before.promised is not None and speed < before.samples_per_s:
+        if before is not None and before.promised is not None and progress < before.progress:
             # `running` has not been judged yet, and must not lower the bar.
             return replace(self, baseline=before._replace(promised=before.promised * gain))
-        return replace(self, baseline=Baseline(running, speed, speed * gain))
+        return replace(self, baseline=Baseline(running, speed, progress * gain))
 
     def ended(self) -> SpeedTrials:
         """Return the state without a trial."""
@@ -149,12 +157,13 @@ class SpeedTrials:
         if baseline is None or not meter.spans(meter.window_s):
             return self, None
         speed = meter.better_half()
-        if speed >= SLOWER * baseline.samples_per_s:
+        progress = speed * running.efficiency
+        if progress >= SLOWER * baseline.progress:
             has_passed = meter.spans(meter.trial_s)
             return (self.ended() if has_passed else self), None
         if baseline.promised is None:
             return self._rated(baseline.launch, running, 1.0).ended(), baseline
-        trials = self._rated(running, baseline.launch, max(speed / baseline.promised, LEAST_TRUST))
+        trials = self._rated(running, baseline.launch, max(progress / baseline.promised, LEAST_TRUST))
         return replace(trials, baseline=Baseline(running, speed, None)), baseline
 
     def _rated(self, tried: Launch, before: Launch, factor: float) -> SpeedTrials:

@@ -1,4 +1,4 @@
-"""`heturun plan`: search for the fastest layout, partition, schedule and synchroniser.
+"""`heturun plan`: search for the layout, partition, schedule and synchroniser that make the most progress.
 
 devices, profiles ─► planning problem ─► search, packing ─► simulate the best ─► table, device list, command
 """
@@ -14,9 +14,18 @@ from itertools import product
 from pathlib import Path
 from statistics import mean
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
 
-from pipeline.analysis.simulate import build_job, given_flags, link_speed, on_pipelines, settings_of, worker_memories
+from pipeline.analysis.simulate import (
+    build_job,
+    given_flags,
+    link_speed,
+    on_pipelines,
+    settings_of,
+    simulated_efficiency,
+    with_low_rank_sizes,
+    worker_memories,
+)
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.core.options.flags import option
@@ -30,12 +39,23 @@ from pipeline.placement import AvailableDevice, Device, Placement
 from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import describe_guesses, kinds_of
-from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
+from pipeline.planning.formatting import (
+    SimulatedPlan,
+    device_list,
+    exact_alternative,
+    left_out,
+    options_of,
+    reason,
+    table,
+    unmeasured_alternative,
+    without,
+)
 from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
-from pipeline.planning.layout_time import LayoutTimes, with_predicted_speed
+from pipeline.planning.layout_time import LayoutTimes, predicted_efficiency, predicted_score, with_predicted_speed
 from pipeline.planning.links import CPU
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
+from pipeline.planning.sample_efficiency import estimate_efficiency
 from pipeline.planning.search import search
 from pipeline.precedence import without_overridden
 from pipeline.preset_defaults import with_choice
@@ -58,11 +78,12 @@ from pipeline.zoo.registry import find_model
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
-SYNCHRONOUS = 3  # proposals without approximations that are kept, however many others are faster
+SYNCHRONOUS = 3  # exact proposals that are kept, however many others are better
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
 MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
 LEAST_UPDATES = 12
 LinkModel = Callable[[str, str], LinkSpeed]
+EXACT_FLAGS = ["--sync", "allreduce", "--pipeline", "1f1b"]
 OF_OLD_LAYOUT = ("--partition", "--microbatches", "--profile")  # obsolete even if a plan gives none of them
 
 
@@ -75,7 +96,7 @@ def propose(
     out: Path,
     threads: bool = False,
 ) -> tuple[str, list[str]]:
-    """Write the best layouts to `out`, and return the report and the script options of the fastest plan.
+    """Write the best layouts to `out`, and return the report and the script options of the best plan.
 
     A schedule or synchroniser given in `argv` is kept; the rest is searched. Slower pipelines may get fewer of the
     micro-batches, or smaller batches. Workers that are `threads` all-reduce only between equal pipelines.
@@ -83,25 +104,10 @@ def propose(
     Raises:
         UserError: there is no profile, the options conflict, or the model does not fit.
     """
-    settings = settings_of(script, without(argv, ["--placement", "--partition"]), profile=next(iter(profiles), None))
-    if settings.batch_sizes:
-        settings = settings.without_shares()
-        argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
-    batch_size = on_pipelines(settings, len(offers)).batch_size  # a preset's may exceed --global-batch
-    if batch_size != settings.batch_size:
-        settings = replace(settings, batch_size=batch_size)
-        argv = [*argv, "--batch-size", str(batch_size)]
-    measured = _profiles(settings, profiles)
-    links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
-    speed_between = partial(link_speed, settings, links)
-    problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
-    problem = replace(problem, strategies=_usable(problem.strategies, script, threads=threads))
-    simulate = partial(simulate_proposal, settings, problem, speed_between)
-    fits = partial(_fits, settings, problem, speed_between)
-    proposals = _proposals(settings, problem, fits)
-    completed = partial(_completed, settings, problem.devices)
-    proposals[1:1] = slow_link_proposals(settings, problem, _fixed_flags(settings, argv), completed)
-    if not proposals:
+    found = _search(script, argv, offers, profiles, threads=threads)
+    problem = found.problem
+    plans = found.plans
+    if not plans:
         copies = ""
         options = "--batch-size"
         if problem.min_pipelines > 1:
@@ -110,27 +116,107 @@ def propose(
         raise UserError(
             f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller {options}"
         )
-    plans = rank_proposals(simulate, proposals, clock=perf_counter, on_progress=_progress)[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(device_list(problem, plans), encoding="utf-8")
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
+
+    ruled_out = ""
+    if not any(plan.efficiency.is_exact for plan in plans):
+        exact = attempt(lambda: _search(script, argv, offers, profiles, threads=threads, only_exact=True).plans)
+        ruled_out = exact_alternative(None if isinstance(exact, UserError) or not exact else exact[0], plans[0])
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
-    remaining = without_overridden(without(argv, OF_OLD_LAYOUT), chosen)
+    remaining = without_overridden(without(found.argv, OF_OLD_LAYOUT), chosen)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
-    guesses = describe_guesses(undescribed, [entry for profile in measured for entry in profile.all_devices])
+    guesses = describe_guesses(undescribed, [entry for profile in found.profiles for entry in profile.all_devices])
     sections = [
         guesses,
         table(plans),
         reason(problem, plans),
+        ruled_out,
+        unmeasured_alternative(plans),
         left_out(problem, plans[0]),
         note_on_loss(plans[0].proposal),
         memory,
         f"layouts: {out}",
     ]
     return "\n".join(filter(None, sections)), [*remaining, *chosen]
+
+
+class _Found(NamedTuple):
+    """The plans to show, the best first, and what they were made from; `argv` has the batch size that they assume."""
+
+    plans: list[SimulatedPlan]
+    problem: Problem
+    profiles: list[Profile]
+    argv: Sequence[str]
+
+
+def _search(
+    script: str | Path | TrainingScript,
+    argv: Sequence[str],
+    offers: Sequence[AvailableDevice],
+    profiles: Sequence[Path],
+    *,
+    threads: bool,
+    only_exact: bool = False,
+) -> _Found:
+    """Find and rank the plans of a command; with `only_exact`, the exact ones, whatever the command has chosen."""
+    exact_flags = EXACT_FLAGS if only_exact else []
+    if only_exact:
+        argv = without_overridden(argv, exact_flags)
+    command = [*without(argv, ["--placement", "--partition"]), *exact_flags]
+    settings = settings_of(script, command, profile=next(iter(profiles), None))
+    if settings.batch_sizes:
+        settings = settings.without_shares()
+        argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
+    batch_size = on_pipelines(settings, len(offers)).batch_size  # a preset's may exceed --global-batch
+    if batch_size != settings.batch_size:
+        settings = replace(settings, batch_size=batch_size)
+        argv = [*argv, "--batch-size", str(batch_size)]
+
+    measured = _profiles(settings, profiles)
+    links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
+    speed_between = partial(link_speed, settings, links)
+    problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
+    strategies = _usable(problem.strategies, script, threads=threads)
+    if only_exact:
+        strategies = tuple(filter(_is_exact, strategies))
+    problem = replace(problem, strategies=strategies)
+
+    proposals = _proposals(settings, problem, partial(_fits, settings, problem, speed_between))
+    fixed_flags = _fixed_flags(settings, argv)
+    if only_exact:
+        proposals = proposals[:1]
+    else:
+        completed = partial(_completed, settings, problem.devices)
+        proposals[1:1] = slow_link_proposals(settings, problem, fixed_flags, completed)
+    if not proposals:
+        return _Found([], problem, measured, argv)
+    plans = rank_proposals(
+        partial(simulate_proposal, settings, problem, speed_between),
+        proposals,
+        clock=perf_counter,
+        on_progress=_progress,
+        is_sync_chosen=has_chosen_sync(settings, fixed_flags),
+    )
+    return _Found(_shown(plans), problem, measured, argv)
+
+
+def _shown(plans: Sequence[SimulatedPlan]) -> list[SimulatedPlan]:
+    """Return the first of these ranked plans, always with the best exact one and the one with the highest score."""
+    needed = {0, max(range(len(plans)), key=lambda place: plans[place].score)}
+    exact = [place for place, plan in enumerate(plans) if plan.efficiency.is_exact]
+    needed.update(exact[:1])
+    places = sorted(range(len(plans)), key=lambda place: place not in needed)[:SHOWN]
+    return [plans[place] for place in sorted(places)]
+
+
+def _is_exact(strategy: Strategy) -> bool:
+    """Whether a strategy is exact on any layout."""
+    return strategy.definition.flushes and strategy.synchroniser == "allreduce"
 
 
 def _profiles(settings: Settings, files: Sequence[Path]) -> list[Profile]:
@@ -168,16 +254,16 @@ def _usable(
 
 
 def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
-    """Return the plans that are worth simulating: the best with the fewest approximations, then the fastest."""
+    """Return the plans that are worth simulating: the best exact one, then the others by their scores."""
 
     def predicted(layouts: Sequence[Proposal]) -> list[Proposal]:
         fitting = filter(fits, _with_v_versions(problem, layouts, fits))
         return [with_predicted_speed(_accumulating(settings, problem, proposal), proposal) for proposal in fitting]
 
     rectangles = predicted(_rectangles(settings, problem, fits))
-    packed = predicted(_packed(problem, rectangles))
-    ranked = sorted(dict.fromkeys(rectangles + packed), key=lambda proposal: -proposal.batches_per_s)
-    first = min(ranked, key=lambda proposal: proposal.approximations, default=None)
+    packed = predicted(_packed(settings, problem, rectangles))
+    ranked = sorted(dict.fromkeys(rectangles + packed), key=partial(_score, settings, problem), reverse=True)
+    first = next((proposal for proposal in ranked if predicted_efficiency(problem, proposal).is_exact), None)
     return sorted(ranked, key=lambda proposal: proposal is not first)
 
 
@@ -191,12 +277,17 @@ def _rectangles(settings: Settings, problem: Problem, fits: Callable[[Proposal],
         )
     strategies = tuple(strategy for strategy in problem.strategies if strategy.stages_per_worker == stages_per_worker)
     searched = with_one_stage_per_worker(replace(problem, strategies=strategies), stages_per_worker)
-    proposals = search(searched)
-    exact = tuple(
-        strategy
-        for strategy in searched.strategies
-        if strategy.definition.flushes and strategy.synchroniser == "allreduce"
-    )
+
+    @cache
+    def accumulate(pipelines: int) -> int:
+        return on_pipelines(settings, pipelines).accumulate
+
+    @cache
+    def worth(strategy: Strategy, stages: int, pipelines: int) -> float:
+        return estimate_efficiency(strategy, [stages] * pipelines, accumulate=accumulate(pipelines)).worth
+
+    proposals = search(searched, worth=worth)
+    exact = tuple(filter(_is_exact, searched.strategies))
     if 0 < len(exact) < len(strategies):
         known = {(proposal.strategy, proposal.num_stages) for proposal in proposals}
         more = search(replace(searched, strategies=exact), most=SYNCHRONOUS)
@@ -214,6 +305,10 @@ def _accumulating(settings: Settings, problem: Problem, proposal: Proposal) -> P
     return replace(problem, accumulate=on_pipelines(settings, proposal.num_pipelines).accumulate)
 
 
+def _score(settings: Settings, problem: Problem, proposal: Proposal) -> float:
+    return predicted_score(_accumulating(settings, problem, proposal), proposal)
+
+
 def _refined(problem: Problem, proposal: Proposal) -> Proposal:
     """Return a proposal with the partition that training would choose, if its pipelines have equal devices."""
     if any(len({problem.devices[number][1] for number in row}) > 1 for row in proposal.assignment):
@@ -222,10 +317,14 @@ def _refined(problem: Problem, proposal: Proposal) -> Proposal:
     return replace(proposal, counts=costs.balanced())
 
 
-def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
+def _packed(settings: Settings, problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
     """Return the best plans of the packing that --replan uses, if they are unequal or beat the searched rectangles."""
     if not 1 < len(problem.devices) <= MAX_PACKED:
         return []
+    score = partial(_score, settings, problem)
+    best_score = max(map(score, rectangles), default=0.0)
+    exact_rectangles = [rival for rival in rectangles if predicted_efficiency(problem, rival).is_exact]
+    best_exact_score = max(map(score, exact_rectangles), default=0.0)
     proposals = []
     for strategy in problem.strategies:
         may_differ = strategy.packs or (strategy.allows_shares and strategy.parts)
@@ -234,10 +333,10 @@ def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
         packed = packed_proposal(problem, strategy)
         if packed is None:
             continue
-        rival_speeds = [rival.batches_per_s for rival in rectangles if rival.approximations <= packed.approximations]
-        if packed.unequal or packed.batches_per_s > MIN_GAIN * max(rival_speeds, default=0.0):
+        to_beat = best_exact_score if predicted_efficiency(problem, packed).is_exact else best_score
+        if packed.unequal or score(packed) > MIN_GAIN * to_beat:
             proposals.append(packed)
-    return sorted(proposals, key=lambda proposal: -proposal.batches_per_s / proposal.needed_gain)[:SHOWN]
+    return sorted(proposals, key=score, reverse=True)
 
 
 def _with_v_versions(
@@ -380,10 +479,12 @@ def rank_proposals(
     *,
     clock: Callable[[], float],
     on_progress: Callable[[int, int], None],
+    is_sync_chosen: bool = False,
 ) -> list[SimulatedPlan]:
     """Simulate proposals in order until the time budget is spent, at least one, and return them best first.
 
-    Stale weights, and a synchroniser other than all-reduce, each have to gain something: see `Proposal.needed_gain`.
+    They are ranked by `SimulatedPlan.score`. Those without a measured sample efficiency come last, unless the user has
+    chosen the synchroniser.
     """
     plans = list[SimulatedPlan]()
     end_s = clock() + SIMULATE_S
@@ -393,7 +494,7 @@ def rank_proposals(
         on_progress(number, len(proposals))
         plans.append(simulate(proposal))
     on_progress(len(proposals), len(proposals))
-    return sorted(plans, key=lambda plan: -plan.samples_per_s / plan.proposal.needed_gain)
+    return sorted(plans, key=lambda plan: (is_sync_chosen or plan.efficiency.is_measured, plan.score), reverse=True)
 
 
 def simulate_proposal(
@@ -422,6 +523,7 @@ def simulate_proposal(
     return SimulatedPlan(
         proposal=proposal,
         samples_per_s=share * prediction.samples_per_s,
+        efficiency=simulated_efficiency(proposal.strategy, placement, prediction, accumulate=problem.accumulate),
         busy=share * mean(worker.busy for worker in prediction.workers),
         memory_bytes=memory_bytes,
         memory="\n".join(tables) or memory_table(memories),
@@ -455,6 +557,7 @@ def _job_of(
         costs = replace(costs, early_backwards=layout.early_backwards(proposal.counts))
     job = build_job(settings, placement, costs, speed_between=speed_between)
     memories = worker_memories(settings, job, costs, placement)
+    job = with_low_rank_sizes(job, settings)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 
 

@@ -39,6 +39,8 @@ from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
 from pipeline.placement import AvailableDevice, Place, Placement
 from pipeline.planning.device_types import costs_by_rank, kinds_of
 from pipeline.planning.links import link_between
+from pipeline.planning.problem import Strategy
+from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
@@ -51,10 +53,11 @@ from pipeline.simulation.perf.prediction import Prediction, format_prediction, p
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.global_batch import with_global_batch
-from pipeline.train.choices.layout_costs import allows_nccl, shares_counts
+from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
@@ -65,6 +68,7 @@ from pipeline.train.profiling.sync_memory import sync_footprint
 STEPS = 100  # simulated updates, unless --max-steps is given
 BATCHES = 640  # per pipeline; the updates of a large --global-batch are fewer
 LEAST_STEPS = 10
+LOW_RANK_SIDE = 512  # a guess; rank 4 then sends 1/64 of the gradients
 
 
 def simulate(
@@ -103,15 +107,80 @@ def simulate(
     if plot is not None:
         return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
     prediction = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace, offers=offers)
+    efficiency = efficiency_of(settings, placement, prediction)
     if as_json:
-        return json.dumps(prediction.to_values())
+        return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency))
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
         f"{settings.synchroniser}, {prediction.updates} updates in {prediction.seconds:.4g} s"
     )
     if settings.global_batch is not None:
         title += f", --accumulate {on_pipelines(settings, placement.num_pipelines).accumulate}"
-    return format_prediction(prediction, title, by_worker=prediction.is_unequal or bool(settings.microbatch_counts))
+    by_worker = prediction.is_unequal or bool(settings.microbatch_counts)
+    report = format_prediction(
+        prediction, title, by_worker=by_worker, below_speed=_progress_lines(prediction, efficiency)
+    )
+    if _low_rank_share(settings) < 1 and placement.num_pipelines > 1:
+        shape = f"{LOW_RANK_SIDE} x {LOW_RANK_SIDE}"
+        report += f"\nthe low-rank factors are taken to be those of {shape} matrices, and to cost no computation"
+    return report
+
+
+def efficiency_of(settings: Settings, placement: Placement, prediction: Prediction) -> Efficiency:
+    """Return the sample efficiency of a run that `predict` has simulated."""
+    accumulate = on_pipelines(settings, placement.num_pipelines).accumulate
+    return simulated_efficiency(strategy_of(settings), placement, prediction, accumulate=accumulate)
+
+
+def simulated_efficiency(
+    strategy: Strategy, placement: Placement, prediction: Prediction, *, accumulate: int
+) -> Efficiency:
+    """Return the sample efficiency of a strategy, given the rounds and the speeds in its simulation."""
+    batches = {worker.pipeline: worker.batches for worker in prediction.workers}
+    return estimate_efficiency(
+        strategy,
+        placement.depths,
+        accumulate=accumulate,
+        round_updates=prediction.updates_per_round or 1.0,
+        speeds=list(batches.values()),
+    )
+
+
+def _progress_values(prediction: Prediction, efficiency: Efficiency) -> dict[str, float | None]:
+    if not efficiency.is_measured:
+        return {"sample_efficiency": None, "progress": None}
+    return {"sample_efficiency": efficiency.value, "progress": prediction.samples_per_s * efficiency.value}
+
+
+def _progress_lines(prediction: Prediction, efficiency: Efficiency) -> list[str]:
+    if not efficiency.is_measured:
+        return ["sample efficiency      not measured for this setting, so its progress is unknown"]
+    source = "the setting is exact" if efficiency.is_exact else "an estimate from small models"
+    progress = prediction.samples_per_s * efficiency.value
+    return [
+        f"sample efficiency      {efficiency.value:.2f}   ({source})",
+        f"progress               {progress:.4g}   (samples/s times sample efficiency)",
+    ]
+
+
+def with_low_rank_sizes(job: TimedJob, settings: Settings) -> TimedJob:
+    """Return the job with the bytes that a low-rank compressor sends, if it has one.
+
+    The simulator's weights are one vector, which such a compressor would send whole, and a profile has no shapes.
+    """
+    share = _low_rank_share(settings)
+    return replace(job, weight_bytes=tuple(round(share * nbytes) for nbytes in job.weight_bytes))
+
+
+def _low_rank_share(settings: Settings) -> float:
+    """Return the share of the weights' bytes that low-rank factors have; 1 without them."""
+    compressor = settings.compressor or ("low-rank" if settings.synchroniser == "powersgd" else "none")
+    if is_plugin(compressor):
+        return 1.0
+    name, rank = read_compressor(compressor)
+    if not COMPRESSORS[name].needs_shapes or rank is None:
+        return 1.0
+    return min(1.0, 2 * rank / LOW_RANK_SIDE)
 
 
 def given_flags(argv: Sequence[str]) -> set[str]:
@@ -193,6 +262,7 @@ def predict(
     job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, links))
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
+    job = with_low_rank_sizes(job, settings)
     needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from itertools import permutations
 
-from pipeline.planning.layout_time import LayoutTimes
+from pipeline.planning.layout_time import LayoutTimes, predicted_score
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.settings import Settings
@@ -56,7 +56,7 @@ def slow_link_proposals(
             best = packed_proposal(problem, steps[-1]) if steps else None
             if best is not None and len({problem.host_of(plan.devices[0]) for plan in best.pipelines}) > 1:
                 proposals.append(_first_hidden(problem, best, steps))
-    return sorted(proposals, key=lambda proposal: -proposal.batches_per_s / proposal.needed_gain)[:1]
+    return sorted(proposals, key=lambda proposal: -predicted_score(problem, proposal))[:1]
 
 
 def note_on_loss(proposal: Proposal) -> str:

@@ -10,6 +10,7 @@ from pipeline.core.options.flags import option
 from pipeline.core.sections import format_partitions
 from pipeline.placement import depths_text
 from pipeline.planning.problem import Problem, Proposal
+from pipeline.planning.sample_efficiency import INEXACT_GAIN, Efficiency
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,9 +25,20 @@ class SimulatedPlan:
 
     proposal: Proposal
     samples_per_s: float
+    efficiency: Efficiency
     busy: float
     memory_bytes: tuple[int, ...]
     memory: str
+
+    @property
+    def progress(self) -> float:
+        """The samples per second with which synchronous training would learn as fast."""
+        return self.samples_per_s * self.efficiency.value
+
+    @property
+    def score(self) -> float:
+        """The progress, less the margins that its departures from plain synchronous training must earn."""
+        return self.samples_per_s * self.efficiency.worth / self.proposal.needed_gain
 
 
 def options_of(proposal: Proposal, *, placement: str) -> list[str]:
@@ -67,27 +79,64 @@ def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:
 def table(plans: Sequence[SimulatedPlan]) -> str:
     """Format the plans as a table, one per line."""
     lines = [
-        f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
+        f"{'':>2} {'samples/s':>10} {'efficiency':>10} {'progress':>9} {'busy':>5} {'memory':>9}  "
+        "stages x pipelines, blocks per stage, schedule, sync"
     ]
     for number, plan in enumerate(plans, 1):
-        proposal = plan.proposal
-        strategy = plan.proposal.strategy
-        split = f" of {_microbatches(proposal)} micro-batches" if strategy.microbatches > 1 else ""
+        efficiency = f"{plan.efficiency.value:.2f}"
+        progress = f"{plan.progress:.4g}"
+        if plan.efficiency.is_exact:
+            efficiency = "exact"
+        elif not plan.efficiency.is_measured:
+            efficiency = "unmeasured"
+            progress = "?"
         memory = human_bytes(max(plan.memory_bytes), binary=True)
-        shape = depths_text(proposal.depths)
-        if len(set(proposal.depths)) == 1:
-            shape += f" x {proposal.num_pipelines}"
-        what = f"{shape}, {_partitions(proposal)}"
-        sync = strategy.synchroniser
-        if strategy.options:
-            outer = dict(strategy.options).get("outer", "fragments")
-            sync += f" with {outer}"
-        sizes = f", batch sizes {','.join(map(str, proposal.batch_sizes))}" if proposal.batch_sizes else ""
         lines.append(
-            f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {memory:>9}  "
-            f"{what}, {strategy.schedule}{split}, {sync}{sizes}"
+            f"{number:>2} {plan.samples_per_s:>10.4g} {efficiency:>10} {progress:>9} {plan.busy:>5.0%} {memory:>9}  "
+            f"{describe(plan.proposal)}"
         )
+    if not all(plan.efficiency.is_exact for plan in plans):
+        lines.append("progress is samples/s times the sample efficiency, which is an estimate from small models")
     return "\n".join(lines)
+
+
+def describe(proposal: Proposal) -> str:
+    """Return a proposal's shape, partition, schedule and synchroniser."""
+    strategy = proposal.strategy
+    shape = depths_text(proposal.depths)
+    if len(set(proposal.depths)) == 1:
+        shape += f" x {proposal.num_pipelines}"
+    schedule = strategy.schedule
+    if strategy.microbatches > 1:
+        schedule += f" of {_microbatches(proposal)} micro-batches"
+    sync = strategy.synchroniser
+    if strategy.options:
+        sync += f" with {dict(strategy.options).get('outer', 'fragments')}"
+    if proposal.batch_sizes:
+        sync += f", batch sizes {','.join(map(str, proposal.batch_sizes))}"
+    return f"{shape}, {_partitions(proposal)}, {schedule}, {sync}"
+
+
+def exact_alternative(exact: SimulatedPlan | None, best: SimulatedPlan) -> str:
+    """Describe the best exact plan, if there is one, for a command whose own options rule it out."""
+    if exact is None:
+        return "no exact plan suits this command and these devices"
+    speed = f"{exact.samples_per_s:.4g} samples/s"
+    if best.efficiency.is_measured:
+        speed += f", {exact.progress / best.progress:.2f} times the progress of plan 1"
+    return f"the command's options rule out the best exact plan: {describe(exact.proposal)}; {speed}"
+
+
+def unmeasured_alternative(plans: Sequence[SimulatedPlan]) -> str:
+    """Name a plan that would be the first if its sample efficiency had been measured, or return ""."""
+    best = max(plans, key=lambda plan: plan.score)
+    if best is plans[0]:
+        return ""
+    speed_up = best.samples_per_s / plans[0].samples_per_s
+    return (
+        f"plan {plans.index(best) + 1} has {speed_up:.1f} times the samples/s of plan 1, but no measured sample "
+        f"efficiency; to have it ranked first, give --sync {best.proposal.strategy.synchroniser}"
+    )
 
 
 def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
@@ -96,15 +145,19 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
     if len(plans) == 1:
         return f"{first}; nothing else fits into memory"
-    ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
-    verdict = f"it is {ahead:.1%} faster"
-    if ahead < 0:
-        first_plan = plans[0].proposal
-        second = plans[1].proposal
-        is_sized = second.batch_sizes and second.approximations <= first_plan.approximations
-        cost = "micro-batches of several sizes" if is_sized else "stale weights or another synchroniser"
-        verdict = f"it is {-ahead:.1%} slower, too little to accept {cost}"
-    return f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}); {verdict}"
+    both = f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%})"
+    if not (plans[0].efficiency.is_measured and plans[1].efficiency.is_measured):
+        return both
+    ahead = plans[0].progress / plans[1].progress - 1
+    if ahead >= 0:
+        return f"{both}; it makes {ahead:.1%} more progress"
+    cost = "micro-batches of several sizes"
+    if plans[0].efficiency.is_exact and not plans[1].efficiency.is_exact:
+        cost = f"an inexact setting, which needs {INEXACT_GAIN - 1:.0%}"
+    elif plans[1].proposal.strategy.options:
+        cost = "options for a slow link"
+    behind = plans[1].progress / plans[0].progress - 1
+    return f"{both}; plan 2 makes {behind:.1%} more progress, too little to accept {cost}"
 
 
 def left_out(problem: Problem, plan: SimulatedPlan) -> str:

@@ -3,8 +3,8 @@
     pipeline 0   [ 24 micro-batches                    ][ exchange ]      a pipeline's time is linear in its
     pipeline 1   [ fill ][ 8 micro-batches    ][ drain ][ exchange ]      micro-batches; only the exposed exchange adds
 
-Both `heturun plan` and --replan rank layouts by this speed. Its terms are those of `cost_tables.py`, and all
-micro-batches have the same size.
+Both `heturun plan` and --replan rank layouts by this speed, times their sample efficiency. Its terms are those of
+`cost_tables.py`, and all micro-batches have the same size.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from pipeline.planning.cost_tables import CostTables, Link
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
+from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
 from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
 
@@ -223,6 +224,29 @@ class LayoutTimes:
         batches_s = [self.time_of(plan, len(pipelines)).seconds(plan.microbatches) for plan in pipelines]
         return self._throughput(pipelines, batches_s)
 
+    def efficiency(self, pipelines: Pipelines) -> Efficiency:
+        """Return the estimate of the job's sample efficiency."""
+        depths = [len(plan.devices) for plan in pipelines]
+        accumulate = self.problem.accumulate
+        if self.strategy.shared or len(pipelines) == 1:
+            return estimate_efficiency(self.strategy, depths, accumulate=accumulate)
+        batches_s = self._batches_s(pipelines)
+        round_updates = 1.0
+        if self.strategy.in_background:
+            round_updates = self._round_s(pipelines) / (min(batches_s) * accumulate)
+        speeds = [1 / batch_s for batch_s in batches_s]
+        return estimate_efficiency(
+            self.strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds
+        )
+
+    def _round_s(self, pipelines: Pipelines) -> float:
+        """Return how long an exchange of all weights occupies its busiest link."""
+        occupied_s = defaultdict[object, float](float)
+        for i, j, devices in self._sections(pipelines):
+            for link, seconds in self._exchange_s(i, j, devices).items():
+                occupied_s[link] += seconds
+        return max(occupied_s.values(), default=0.0)
+
     def hidden_share(self, pipelines: Pipelines) -> float:
         """Return the share of their speed that the replicas' exchange leaves the pipelines."""
         return self.speed(pipelines) / self._throughput(pipelines, self._batches_s(pipelines))
@@ -256,10 +280,7 @@ class LayoutTimes:
         backward_s = 0.0
         exposed_s = 0.0
         for i, j, devices in self._sections(pipelines):
-            one_per_host = list({self.problem.host_of(device): device for device in devices}.values())
-            ring = one_per_host if strategy.combines_hosts and len(one_per_host) > 1 else devices
-            sent_bytes = 0.0 if strategy.compressed else float(costs.trained[i, j]) * strategy.sent_share(len(ring))
-            ring_s = self._ring_s(ring, sent_bytes)
+            ring_s = self._exchange_s(i, j, devices)
             for link, seconds in ring_s.items():
                 occupied_s[link] += seconds
             kinds = {self.problem.devices[device][1] for device in devices}
@@ -293,6 +314,14 @@ class LayoutTimes:
             for plan in pipelines
         ]
         return [(i, j, [by_block[i] for by_block in holders]) for i, j in pairwise(cuts)]
+
+    def _exchange_s(self, i: int, j: int, devices: Sequence[int]) -> dict[object, float]:
+        """Return how long each link is occupied when these replicas exchange the blocks i to j - 1."""
+        strategy = self.strategy
+        one_per_host = list({self.problem.host_of(device): device for device in devices}.values())
+        ring = one_per_host if strategy.combines_hosts and len(one_per_host) > 1 else devices
+        sent_bytes = 0.0 if strategy.compressed else float(self._costs.trained[i, j]) * strategy.sent_share(len(ring))
+        return self._ring_s(ring, sent_bytes)
 
     def _ring_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
         """Return how long each link of a ring is occupied. Between the CPUs of a host that is work, not waiting."""
@@ -333,6 +362,16 @@ def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:
         strategy = replace(strategy, shared=False)
     microbatches_per_s = LayoutTimes(problem, strategy).speed(proposal.pipelines)
     return replace(proposal, batches_per_s=microbatches_per_s / strategy.microbatches)
+
+
+def predicted_efficiency(problem: Problem, proposal: Proposal) -> Efficiency:
+    """Return a proposal's sample efficiency, with rounds as long as the time model predicts."""
+    return LayoutTimes(problem, proposal.strategy).efficiency(proposal.pipelines)
+
+
+def predicted_score(problem: Problem, proposal: Proposal) -> float:
+    """Return what ranks a proposal before it is simulated: its progress, less the margins that it needs."""
+    return proposal.batches_per_s * predicted_efficiency(problem, proposal).worth / proposal.needed_gain
 
 
 def _shares_of(total: int, times: Sequence[PipelineTime]) -> list[int]:

@@ -3,7 +3,7 @@
     1  every multiset of devices ─► its fastest single pipeline           A    A B    B B B    ...
     2  dynamic programming ─► the best pipelines for each multiset and number of pipelines
     3  these and the regular rectangles ─► shares of micro-batches, exposed exchange, memory ─► a few finalists
-    4  those, with the partitions that start-up would choose ─► the fastest
+    4  those, with the partitions that start-up would choose ─► the one with the most progress
 
 Devices of one kind on one host are interchangeable. If there are too many multisets, groups of hosts are packed
 separately, and only rectangles span them.
@@ -54,7 +54,7 @@ def fastest(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | Non
     """
     enough = (layout for layout in dict.fromkeys(layouts) if len(layout) >= times.problem.min_pipelines)
     divided = filter(None, map(times.with_shares, enough))
-    bounds = [(_discounted(times.speed_bound(layout), layout), layout) for layout in divided]
+    bounds = [(_merit_at(times.speed_bound(layout), times, layout), layout) for layout in divided]
     finalists: list[tuple[float, Pipelines]] = []  # with their merits, the best first
     to_beat = 0.0
     for bound, layout in sorted(bounds, key=lambda pair: -pair[0]):
@@ -114,16 +114,16 @@ def packed_proposal(problem: Problem, strategy: Strategy) -> Proposal | None:
 
 
 def merit(times: LayoutTimes, layout: Pipelines) -> float:
-    """Return a layout's speed, reduced slightly for each device and for unequal partitions."""
-    return _discounted(times.speed(layout), layout)
+    """Return a layout's progress, reduced for each device, for unequal partitions, and if it is inexact."""
+    return _merit_at(times.speed(layout), times, layout)
 
 
-def _discounted(speed: float, layout: Pipelines) -> float:
+def _merit_at(speed: float, times: LayoutTimes, layout: Pipelines) -> float:
     devices = sum(len(plan.devices) for plan in layout)
-    speed /= float(devices**DEVICE_COST)
+    value = speed * times.efficiency(layout).worth / float(devices**DEVICE_COST)
     if len({plan.counts for plan in layout}) > 1:
-        speed /= MIN_GAIN
-    return speed
+        value /= MIN_GAIN
+    return value
 
 
 def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:

@@ -83,6 +83,7 @@ class Strategy:
         gathered: if not 0, each replica sends this share of its weights' bytes to every other one, in place of a ring.
         allows_shares: pipelines may have different numbers of micro-batches.
         allows_unequal: pipelines may have different depths and partitions, as far as the synchroniser is concerned.
+        is_variant: the synchroniser has options under which its sample efficiency was not measured.
         options: the settings for slow links that the planner has chosen, as (field, value).
     """
 
@@ -112,6 +113,7 @@ class Strategy:
     shares_counts: bool = False
     nccl_duplex: bool = False
     waits_for_transfers: bool = False
+    is_variant: bool = False
 
     @cached_property
     def definition(self) -> Schedule:
@@ -294,15 +296,10 @@ class Proposal:
         return len(self.pipelines)
 
     @property
-    def approximations(self) -> int:
-        """In how many ways it departs from synchronous training: by stale weights, and by its synchroniser."""
-        schedule = self.strategy.definition
-        is_stale = schedule.delayed or (self.num_stages > 1 and not schedule.flushes)
-        return is_stale + (self.strategy.synchroniser != "allreduce")
-
-    @property
     def needed_gain(self) -> float:
-        """The speed-up that makes up for its approximations, and for micro-batches of several sizes."""
+        """The gain that makes up for its options for slow links, and for micro-batches of several sizes."""
         options = dict(self.strategy.options)
-        for_slow_links = OUTER_GAIN if "outer" in options else MIN_GAIN ** bool(options)
-        return float(MIN_GAIN ** (self.approximations + bool(self.batch_sizes)) * for_slow_links)
+        gain = MIN_GAIN if self.batch_sizes else 1.0
+        if "outer" in options:
+            return gain * OUTER_GAIN
+        return gain * MIN_GAIN if options else gain

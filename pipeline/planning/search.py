@@ -15,7 +15,7 @@ leave out tied weights, which cost nothing if a candidate is later given the V p
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -33,6 +33,7 @@ MAX_TASKS = 60  # layout sizes searched in step 2 for more devices
 
 
 MAX_CHOICES = 200  # choices of devices per stage
+Worth = Callable[[Strategy, int, int], float]  # (strategy, stages, pipelines) -> the factor on its speed in a ranking
 
 
 class _LayoutSize(NamedTuple):
@@ -50,36 +51,42 @@ class _LayoutSize(NamedTuple):
 
 
 class _Best:
-    """The fastest proposal for each strategy and number of stages."""
+    """The best proposal for each strategy and number of stages. A proposal's score is its speed times its worth."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, most: int, worth: Worth) -> None:
         self._found: dict[tuple[Strategy, int], Proposal] = {}
+        self._scores: dict[tuple[Strategy, int], float] = {}
         self._most = most
+        self._worth = worth
 
     def take(self, proposal: Proposal | None) -> None:
-        if proposal is not None and proposal.batches_per_s > self._speed_of((proposal.strategy, proposal.num_stages)):
-            self._found[proposal.strategy, proposal.num_stages] = proposal
+        if proposal is None:
+            return
+        group = proposal.strategy, proposal.num_stages
+        score = proposal.batches_per_s * self._worth(*group, proposal.num_pipelines)
+        if score > self._scores.get(group, 0.0):
+            self._found[group] = proposal
+            self._scores[group] = score
 
     def to_beat(self, task: _LayoutSize) -> float:
         """Return the speed that a proposal must exceed to be kept."""
-        speeds = [proposal.batches_per_s for proposal in self.sorted()]
-        return max(self._speed_of(task.group), speeds[-1] if len(speeds) == self._most else 0.0)
+        score = self._scores.get(task.group, 0.0)
+        if len(self._scores) >= self._most:
+            score = max(score, sorted(self._scores.values())[-self._most])
+        return score / self._worth(*task.group, task.pipelines)
 
     def sorted(self) -> list[Proposal]:
-        """Return the kept proposals, the fastest first; ties go to fewer stages."""
-        ranked = sorted(self._found.values(), key=lambda proposal: (-proposal.batches_per_s, proposal.num_stages))
-        return ranked[: self._most]
-
-    def _speed_of(self, group: tuple[Strategy, int]) -> float:
-        return self._found[group].batches_per_s if group in self._found else 0.0
+        """Return the kept proposals, the best first; ties go to fewer stages."""
+        groups = sorted(self._found, key=lambda group: (-self._scores[group], self._found[group].num_stages))
+        return [self._found[group] for group in groups[: self._most]]
 
 
-def search(problem: Problem, *, most: int = KEPT) -> list[Proposal]:
-    """Return the best proposals, the fastest first, at most one per strategy and number of stages.
+def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0) -> list[Proposal]:
+    """Return the best proposals by speed times `worth`, at most one per strategy and number of stages.
 
     The list is empty if the model does not fit into the devices' memory.
     """
-    best = _Best(most)
+    best = _Best(most, worth)
     promising = list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
         if task.limit > best.to_beat(task):
@@ -90,7 +97,7 @@ def search(problem: Problem, *, most: int = KEPT) -> list[Proposal]:
             for proposal in proposals:
                 best.take(proposal)
             speed = max((proposal.batches_per_s for proposal in proposals if proposal), default=0.0)
-            promising.append((speed, task))
+            promising.append((speed * worth(*task.group, task.pipelines), task))
     promising.sort(key=lambda pair: (-pair[0], -pair[1].limit))
     few = len(problem.devices) <= FEW
     if not few:

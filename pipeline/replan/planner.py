@@ -1,7 +1,7 @@
 """The planning of --replan: the best layout of a running job for the devices that it has now. It needs no torch.
 
-The synchroniser and the global batch stay. Micro-batches keep their size, unless there are too few of them for the
-devices or they do not fit.
+Layouts are ranked by progress: speed times sample efficiency. The synchroniser and the global batch stay.
+Micro-batches keep their size, unless there are too few of them for the devices or they do not fit.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pipeline.schedules.orders import SCHEDULES
 SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal
 SAME_CPU = 2.0  # the same for the benchmarks of CPUs, which a neighbour on the core can nearly halve
 CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
-IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's efficiency without slowdowns
+IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's utilisation without slowdowns
 LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed
 UNITS = 64  # the most parts into which the global batch is divided, under a schedule that does not split batches
 MAX_HALVINGS = 2  # of the size of micro-batches, for speed alone
@@ -59,6 +59,7 @@ class Forecast:
         busy_s: the seconds for which each worker computes in an update.
         slowdowns: those that `busy_s` includes.
         schedule: what replaces --pipeline; None if the user has chosen that.
+        efficiency: the estimate of its sample efficiency.
     """
 
     layout: Layout
@@ -68,6 +69,12 @@ class Forecast:
     busy_s: tuple[float, ...]
     slowdowns: tuple[float, ...]
     schedule: str | None = None
+    efficiency: float = 1.0
+
+    @property
+    def progress(self) -> float:
+        """The samples per second with which synchronous training would learn as fast."""
+        return self.samples_per_s * self.efficiency
 
     def slowdown(self, rank: int, own_s: float) -> float:
         """Return how many times slower than its benchmark a worker is, if it computes for `own_s` in an update."""
@@ -107,7 +114,7 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     wanted_pipelines = min(workload.min_replicas, len(offers))
     for min_pipelines in range(wanted_pipelines, 0, -1):
         for room in (MAX_LOAD, most_room):
-            best = _fastest_layout(workload, ordered, room=room, min_pipelines=min_pipelines)
+            best = _best_layout(workload, ordered, room=room, min_pipelines=min_pipelines)
             if best is None:
                 continue
             if current is not None:
@@ -151,10 +158,10 @@ def least_bytes(workload: Workload) -> float:
     return needed_bytes(workload, one_stage, [0])
 
 
-def _fastest_layout(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
-    """Return the fastest layout that takes at most the share `room` of each device's memory."""
+def _best_layout(workload: Workload, offers: Sequence[Offer], *, room: float, min_pipelines: int) -> Forecast | None:
+    """Return the best layout that takes at most the share `room` of each device's memory."""
     best = None
-    speed_to_beat = 0.0
+    merit_to_beat = 0.0
     for template in _schedule_templates(workload):
         for halvings, count in enumerate(_microbatch_counts(workload, template)):
             # Very small micro-batches are tried only while nothing else fits.
@@ -166,10 +173,10 @@ def _fastest_layout(workload: Workload, offers: Sequence[Offer], *, room: float,
             pipelines = fastest(model.times, candidates(model.times))
             if pipelines is None:
                 continue
-            speed = merit(model.times, pipelines) * model.microbatch_size
-            if speed > speed_to_beat:
+            layout_merit = merit(model.times, pipelines) * model.microbatch_size
+            if layout_merit > merit_to_beat:
                 best = model.forecast(pipelines)
-                speed_to_beat = speed * CHANGE_GAIN
+                merit_to_beat = layout_merit * CHANGE_GAIN
     return best
 
 
@@ -217,14 +224,14 @@ def _prefer_in_place(
     if not set(best.offers) <= set(running_devices):  # a device is lost, or a new one is worth using
         return best
 
-    def efficiency(forecast: Forecast, devices: Sequence[Offer]) -> float:
+    def utilisation(forecast: Forecast, devices: Sequence[Offer]) -> float:
         problem = _CostModel(workload, devices, current).times.problem
         return forecast.samples_per_s / sum(map(problem.speed_of, running_devices))
 
     in_place = recut_in_place(workload, offers, current, room=room)
     undisturbed_offers = [offer._replace(slowdown=None) for offer in offers]
     undisturbed = recut_in_place(workload, undisturbed_offers, current, room=room)
-    if efficiency(in_place, offers) >= IN_PLACE * efficiency(undisturbed, undisturbed_offers):
+    if utilisation(in_place, offers) >= IN_PLACE * utilisation(undisturbed, undisturbed_offers):
         return in_place
     return best
 
@@ -240,7 +247,7 @@ def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout,
     recut = fastest(model.times, model.recuts(_on_offers(offers, current)))
     if recut is None:
         return unchanged
-    return max(unchanged, model.forecast(recut), key=lambda option: option.samples_per_s)
+    return max(unchanged, model.forecast(recut), key=lambda option: option.progress)
 
 
 def _on_offers(offers: Sequence[Offer], layout: Layout) -> Pipelines:
@@ -433,4 +440,5 @@ class _CostModel:
             busy_s=tuple(busy_s),
             slowdowns=tuple(self._slowdowns[offer] for offer in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
+            efficiency=self.times.efficiency(pipelines).value,
         )

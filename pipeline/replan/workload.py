@@ -213,6 +213,7 @@ def _read_strategy(raw: Any) -> Strategy:
         shares_counts="shares_counts" in strategy and strategy["shares_counts"] is True,
         nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,
         waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,
+        is_variant="is_variant" in strategy and strategy["is_variant"] is True,
         fragments=_count(strategy, "fragments"),
         gathered=strategy.number("gathered", most=LARGEST_COUNT),
         allows_shares=strategy["allows_shares"] is True,

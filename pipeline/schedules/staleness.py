@@ -27,13 +27,18 @@ def gradient_age(schedule: ScheduleConfig, *, stages: int) -> int:
     return ceil((_in_flight(schedule, stages) - 1) / schedule.accumulate)
 
 
+def tolerates_old_gradients(optimizer: OptimizerConfig) -> bool:
+    """Return whether the optimiser is SGD with little momentum or a small rate."""
+    is_gentle = optimizer.momentum <= SAFE_MOMENTUM or optimizer.learning_rate <= SAFE_LEARNING_RATE
+    return optimizer.optimizer == "sgd" and is_gentle
+
+
 def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:
     """Return a warning if gradients are more than one update old, else ""."""
     age = gradient_age(schedule, stages=stages)
     if age <= MAX_AGE:
         return ""
-    is_sgd = optimizer.optimizer == "sgd"
-    is_tolerant = is_sgd and (optimizer.momentum <= SAFE_MOMENTUM or optimizer.learning_rate <= SAFE_LEARNING_RATE)
+    is_tolerant = tolerates_old_gradients(optimizer)
     if is_tolerant and schedule.preset is None:
         return ""
 
@@ -43,7 +48,7 @@ def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, s
         remedies = [f"a smaller --batch-size or a larger --global-batch, so that --accumulate is {needed} or more"]
     if schedule.pipeline == "pipedream":
         remedies.append("--pipeline 1f1b")
-    if is_sgd and not is_tolerant:
+    if optimizer.optimizer == "sgd" and not is_tolerant:
         remedies.append(f"--momentum {SAFE_MOMENTUM:g}")
     return (
         f"warning: --pipeline {schedule.pipeline} with {stages} stages applies gradients up to {age} updates late, so "

@@ -42,7 +42,6 @@ from pipeline.report.writers import ScalarWriter
 from pipeline.schedules.config import ScheduleConfig, stored_microbatches
 from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.schedules.staleness import staleness_warning
 from pipeline.schedules.validator import validate, validate_sections
 from pipeline.settings import Settings, option
 from pipeline.stage.build import ties_of
@@ -51,6 +50,7 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
+from pipeline.train.checks.efficiency import efficiency_warning
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
 from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decided, Decisions
@@ -449,7 +449,7 @@ def _completed(
         decided["norm_rule"] = "exact"
     decided |= stored_batching(settings, stored)
     decisions = decisions.add(**decided)
-    warning = staleness_warning(decisions.settings, decisions.settings, stages=stages)
+    warning = efficiency_warning(decisions.settings, stages=stages, pipelines=pipelines)
     if warning:
         logger.warning(warning, extra=STDOUT)
     return decisions

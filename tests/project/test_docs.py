@@ -16,12 +16,15 @@ import pipeline.compat.chocosgd.translate as choco
 import pipeline.compat.cifar_zoo.translate as zoo
 import pipeline.compat.mxnet.translate as mxnet
 import pipeline.compat.sgd_for_vision.translate as vision
+from pipeline.analysis.simulate import on_pipelines
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.compat.chocosgd.flags import parse as choco_parse
 from pipeline.compat.cifar_zoo.translate import parse as zoo_parse
 from pipeline.compat.mxnet.flags import parse as mxnet_parse
 from pipeline.compat.sgd_for_vision.translate import parse as vision_parse
+from pipeline.placement import load_placement
 from pipeline.settings import Settings
+from pipeline.train.checks.efficiency import efficiency_warning
 from tests.conftest import ROOT
 
 sys.path.append(str(ROOT / "docs"))
@@ -136,6 +139,34 @@ def test_training_commands_parse(page: Path) -> None:
     for task, options in TRAINING.findall(code_lines(page.read_text())):
         words = shlex.split(options, comments=True)
         PARSERS[task]([word for word in words if word not in ("...", "--help")])
+
+
+def examples_that_must_not_warn() -> dict[str, str]:
+    """Return the commands of the manual and of --help, but not those of other systems or of an algorithm's own page."""
+    pages = [page for page in PAGES if page.parent.name != "algorithms" and page.name != "other-systems.md"]
+    texts = {page_id(page): code_lines(page.read_text()) for page in pages}
+    for source in (ROOT / "pipeline/cli.py", *(ROOT / "heturun/commands").glob("*.py")):
+        lines = source.read_text().replace('"""', "\n").replace("\\\\\n", " ").splitlines()
+        texts[page_id(source)] = "\n".join(line.strip() for line in lines if line.startswith("  heturun "))
+    return texts
+
+
+def test_no_example_has_a_setting_that_warns_of_its_sample_efficiency() -> None:
+    checked = 0
+    for place, text in examples_that_must_not_warn().items():
+        for command in TRAINING.finditer(text):
+            if not command[0].startswith("heturun ") or command[0].startswith("heturun compare"):
+                continue
+            words = [word for word in shlex.split(command[2], comments=True) if word not in ("...", "--help")]
+            settings = PARSERS[command[1]](words)
+            if settings.placement == "auto":
+                continue
+            layout = load_placement(settings.placement, directory=ROOT)
+            settings = on_pipelines(settings, layout.num_pipelines)
+            warning = efficiency_warning(settings, stages=max(layout.depths), pipelines=layout.num_pipelines)
+            assert not warning, f"{place}: {command[0]}"
+            checked += 1
+    assert checked > 20
 
 
 NOT_COMPARED = {  # where data and results are, who runs where, and what is printed

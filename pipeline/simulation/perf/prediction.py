@@ -165,7 +165,9 @@ def _host_lines(prediction: Prediction) -> list[str]:
     return [f"launching GPU work     {launching:.1%}   (of the busiest host thread's time{advice})"]
 
 
-def format_prediction(prediction: Prediction, title: str, *, by_worker: bool = False) -> str:
+def format_prediction(
+    prediction: Prediction, title: str, *, by_worker: bool = False, below_speed: Sequence[str] = ()
+) -> str:
     """Format a prediction as a table: the job, each stage averaged over pipelines or each worker, and the links."""
     rows = defaultdict[str, list[WorkerPrediction]](list)
     for worker in prediction.workers:
@@ -173,6 +175,7 @@ def format_prediction(prediction: Prediction, title: str, *, by_worker: bool = F
     lines = [
         f"{title}: predicted, not measured",
         f"samples/s              {prediction.samples_per_s:.4g}",
+        *below_speed,
         f"idle in the makespan   {prediction.makespan_bubble:.1%}   (from the first op of all to the last)",
         f"idle in the span       {prediction.span_bubble:.1%}   (between a worker's own first and last op)",
         f"waiting for replicas   {prediction.waited:.1%}",

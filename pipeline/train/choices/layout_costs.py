@@ -33,6 +33,9 @@ from pipeline.sync.registry import (
 from pipeline.train.checks.unequal import allows_unequal
 
 VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor; any other is taken to be like int8
+MEASURED_COMPRESSORS = {
+    "ef_sgd": "int8"
+}  # by synchroniser, in the table of sample efficiency; others have their default
 
 
 def strategy_of(settings: Settings) -> Strategy:
@@ -64,6 +67,7 @@ def strategy_of(settings: Settings) -> Strategy:
         shares_counts=shares_counts(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
+        is_variant=_is_variant(settings),
     )
     if registered is None or not registered.streams:
         return strategy
@@ -71,6 +75,18 @@ def strategy_of(settings: Settings) -> Strategy:
     overlap = settings.overlap_steps or 0
     fragments = settings.fragments or 1
     return replace(strategy, compressed=False, overlap=overlap, fragments=fragments, gathered=streamed)
+
+
+def _is_variant(settings: Settings) -> bool:
+    """Return whether the synchroniser has options that change what it learns, and that `bench/` has not measured."""
+    compressor = settings.compressor
+    if settings.synchroniser == "powersgd" and compressor in ("low-rank", "low-rank:4"):
+        compressor = None
+    if compressor != MEASURED_COMPRESSORS.get(settings.synchroniser):
+        return True
+    changes_rounds = settings.team > 1 or settings.host_steps is not None or settings.wave is not None
+    changes_updates = settings.outer != "none" or settings.sync_momentum != "keep" or settings.async_rule != "plain"
+    return changes_rounds or changes_updates or settings.gc_type != "none"
 
 
 def shares_counts(settings: Settings) -> bool:

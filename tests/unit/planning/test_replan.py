@@ -106,7 +106,7 @@ def test_too_few_micro_batches_are_halved_if_the_model_allows_it():
 def test_partial_reduce_keeps_each_batch_and_a_last_pipeline_trains_them_all():
     first = Layout(((12, 12),) * 2, (4, 4), "1f1b")
     job = workload(first, strategy=PREDUCE, weights=MB, memory=50 * MB)
-    five = replan(job, offers(5))
+    five = replan(replace(job, min_replicas=2), offers(5))
     assert (sorted(five.layout.depths), five.layout.microbatches) == ([2, 3], (4, 4))
     last = replan(job, offers(2))
     assert last.layout.microbatches == (4,) and last.busy_s == pytest.approx([8 * 0.036] * 2)

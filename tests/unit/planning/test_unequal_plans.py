@@ -28,9 +28,10 @@ from pipeline.models.profile_file import (
     save_profile,
 )
 from pipeline.placement import AvailableDevice, Placement, cpu, grid, load_placement, of_depths, rcpu
+from pipeline.planning import packing
 from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.layout_time import LayoutTimes
-from pipeline.planning.packing import DEVICE_COST, packed_proposal
+from pipeline.planning.packing import DEVICE_COST
 from pipeline.planning.problem import MIN_GAIN, PipelinePlan, Strategy
 from pipeline.planning.search import best_partition
 from pipeline.planning.step_time import StepTimes
@@ -74,8 +75,10 @@ def test_packing_matches_brute_force(seconds, devices):
     for owners in product(range(-1, len(devices)), repeat=len(devices)):
         groups = [[number for number, owner in enumerate(owners) if owner == each] for each in set(owners) - {-1}]
         best = max(best, sum(fastest(group, len(groups)) for group in groups))
-    found = packed_proposal(asked, FREE)
-    assert best / (MIN_GAIN * 3**DEVICE_COST) <= (found.batches_per_s if found else 0.0) <= best * (1 + 1e-9)
+    times = LayoutTimes(asked, FREE)
+    found = [packing.fastest(times, [layout]) for layout in packing.candidates(times)]
+    speed = max(map(times.speed, filter(None, found)), default=0.0)
+    assert best / (MIN_GAIN * 3**DEVICE_COST) <= speed <= best * (1 + 1e-9)
 
 
 @pytest.mark.parametrize(
@@ -239,7 +242,9 @@ def planned(tmp_path, monkeypatch, capsys):
 
 @thorough
 def test_a_slow_link_gets_one_pipeline_on_each_side_and_rounds_that_it_can_hide(planned):
-    report, chosen, layout = planned(1e8)
+    report, chosen, _ = planned(1e8)
+    assert not chosen.streams and "to have it ranked first, give --sync local_sgd" in report, report
+    report, chosen, layout = planned(1e8, "--sync", "local_sgd")
     assert [{device.host for device in each} for each in layout.pipelines] == [{"w0"}, {"w1"}], report
     assert (layout.depths, chosen.partition, chosen.global_batch_size(2)) == ((1, 3), "12/4,4,4", 64)
     assert chosen.streams and chosen.microbatch_counts[0] >= chosen.microbatch_counts[1], report
@@ -294,9 +299,9 @@ def test_simulate_takes_the_speeds_of_the_cluster_file(planned, capsys):
 
 
 @thorough
-def test_a_trainer_script_needs_no_flags(planned, tmp_path):
+def test_a_trainer_script_needs_no_flag_for_its_schedule(planned, tmp_path):
     (tmp_path / "my.py").write_text("import heturun\nheturun.Trainer(model, arguments).train()\n")
-    _, chosen, layout = planned(1e8)
+    _, chosen, layout = planned(1e8, "--local-sgd")
     assert chosen.streams and layout.depths == (1, 3)
 
 

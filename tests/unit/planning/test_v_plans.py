@@ -11,8 +11,9 @@ from heturun.__main__ import main
 from pipeline.analysis.plan import rank_proposals
 from pipeline.models.profile_file import TiedSize, read_profile_file, save_profile
 from pipeline.placement import grid
-from pipeline.planning.formatting import SimulatedPlan, reason
+from pipeline.planning.formatting import SimulatedPlan, reason, unmeasured_alternative
 from pipeline.planning.problem import Proposal, Strategy
+from pipeline.planning.sample_efficiency import EXACT, Efficiency
 from pipeline.planning.step_time import StepTimes
 from tests.unit.planning.test_plan_search import FAIR, FLUSHED, FREE, folder, problem  # noqa: F401
 from tests.unit.simulation.test_prediction import EMULATED, predicted
@@ -45,17 +46,32 @@ def test_simulate_predicts_the_bubble_of_zb_v() -> None:
     assert 3 / 147 <= found.makespan_bubble < 3 / 147 + 0.01  # only the first batch has one; messages take some time
 
 
-@pytest.mark.parametrize(("speeds", "winner"), [((100, 102, 102.5), 0), ((100, 104, 106), 1), ((100, 104, 108), 2)])
-def test_stale_weights_and_another_synchroniser_must_each_gain_three_percent(speeds, winner) -> None:
+def ranked(speeds, efficiencies, **options):
+    """Rank a flushed, a stale and an asynchronous plan; return them, and the index of the first."""
     proposals = [Proposal(strategy, TWO, (1, 1), 1.0) for strategy in (FLUSHED, FAIR, FREE)]
 
     def simulate(proposal: Proposal) -> SimulatedPlan:
-        speed = speeds[proposals.index(proposal)]
-        return SimulatedPlan(proposal=proposal, samples_per_s=speed, busy=1.0, memory_bytes=(), memory="")
+        index = proposals.index(proposal)
+        figures = {"samples_per_s": speeds[index], "efficiency": efficiencies[index]}
+        return SimulatedPlan(proposal=proposal, busy=1.0, memory_bytes=(), memory="", **figures)
 
-    plans = rank_proposals(simulate, proposals[::-1], clock=lambda: 0.0, on_progress=lambda done, of: None)
-    assert plans[0].proposal is proposals[winner]
+    plans = rank_proposals(simulate, proposals[::-1], clock=lambda: 0.0, on_progress=lambda done, of: None, **options)
+    return plans, proposals.index(plans[0].proposal)
+
+
+@pytest.mark.parametrize(("speeds", "winner"), [((100, 142, 225), 0), ((100, 145, 225), 1), ((100, 145, 235), 2)])
+def test_plans_are_ranked_by_progress_and_an_inexact_one_needs_fifteen_percent_more(speeds, winner) -> None:
+    plans, first = ranked(speeds, [EXACT, Efficiency(0.8), Efficiency(0.5)])
+    assert first == winner
     assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
+
+
+def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_its_synchroniser() -> None:
+    efficiencies = [EXACT, Efficiency(0.8), Efficiency(1.0, is_measured=False)]
+    plans, first = ranked((100, 100, 900), efficiencies)
+    assert first == 0
+    assert unmeasured_alternative(plans).startswith("plan 3 has 9.0 times the samples/s of plan 1")
+    assert ranked((100, 100, 900), efficiencies, is_sync_chosen=True)[1] == 2
 
 
 def test_plan_tries_zero_bubble_and_v_schedules_by_default(folder, capsys) -> None:  # noqa: F811

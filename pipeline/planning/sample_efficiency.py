@@ -1,0 +1,263 @@
+"""What a sample teaches under a schedule and a synchroniser, relative to synchronous training. Does not import torch.
+
+    progress = samples per second x sample efficiency
+
+`sample_efficiency.csv` has the measurements of `bench/sample_efficiency.py` on two small models. For each model, a
+job's efficiency is the product of two factors, each interpolated between the rows:
+
+    the schedule's        by the mean delay of its gradients, in updates
+    the synchroniser's    by the replicas, the updates that a round spans, and how unequal the replicas' speeds are
+
+The estimate is the lower of the two models' products, and at most 1. `simulate`, `plan`, --replan and the warning at
+start-up all use it.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Mapping, Sequence
+from functools import cache, lru_cache
+from math import exp, log, log1p
+from statistics import fmean
+from typing import NamedTuple
+
+from pipeline.core.io.package_data import package_text
+from pipeline.planning.problem import Strategy
+from pipeline.schedules.orders import pipedream_window
+
+EXACT_SYNCHRONISERS = ("allreduce", "dist_sync")
+INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact one, since the measurements are noisy
+LOW_EFFICIENCY = 0.45  # start-up warns below this
+LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
+MEASURED_EXTRA_IN_FLIGHT = 2
+LONGEST_ROUND = 2  # times the longest measured one; the efficiency of longer rounds counts as unmeasured
+
+
+class Efficiency(NamedTuple):
+    """An estimate of sample efficiency.
+
+    Attributes:
+        is_exact: the job computes the updates of one process, so `value` is 1.
+        is_measured: the table covers the job. If not, `value` is that of the nearest setting, and probably too high.
+    """
+
+    value: float
+    is_exact: bool = False
+    is_measured: bool = True
+
+    @property
+    def worth(self) -> float:
+        """The factor by which a speed is multiplied to rank it."""
+        return self.value if self.is_exact else self.value / INEXACT_GAIN
+
+
+EXACT = Efficiency(1.0, is_exact=True)
+
+
+class Setting(NamedTuple):
+    """What sample efficiency depends on.
+
+    Attributes:
+        delay: the updates between a batch's forward and its own update, on average over batches and stages.
+        double_buffered: the schedule is 2BW.
+        round_updates: the updates from one exchange to the next; 0 if a blocking one follows each update.
+        lag: the share of their speed by which the replicas are behind the fastest, on average.
+    """
+
+    delay: float = 0.0
+    double_buffered: bool = False
+    predicts_weights: bool = False
+    synchroniser: str = "allreduce"
+    replicas: int = 1
+    round_updates: float = 0.0
+    lag: float = 0.0
+
+
+Measurements = Mapping[Setting, float]  # of one model
+
+
+def estimate_efficiency(
+    strategy: Strategy,
+    depths: Sequence[int],
+    *,
+    accumulate: int,
+    round_updates: float = 1.0,
+    speeds: Sequence[float] = (),
+) -> Efficiency:
+    """Return the sample efficiency of a job, relative to synchronous training at the same global batch.
+
+    Args:
+        depths: the workers of each pipeline.
+        round_updates: the updates that a round spans, if rounds run in the background.
+        speeds: of the pipelines, if they are known.
+    """
+    setting = setting_of(strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds)
+    efficiency = _estimate(setting)
+    if strategy.is_variant and len(depths) > 1:
+        return efficiency._replace(is_exact=False, is_measured=False)
+    return efficiency
+
+
+def setting_of(
+    strategy: Strategy,
+    depths: Sequence[int],
+    *,
+    accumulate: int,
+    round_updates: float = 1.0,
+    speeds: Sequence[float] = (),
+) -> Setting:
+    """Describe a job as the table does; the arguments are those of `estimate_efficiency`."""
+    delays = {depth: _mean_delay(strategy, depth, accumulate) for depth in set(depths)}
+    setting = Setting(
+        delay=fmean(delays[depth] for depth in depths),
+        double_buffered=strategy.definition.delayed,
+        predicts_weights=strategy.predicts_weights,
+    )
+    if len(depths) == 1 or strategy.synchroniser in EXACT_SYNCHRONISERS:
+        return setting
+
+    if strategy.in_background:
+        round_updates = max(1.0, round_updates)
+    elif strategy.in_waves:
+        round_updates = strategy.updates_per_wave(max(depths), accumulate)
+    elif strategy.local_steps > 1:
+        round_updates = strategy.local_steps
+    else:
+        round_updates = 0.0
+
+    # A slow replica can raise the efficiency. That must not make the planner build pipelines of unequal depth.
+    lag = 0.0
+    if any(speeds) and not strategy.shared and len(delays) == 1:
+        lag = 1 - fmean(speeds) / max(speeds)
+    return setting._replace(
+        synchroniser=strategy.synchroniser, replicas=len(depths), round_updates=round_updates, lag=lag
+    )
+
+
+def _mean_delay(strategy: Strategy, workers: int, accumulate: int) -> float:
+    if strategy.definition.delayed:
+        return 1.0
+    if strategy.definition.flushes or workers == 1:
+        return 0.0
+    spec = strategy.spec(workers)
+    return fmean(pipedream_window(worker, spec) - 1 for worker in range(workers)) / accumulate
+
+
+@lru_cache(maxsize=4096)
+def _estimate(setting: Setting) -> Efficiency:
+    if not setting.delay and setting.synchroniser in EXACT_SYNCHRONISERS:
+        return EXACT
+    return efficiency_from(measurements(), setting)
+
+
+def efficiency_from(by_model: Mapping[str, Measurements], setting: Setting) -> Efficiency:
+    """Return the estimate for an inexact setting from these measurements."""
+    products = [_schedule_factor(rows, setting) * _synchroniser_factor(rows, setting) for rows in by_model.values()]
+    rounds = [
+        row.round_updates for rows in by_model.values() for row in rows if row.synchroniser == setting.synchroniser
+    ]
+    is_measured = bool(rounds) and setting.round_updates <= LONGEST_ROUND * max(rounds)
+    return Efficiency(min(1.0, *products), is_measured=is_measured)
+
+
+def _schedule_factor(rows: Measurements, setting: Setting) -> float:
+    """Return the efficiency of one pipeline with the setting's delay."""
+    by_delay = {0.0: 1.0}
+    for row, efficiency in rows.items():
+        is_alike = row.synchroniser == "allreduce" and row.double_buffered == setting.double_buffered
+        # Predicted weights do not make up for a delay of several updates.
+        if is_alike and (row.predicts_weights == setting.predicts_weights or row.delay > 1):
+            by_delay[log1p(row.delay)] = efficiency
+    return _interpolated(by_delay, log1p(setting.delay))
+
+
+def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
+    """Return what the synchroniser leaves of the schedule's efficiency; 1 if it has no rows."""
+    if setting.synchroniser in EXACT_SYNCHRONISERS:
+        return 1.0
+    undelayed = {}
+    delayed = {}
+    for row, efficiency in rows.items():
+        if row.synchroniser == setting.synchroniser and row.delay:
+            delayed[row] = efficiency / _schedule_factor(rows, row)
+        elif row.synchroniser == setting.synchroniser:
+            undelayed[row] = efficiency
+    if not (setting.delay and delayed and undelayed):
+        return _factor_among(undelayed or delayed, setting)
+
+    # Pipelines were measured with few replicas and lengths of rounds. Beyond those, single stages give the trend.
+    rounds = [row.round_updates for row in delayed]
+    nearest = setting._replace(
+        replicas=min(setting.replicas, max(row.replicas for row in delayed)),
+        round_updates=min(max(setting.round_updates, min(rounds)), max(rounds)),
+    )
+    trend = _factor_among(undelayed, setting) / _factor_among(undelayed, nearest)
+    return _factor_among(delayed, nearest) * trend
+
+
+def _factor_among(factors: Measurements, setting: Setting) -> float:
+    """Interpolate between factors that differ in their replicas, rounds and lag."""
+    equal = {row: factor for row, factor in factors.items() if not row.lag}
+    factor = _at_equal_speeds(equal, setting)
+    lagging = [row for row in factors if row.lag]
+    if not setting.lag or not lagging:
+        return factor
+    nearest = min(
+        lagging,
+        key=lambda row: (abs(row.round_updates - setting.round_updates), abs(log(row.replicas / setting.replicas))),
+    )
+    effect_of_lag = factors[nearest] / _at_equal_speeds(equal, nearest)
+    return float(factor * effect_of_lag ** min(1.0, setting.lag / nearest.lag))
+
+
+def _at_equal_speeds(factors: Measurements, setting: Setting) -> float:
+    by_replicas = {0.0: 1.0}  # one replica loses nothing
+    for replicas in {row.replicas for row in factors}:
+        by_round = {log1p(row.round_updates): factor for row, factor in factors.items() if row.replicas == replicas}
+        by_replicas[log(replicas)] = _interpolated(by_round, log1p(setting.round_updates))
+    return _interpolated(by_replicas, log(setting.replicas))
+
+
+def _interpolated(points: Mapping[float, float], x: float) -> float:
+    """Interpolate the logarithm of the points' values. Beyond the last point, only a falling trend goes on.
+
+    >>> [round(_interpolated({1.0: 0.8, 2.0: 0.2}, x), 3) for x in (0, 1.5, 3)], _interpolated({0.0: 1.0, 1.0: 2.0}, 9)
+    ([0.8, 0.4, 0.05], 2.0)
+    """
+    ordered = sorted(points)
+    if x <= ordered[0] or len(ordered) == 1:
+        return points[ordered[0]]
+    right = next((known for known in ordered if known >= x), ordered[-1])
+    left = ordered[ordered.index(right) - 1]
+    slope = log(points[right] / points[left]) / (right - left)
+    if x > right:
+        slope = min(0.0, slope)
+    return points[right] * exp(slope * (x - right))
+
+
+@cache
+def measurements() -> dict[str, Measurements]:
+    """Return the package's table, by model."""
+    return parse_measurements(package_text("pipeline.planning", "sample_efficiency.csv"))
+
+
+def parse_measurements(text: str) -> dict[str, Measurements]:
+    """Return the rows of a table, by model."""
+    by_model: dict[str, dict[Setting, float]] = {}
+    for row in csv.DictReader(text.splitlines()):
+        strategy = Strategy(
+            row["schedule"],
+            1,
+            row["sync"],
+            shared=False,
+            extra_in_flight=MEASURED_EXTRA_IN_FLIGHT,
+            predicts_weights=row["predict_weights"] == "1",
+        )
+        replicas = int(row["replicas"])
+        speeds = [1.0] * (replicas - 1) + [1 / float(row["slowdown"])]
+        setting = setting_of(
+            strategy, [int(row["stages"])] * replicas, accumulate=int(row["accumulate"]), speeds=speeds
+        )
+        setting = setting._replace(round_updates=float(row["updates_per_round"]))
+        by_model.setdefault(row["model"], {})[setting] = float(row["efficiency"] or LEAST_EFFICIENCY)
+    return dict(by_model)

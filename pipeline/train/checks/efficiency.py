@@ -1,0 +1,46 @@
+"""The sample efficiency of a job that is about to start, and the warning if it will learn little from a sample."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pipeline.planning.sample_efficiency import LOW_EFFICIENCY, Efficiency, estimate_efficiency
+from pipeline.schedules.config import STALE_SCHEDULES
+from pipeline.schedules.staleness import staleness_warning, tolerates_old_gradients
+from pipeline.settings import Settings
+from pipeline.train.choices.layout_costs import strategy_of
+
+
+def efficiency_at_start(settings: Settings, depths: Sequence[int]) -> Efficiency:
+    """Return the estimate for pipelines of these depths. No round has been timed, so each is taken to be short."""
+    return estimate_efficiency(strategy_of(settings), depths, accumulate=settings.accumulate)
+
+
+def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> str:
+    """Return a warning if gradients are too old or the sample efficiency is low, else ""."""
+    stale = staleness_warning(settings, settings, stages=stages)
+    if stale:
+        return stale
+    # The table's optimisers have more momentum, and suffer more from PipeDream's delay.
+    is_tolerant = settings.pipeline in STALE_SCHEDULES and tolerates_old_gradients(settings) and settings.preset is None
+    depth = 1 if is_tolerant else stages
+    efficiency = efficiency_at_start(settings, [depth] * pipelines).value
+    # 2BW is above the limit only at the lower learning rate that the table gives it.
+    if efficiency >= LOW_EFFICIENCY and settings.pipeline != "2bw":
+        return ""
+
+    of_schedule = efficiency_at_start(settings, [depth]).value
+    causes = []
+    remedies = []
+    if of_schedule < 1:
+        causes.append(f"--pipeline {settings.pipeline} with {stages} stage(s)")
+        remedies.append("--pipeline 1f1b")
+    if of_schedule < 1 and settings.pipeline in STALE_SCHEDULES:
+        remedies.append("a larger --accumulate" if settings.global_batch is None else "a smaller --batch-size")
+    if efficiency < of_schedule:
+        causes.append(f"--sync {settings.synchroniser} on {pipelines} pipelines")
+        remedies.append("--sync allreduce")
+    return (
+        f"warning: under {' and '.join(causes)}, a sample teaches about {efficiency:.2f} times as much as in "
+        f"synchronous training (an estimate from small models); give {', or '.join(remedies)}"
+    )

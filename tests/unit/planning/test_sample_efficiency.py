@@ -1,0 +1,230 @@
+"""The estimate of sample efficiency, and what `simulate`, `plan`, --replan and start-up make of it."""
+
+from __future__ import annotations
+
+import csv
+import json
+from dataclasses import replace
+
+import pytest
+
+from bench.gpu_profiles import bert_base, on_two_hosts, resnet50
+from heturun.replan.replanner import Launch
+from heturun.replan.speed_trial import Reading, SpeedMeter, SpeedTrials
+from pipeline.analysis.plan import propose
+from pipeline.analysis.simulate import on_pipelines, settings_of, simulate
+from pipeline.models.profile_file import save_profile
+from pipeline.placement import AvailableDevice, grid, rgpu
+from pipeline.planning.sample_efficiency import Setting, efficiency_from
+from pipeline.replan.planner import predict, replan
+from pipeline.replan.workload import Layout
+from pipeline.train.checks.efficiency import efficiency_at_start, efficiency_warning
+from tests.conftest import ROOT, thorough
+from tests.unit.planning.test_replan import PREDUCE, offers, workload
+
+with (ROOT / "pipeline/planning/sample_efficiency.csv").open() as table:
+    ROWS = list(csv.DictReader(table))
+PRESET = "--preset resnet50-imagenet"
+
+
+def measured(**columns) -> float:
+    """Return the lower of the two models' figures in the package's table."""
+    columns = {"slowdown": 1} | columns
+    rows = [row for row in ROWS if all(row[name] == str(value) for name, value in columns.items())]
+    assert len(rows) == 2, rows
+    return min(1.0, *(float(row["efficiency"]) for row in rows))
+
+
+def settings_with(flags, pipelines=1):
+    return on_pipelines(settings_of("train_resnet.py", flags.split()), pipelines)
+
+
+def averaging(replicas, round_updates=1.0, **more):
+    return Setting(synchroniser="preduce", replicas=replicas, round_updates=round_updates, **more)
+
+
+# --- the estimate
+
+MADE_UP = {
+    averaging(4): 0.9,
+    averaging(4, 3): 0.81,
+    averaging(16): 0.4,
+    averaging(4, lag=0.2): 0.72,
+    Setting(delay=0.25): 0.8,
+    averaging(4, delay=0.25): 0.6,
+}
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        (averaging(4, 3), 0.81),
+        (averaging(2), 0.9**0.5),
+        (averaging(8), (0.9 * 0.4) ** 0.5),
+        (averaging(64), 0.4 * 0.4 / 0.9),
+        (averaging(4, 0), 0.9),
+        (averaging(16, lag=0.1), 0.4 * 0.8**0.5),
+        (averaging(4, lag=0.7), 0.72),
+        (averaging(4, delay=0.25), 0.6),
+        (averaging(4, 3, delay=0.25), 0.6 * 0.9),
+        (averaging(16, delay=0.25), 0.6 * 0.4 / 0.9),
+        (Setting(delay=1.25**2 - 1), 0.8**2),
+    ],
+)
+def test_settings_between_and_beyond_the_rows_follow_their_trend(setting, expected):
+    assert efficiency_from({"m": MADE_UP}, setting) == (pytest.approx(expected), False, True)
+
+
+def test_the_lower_of_two_models_counts_and_at_most_one():
+    by_model = {"a": {averaging(4): 1.2, averaging(16): 0.7}, "b": {averaging(4): 1.1, averaging(16): 0.9}}
+    assert [efficiency_from(by_model, averaging(replicas)).value for replicas in (4, 16)] == pytest.approx([1, 0.7])
+
+
+@pytest.mark.parametrize(
+    ("flags", "depths", "row"),
+    [
+        (PRESET, [4] * 4, {"schedule": "pipedream", "predict_weights": 1, "sync": "allreduce"}),
+        (f"{PRESET} --preduce", [4] * 4, {"schedule": "pipedream", "sync": "preduce", "updates_per_round": 1}),
+        (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
+        (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd"}),
+        (f"{PRESET} --pipeline hetpipe", [4] * 4, {"schedule": "hetpipe"}),
+        ("--pipeline 2bw", [4], {"schedule": "2bw"}),
+        ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
+    ],
+)
+def test_a_measured_setting_gets_its_row(flags, depths, row):
+    efficiency = efficiency_at_start(settings_with(flags, len(depths)), depths)
+    assert efficiency == (pytest.approx(measured(**row)), False, True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "depths"),
+    [
+        ("--pipeline 1f1b", [4, 2]),
+        ("--pipeline zb-v", [2]),
+        ("--pipeline pipedream", [1, 1]),
+        ("--pipeline gpipe --preduce", [4]),
+        ("--pipeline dp --sync dist_sync", [1, 1]),
+    ],
+)
+def test_synchronous_training_is_exact(flags, depths):
+    assert efficiency_at_start(settings_with(flags), depths) == (1, True, True)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--sync d_psgd",
+        "--local-sgd --outer diloco",
+        "--local-sgd --local-steps 500",
+        "--sync ef_sgd --compressor sign",
+        "--sync dist_sync --compressor 2bit",
+    ],
+)
+def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
+    efficiency = efficiency_at_start(settings_with(f"--pipeline dp {flags}"), [1] * 4)
+    assert not efficiency.is_measured and not efficiency.is_exact
+
+
+# --- start-up
+
+
+def test_start_up_warns_of_2bw_with_its_figure():
+    warning = efficiency_warning(settings_with("--pipeline 2bw"), stages=4, pipelines=1)
+    assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("give --pipeline 1f1b")
+
+
+def test_start_up_warns_of_very_many_replicas_that_average_weights():
+    settings = settings_with("--pipeline dp --local-sgd")
+    assert efficiency_warning(settings, stages=1, pipelines=4) == ""
+    assert efficiency_warning(settings, stages=1, pipelines=1024).endswith("give --sync allreduce")
+
+
+@pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe"])
+def test_the_readmes_settings_get_no_warning(flags):
+    assert efficiency_warning(settings_with(f"{PRESET} {flags}", 4), stages=4, pipelines=4) == ""
+
+
+# --- simulate and plan
+
+
+def simulated(tmp_path, profile, script, flags, placement, *, as_json):
+    save_profile(tmp_path / "gpu.json", profile)
+    argv = f"{flags} --emulate {tmp_path / 'gpu.json'} --max-steps 6".split()
+    return simulate(script, argv, placement, servers=(), profile=None, as_json=as_json)
+
+
+def test_simulate_prints_speed_efficiency_and_their_product(tmp_path):
+    arguments = tmp_path, resnet50(), "train_resnet.py", PRESET, grid(4, 4)
+    values = json.loads(simulated(*arguments, as_json=True))
+    expected = measured(schedule="pipedream", predict_weights=1, sync="allreduce")
+    assert values["sample_efficiency"] == pytest.approx(expected)
+    assert values["progress"] == pytest.approx(expected * values["samples_per_s"])
+    report = simulated(*arguments, as_json=False)
+    assert f"sample efficiency      {expected:.2f}   (an estimate from small models)" in report
+    assert f"progress               {values['progress']:.4g} " in report
+
+
+def test_simulate_claims_no_progress_for_an_unmeasured_setting(tmp_path):
+    flags = "--batch-size 64 --pipeline dp --sync d_psgd"
+    arguments = tmp_path, resnet50(), "train_resnet.py", flags, grid(1, 2)
+    assert json.loads(simulated(*arguments, as_json=True))["progress"] is None
+    assert "not measured for this setting" in simulated(*arguments, as_json=False)
+
+
+def test_powersgd_is_simulated_with_the_bytes_of_its_factors(tmp_path):
+    def sent_bytes(flags):
+        arguments = tmp_path, bert_base(), "train_bert.py", f"--batch-size 64 --pipeline dp {flags}", grid(1, 2)
+        return sum(nbytes for _, _, nbytes in json.loads(simulated(*arguments, as_json=True))["links"])
+
+    assert 30 < sent_bytes("") / sent_bytes("--sync powersgd") < 100
+
+
+def planned(tmp_path, flags, *, gpus):
+    save_profile(tmp_path / "gpu.json", on_two_hosts(resnet50(), gbit=100))
+    argv = f"{PRESET} --global-batch 256 --dataset synthetic --image-size 224 {flags}".split()
+    devices = [AvailableDevice(rgpu(f"w{number % 2}", number // 2)) for number in range(gpus)]
+    return propose("train_resnet.py", argv, devices, profiles=[tmp_path / "gpu.json"], out=tmp_path / "plans.py")
+
+
+@thorough
+def test_equal_gpus_get_an_exact_plan(tmp_path):
+    report, options = planned(tmp_path, "", gpus=8)
+    assert options[options.index("--sync") + 1] == "allreduce"
+    assert next(line for line in report.splitlines() if line.startswith(" 1 ")).split()[2] == "exact"
+
+
+def test_the_best_exact_plan_is_shown_although_the_command_rules_it_out(tmp_path):
+    report, options = planned(tmp_path, "--preduce --overlap-sync --min-replicas 2", gpus=2)
+    assert options[options.index("--sync") + 1] == "preduce"
+    (line,) = (line for line in report.splitlines() if "best exact plan" in line)
+    assert "allreduce" in line and "times the progress of plan 1" in line
+
+
+# --- --replan
+
+
+def test_a_relaunch_gives_up_a_little_speed_for_exact_training():
+    """Four replicas under partial reduce have no bubble; one pipeline of 96 micro-batches has one of 3 %."""
+    replicas = Layout(((24,),) * 4, (24,) * 4, "1f1b")
+    job = workload(replicas, strategy=replace(PREDUCE, in_background=True))
+    running = predict(job, offers(4, ranks=4), replicas)
+    best = replan(job, offers(4))
+    assert (best.layout.depths, best.efficiency) == ((4,), 1)
+    assert best.samples_per_s < running.samples_per_s < 1.15 * best.samples_per_s / running.efficiency
+    assert len(replan(replace(job, min_replicas=2), offers(4)).layout.depths) >= 2
+
+
+@pytest.mark.parametrize(("before", "after", "speed", "goes_back"), [(0.7, 1, 80, False), (1, 0.7, 120, True)])
+def test_a_relaunch_is_judged_by_its_progress_and_not_its_speed(before, after, speed, goes_back):
+    def meter(samples_per_s):
+        meter = SpeedMeter(window_s=30.0)
+        for second in range(40):
+            meter = meter.read({0: Reading(samples_per_s * second, second)})
+        return meter
+
+    old = Launch(grid(1, 4), samples_per_s=100, efficiency=before)
+    new = Launch(grid(4, 1), samples_per_s=speed, efficiency=after)
+    trials = SpeedTrials().begun(old, meter(100), gain=new.progress / old.progress)
+    assert (trials.judge(new, meter(speed))[1] is not None) is goes_back
+    assert trials.better(old, new) is (old if goes_back else new)
