@@ -38,7 +38,14 @@ KINDS = {
     # not in the study
     "disk hangs": (7, 60, 2 * HOUR_S),
     "slow host joins": (7, inf, inf),
+    "memory full": (7, 30, 1800),  # on one host, where the kernel kills every worker
+    "leak": (7, 0, 0),  # all pipelines run out of memory together
+    "data away": (7, 30, 1800),
+    "disk late": (7, 30, 1800),  # after a reboot
+    "checkpoints away": (7, 30, 1800),  # when all workers are killed
+    "checkpoint damaged": (7, 0, 0),  # likewise
 }
+REBOOT_S = 300.0
 
 
 class Event(NamedTuple):
@@ -61,6 +68,10 @@ def draw_week(seed: int, rates: float) -> tuple[Event, ...]:
             duration_s = shortest_s
             if longest_s > shortest_s:
                 duration_s = exp(random.uniform(log(shortest_s), log(longest_s)))
-            events.append(Event(time, kind, random.choice(GPUS), time + duration_s))
+            device = random.choice(GPUS)
+            if kind == "disk late":
+                events.append(Event(time, "host down", device, time + REBOOT_S))
+                duration_s += REBOOT_S
+            events.append(Event(time, kind, device, time + duration_s))
             time += random.expovariate(per_second)
     return tuple(sorted(events))

@@ -6,19 +6,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from math import inf
+from typing import NamedTuple
 
 from bench.week.coordinator import Batches, survives_silence
 from bench.week.events import GPUS, HOUR_S, WEEK_S, Event
 from heturun.launch.events import Closed, Elastic, Exited, Failed, JobEvent, Lost, Published, Started
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, RestartPipeline, SupervisorState, TooFewPipelines
 from heturun.launch.supervisor.faults import Cause
-from heturun.launch.supervisor.recovery import JOB
+from heturun.launch.supervisor.recovery import JOB, Part
 from heturun.launch.supervisor.root_cause import RootCause
+from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.replan.policy import Decision, Ending, ReplanRules, ReplanState, Situation, Step
 from heturun.replan.replanner import NAME, Launch
 from heturun.replan.speed_trial import Reading, SpeedMeter, SpeedTrials
-from pipeline.cluster.launcher_client import STOPPED
+from pipeline.cluster.launcher_client import FIRST_STEP, STOPPED
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.resume_rule import Save
 from pipeline.models.profile_file import BlockCost, Conditions, Profile
 from pipeline.placement import Device, Placement, rgpu
 from pipeline.planning.problem import Strategy
@@ -32,6 +35,7 @@ SAVE_S = 1.0  # for which a checkpoint or a snapshot stops training
 CONNECT_S = 20.0  # for ssh to give up
 UNAVERAGED_S = 2.0  # of a lost pipeline's work, which no other has received
 
+LAUNCHER_HOST = "w0"
 SLOW_HOST = "w2"
 SLOW_HOST_SPEED = 0.4  # of the prediction, for any layout that uses that host
 FIRST_LAYOUT = Layout(((6,) * 4,) * 4, (32,) * 4, "1f1b")
@@ -80,8 +84,8 @@ class Outcome:
     Attributes:
         possible: the work that the healthy GPUs could have done.
         kept, repeated, unaveraged: the work that is in the weights, was undone by a resume, or lost with a pipeline.
-        longest_idle_s: for which GPUs were healthy and of use, but idle although restarts remained. The time after a
-            job has waited in vain for all of --wait-for-hosts does not count.
+        longest_idle_s: for which GPUs were healthy and of use, but idle although restarts remained. The time without
+            a launcher does not count, nor that after a job has waited in vain for all of --wait-for-hosts.
         ended: why the job has ended early, if it has.
         violations: the broken invariants.
     """
@@ -110,6 +114,18 @@ class Processes:
     trains: bool = False
 
 
+class Checkpoint(NamedTuple):
+    """One on the disk; its step counts the saves."""
+
+    step: int
+    work: float
+    is_intact: bool = True
+
+    @property
+    def name(self) -> str:
+        return f"step-{self.step:08d}"
+
+
 class SimulatedJob:
     """The cluster and the attempts of one week. Subclasses decide what follows an attempt."""
 
@@ -133,18 +149,32 @@ class SimulatedJob:
         self.saved_work = 0.0
         self.has_saved = False  # in this attempt
         self.idle_since: dict[object, float] = {}
-        self.outage_s = 0.0  # for which too few GPUs have been healthy, up to now or to the job's end
+        self.outage_s = 0.0  # for which too few GPUs have been able to start, up to now
+        self.longest_outage_s = 0.0  # since the job has last trained, up to its end
+        self.has_launcher = True
+        self.has_trained = False
 
     def run(self) -> Outcome:
         while self.now < WEEK_S:
             self.active = [event for event in self.active if self.now < event.end]
             while self.coming and self.coming[0].time <= self.now:
                 self.strike(self.coming.pop(0))
-            if self.supervisor is None and self.outcome.ended is None and self.now >= self.start_at:
+            if not self.has_launcher and self.may_boot():
+                self.has_launcher = True
+                self.start_at = self.now
+                self.outcome.ended = None
+                self.boot()
+            if (
+                self.has_launcher
+                and self.supervisor is None
+                and self.outcome.ended is None
+                and self.now >= self.start_at
+            ):
                 self.start_attempt()
             if self.supervisor is not None:
                 self.supervise()
-            self.idle_since = {idle: self.idle_since.get(idle, self.now) for idle in self.idle()}
+            idle_parts = self.idle() if self.has_launcher else []
+            self.idle_since = {idle: self.idle_since.get(idle, self.now) for idle in idle_parts}
             self.advance(min(time for time in self.deadlines() if time > self.now))
         self.count_batches()
         if self.outcome.longest_idle_s > self.max_idle_s:
@@ -174,23 +204,58 @@ class SimulatedJob:
     def has(self, kind: str) -> bool:
         return any(event.kind == kind for event in self.active)
 
+    def has_on(self, kind: str, host: str) -> bool:
+        return any(event.kind == kind and event.device.host == host for event in self.active)
+
+    def obstacle(self, device: Device) -> tuple[int, str | None] | None:
+        """Return the exit status and the error of a worker that cannot start on this device."""
+        if self.is_broken(device):
+            return 2, f"{device} does not exist"
+        if self.has_on("memory full", device.host):
+            return 137, None
+        if self.has("data away") or self.has_on("disk late", device.host):
+            return 2, "no folder data/train"
+        return None
+
+    def can_start(self, device: Device) -> bool:
+        return self.is_up(device.host) and self.obstacle(device) is None
+
+    def may_boot(self) -> bool:
+        """Return whether the unit starts, for which it needs its host and its mounts."""
+        has_mounts = not (
+            self.has_on("disk late", LAUNCHER_HOST) or self.has("data away") or self.has("checkpoints away")
+        )
+        return has_mounts and not self.has_on("host down", LAUNCHER_HOST)
+
     def strike(self, event: Event) -> None:
         duration_s = event.end - event.time
+        if event.kind == "host cut off":  # the job goes on at the launcher's side of the cut
+            event = event._replace(device=rgpu("w1", event.device.index))
         if duration_s:
             self.active.append(event)
+        if event.kind == "host down" and event.device.host == LAUNCHER_HOST:
+            self.end_attempt(0.0)
+            self.has_launcher = False
         if event.kind == "all silent" and self.pipelines and not survives_silence(len(self.pipelines), duration_s):
             self.outcome.violations.append(f"a stall of {duration_s:.0f} s has ended the job")
         for number, processes in list(self.pipelines.items()):
             is_hit = event.device in processes.devices
-            if event.kind.startswith("host") and any(gpu.host == event.device.host for gpu in processes.devices):
+            on_host = [gpu for gpu in processes.devices if gpu.host == event.device.host]
+            if event.kind.startswith("host") and on_host:
                 self.lose_unaveraged(processes)
                 processes.paused_until = max(processes.paused_until, event.end)
                 if event.kind == "host down" or duration_s > self.host_lost_s:
                     processes.lost_at = min(processes.lost_at, self.now + self.host_lost_s)
             elif event.kind == "all silent" or (event.kind == "loader killed" and is_hit):
                 processes.paused_until = max(processes.paused_until, event.end)
-            elif event.kind == "all killed":
+            elif event.kind in ("all killed", "checkpoints away", "checkpoint damaged"):
                 self.fail(number, processes.devices[0], 137)
+            elif event.kind == "memory full" and on_host:
+                self.fail(number, on_host[0], 137)
+            elif event.kind == "leak" and processes.trains:
+                self.fail(number, processes.devices[0], 1, "OutOfMemoryError: CUDA out of memory")
+            elif event.kind == "data away" and processes.trains:
+                self.fail(number, processes.devices[0], 1, "SampleReadError: Stale file handle")
             elif event.kind == "worker killed" and is_hit:
                 self.fail(number, event.device, 137)
             elif event.kind == "exception" and is_hit:
@@ -242,19 +307,24 @@ class SimulatedJob:
 
     def supervise(self) -> None:
         for number, processes in list(self.pipelines.items()):
-            broken = [device for device in processes.devices if self.is_broken(device)]
+            blocked = [device for device in processes.devices if self.obstacle(device)]
             if self.now >= processes.lost_at:
                 del self.pipelines[number]
                 self.send(Lost(processes.ranks, "ssh: no route to host", processes.incarnation))
-            elif self.now >= processes.ready_at and broken:
-                self.fail(number, broken[0], 2, f"{broken[0]} does not exist")
+            elif self.now >= processes.ready_at and not processes.trains and blocked:
+                self.fail(number, blocked[0], *self.obstacle(blocked[0]))
         for processes in self.pipelines.values():
             if not processes.trains and self.now >= max(processes.ready_at, processes.paused_until):
                 self.send(Elastic(processes.ranks[0], 1))
                 processes.trains = self.supervisor.elastic is not None
+                if processes.trains:
+                    self.send(*(Published(rank, FIRST_STEP, "") for rank in processes.ranks))
         trains = any(processes.trains for processes in self.pipelines.values())
         if trains and self.began_at is None:
             self.began_at = self.now
+            self.has_trained = True
+            self.longest_outage_s = 0.0
+            self.resume()
             self.save_at = self.now + self.save_every_s
         if not trains and self.began_at is not None:
             self.send(Published(0, STOPPED, "no pipeline is left"))
@@ -276,6 +346,11 @@ class SimulatedJob:
         self.supervisor = None
         self.pipelines = {}
         self.start_at = self.now + DEADLINES.terminate_s + pause_s
+
+    def give_up(self, why: str) -> None:
+        self.outcome.ended = why
+        if "is used up" not in why and self.longest_outage_s < self.rules.wait_s:
+            self.outcome.violations.append(f"an obstacle of {self.longest_outage_s:.0f} s has ended the job")
 
     # --- work
 
@@ -300,17 +375,26 @@ class SimulatedJob:
         rate = sum(map(self.rate, self.pipelines.values()))
         if rate and self.save_at <= until and not self.has("disk hangs"):
             saved_at = until - (until - max(self.save_at, self.now)) % self.save_every_s
-            self.saved_work = outcome.kept + rate * (saved_at - self.now)
+            if saved_at - self.save_every_s >= max(self.save_at, self.now):
+                self.save(outcome.kept + rate * (saved_at - self.save_every_s - self.now))
+            self.save(outcome.kept + rate * (saved_at - self.now))
             self.save_at = saved_at + self.save_every_s
-            self.has_saved = True
         outcome.kept += rate * (until - self.now)
         outcome.possible += sum(map(self.is_healthy, GPUS)) * (until - self.now)
         if outcome.ended is None:
             self.outage_s = 0.0 if self.has_enough_gpus() else self.outage_s + until - self.now
-        has_waited_in_vain = outcome.ended is not None and self.outage_s >= self.rules.wait_s
+            self.longest_outage_s = max(self.longest_outage_s, self.outage_s)
+        has_waited_in_vain = outcome.ended is not None and self.longest_outage_s >= self.rules.wait_s
         if not has_waited_in_vain:
             outcome.longest_idle_s = max(outcome.longest_idle_s, until - min(self.idle_since.values(), default=until))
         self.now = until
+
+    def save(self, work: float) -> None:
+        self.saved_work = work
+        self.has_saved = True
+
+    def resume(self) -> None:
+        """Load the saved state, at an attempt's first step."""
 
     def count_batches(self) -> None:
         self.outcome.reassigned += self.batches.reassigned
@@ -319,11 +403,15 @@ class SimulatedJob:
 
     # --- the launcher
 
+    def boot(self) -> None:
+        """Begin with a new launcher, which knows only what is on the disks."""
+        raise NotImplementedError
+
     def start_attempt(self) -> None:
         raise NotImplementedError
 
     def has_enough_gpus(self) -> bool:
-        """Return whether the healthy GPUs could run the job."""
+        """Return whether the GPUs that can start could run the job."""
         raise NotImplementedError
 
     def review(self) -> None:
@@ -343,25 +431,66 @@ class RestartedJob(SimulatedJob):
     save_every_s = 1800.0
     host_lost_s = DEADLINES.outage_s
     max_idle_s = 1.5 * HOUR_S
-    previous: SupervisorState | None = None
+
+    def __init__(self, events: Sequence[Event], rules: FaultPolicy) -> None:
+        super().__init__(events, rules)
+        self.previous: SupervisorState | None = None
+        self.continues = False
+        self.checkpoints: list[Checkpoint] = []  # oldest first
+        self.saves = SavedProgress()  # as the launcher knows them
+
+    def visible(self) -> list[Checkpoint]:
+        return [] if self.has("checkpoints away") else self.checkpoints
+
+    def obstacle(self, device: Device) -> tuple[int, str | None] | None:
+        last = self.saves.last
+        if last is not None and not last.is_among({checkpoint.name: "" for checkpoint in self.visible()}):
+            return 2, f"{device.host} cannot see {last.path}"
+        return super().obstacle(device)
+
+    def strike(self, event: Event) -> None:
+        intact = [checkpoint for checkpoint in self.checkpoints if checkpoint.is_intact]
+        if event.kind == "checkpoint damaged" and len(intact) > 1:
+            self.checkpoints[self.checkpoints.index(intact[-1])] = intact[-1]._replace(is_intact=False)
+        super().strike(event)
+
+    def save(self, work: float) -> None:
+        if self.has("checkpoints away"):
+            return
+        super().save(work)
+        checkpoint = Checkpoint(1 + max((earlier.step for earlier in self.checkpoints), default=0), work)
+        self.checkpoints.append(checkpoint)
+        self.saves = self.saves.after(Save(checkpoint.name, checkpoint.step), is_restart=True)
+
+    def resume(self) -> None:
+        last_intact = max((each.work for each in self.checkpoints if each.is_intact), default=0.0)
+        resumed = max((each.work for each in self.visible() if each.is_intact), default=0.0)
+        if resumed < last_intact:
+            self.outcome.violations.append("a restart has gone back beyond the last intact checkpoint")
+        self.outcome.repeated += self.outcome.kept - resumed
+        self.outcome.kept = resumed
+        self.saved_work = resumed
+
+    def boot(self) -> None:
+        self.continues = self.has_trained  # by the journal, which also names the last checkpoint
+        self.previous = None
 
     def start_attempt(self) -> None:
         supervisor = self.new_supervisor(self.rules)
         if self.previous is not None:
             supervisor = supervisor.following(self.previous, self.now)
+        elif self.continues:
+            supervisor = supervisor.continuing(self.now)
         self.begin(supervisor)
 
     def has_enough_gpus(self) -> bool:
-        return any(all(map(self.is_healthy, devices)) for devices in self.launch.placement.pipelines)
+        return any(all(map(self.can_start, devices)) for devices in self.launch.placement.pipelines)
 
     def follow_up(self, end: RootCause | TooFewPipelines) -> None:
-        worked_s = None if self.began_at is None else self.now - self.began_at
-        fault = self.supervisor.fault(end)
-        recovery = self.supervisor.recovery.failed(JOB, fault, self.now, worked_s=worked_s, saved=self.has_saved)
-        self.previous = replace(self.supervisor, recovery=recovery)
-        record = recovery.of(JOB)
+        self.previous = self.supervisor.ended_by(self.supervisor.fault(end), self.now, saved=self.has_saved)
+        record = self.previous.recovery.of(JOB)
         if record.is_final:
-            self.outcome.ended = record.why_not
+            self.give_up(record.why_not)
         self.end_attempt(record.delay_s)
 
     def idle(self) -> list[object]:
@@ -372,13 +501,13 @@ class RestartedJob(SimulatedJob):
         for number, devices in enumerate(self.launch.placement.pipelines):
             trains = number in self.pipelines and self.pipelines[number].trains
             has_restarts = state.record_of(number).restarts < self.rules.max_restarts
-            if has_restarts and not trains and all(map(self.is_healthy, devices)):
+            if has_restarts and not trains and all(map(self.can_start, devices)):
                 idle.append(number)
         return idle
 
 
 class ReplannedJob(SimulatedJob):
-    """A job with --replan and --max-restarts."""
+    """A job with --replan, --max-restarts and --key-file, so that a new launcher finds the hosts' snapshots."""
 
     save_every_s = 120.0
     host_lost_s = DEADLINES.member_silent_s
@@ -386,15 +515,23 @@ class ReplannedJob(SimulatedJob):
 
     def __init__(self, events: Sequence[Event], rules: FaultPolicy) -> None:
         super().__init__(events, rules)
-        self.policy = ReplanState(rules=ReplanRules(max_restarts=rules.max_restarts), paused_at=0.0)
-        self.trials = SpeedTrials()
+        self.boot()
         self.meter = SpeedMeter(self.policy.rules.patience_s)
         self.intended: Launch | None = self.launch
         self.counted_losses = 0
+
+    def boot(self) -> None:
+        rules = ReplanRules(wait_s=self.rules.wait_s, max_restarts=self.rules.max_restarts)
+        self.policy = ReplanState(rules=rules, paused_at=self.now)
+        if self.has_trained:
+            self.policy = self.policy.continuing()
+        self.trials = SpeedTrials()
+        self.intended = None
+        self.trained: Launch | None = None  # the last layout that has
         self.waiting_since = inf
 
     def deadlines(self) -> list[float]:
-        retries = [record.retry_at for record in self.policy.records.values()]
+        retries = [record.retry_at for record in self.policy.history.records.values()]
         look_s = HOUR_S / 4 if self.idle_since else inf
         if self.trials.baseline is not None and self.supervisor is not None:
             look_s = 15.0
@@ -405,13 +542,13 @@ class ReplannedJob(SimulatedJob):
         used = {device.host for processes in self.pipelines.values() for device in processes.devices}
         return frozenset(host for host in ("w0", "w1", *joined) if self.is_up(host) or host in used)
 
-    def offered(self) -> list[Device]:
-        left_out = {part.name for part in self.policy.recovery.left_out(self.now)}
-        devices = [rgpu(host, index) for host in sorted(self.hosts()) for index in range(8)]
+    def offered(self, also: frozenset[Part] = frozenset()) -> list[Device]:
+        left_out = {part.name for part in self.policy.recovery.left_out(self.now) - also}
+        devices = [rgpu(host, index) for host in sorted(self.hosts() - left_out) for index in range(8)]
         return [device for device in devices if device not in left_out]
 
     def has_enough_gpus(self) -> bool:
-        return sum(map(self.is_healthy, GPUS)) >= len(FIRST_LAYOUT.partitions[0])
+        return sum(map(self.can_start, GPUS)) >= len(FIRST_LAYOUT.partitions[0])
 
     def can_run(self, launch: Launch | None) -> bool:
         return launch is not None and set(launch.devices) <= set(self.offered())
@@ -423,10 +560,11 @@ class ReplannedJob(SimulatedJob):
 
     def start_attempt(self) -> None:
         launch = self.intended if self.can_run(self.intended) else self.best()
+        launch = launch or best_launch(self.offered(also=self.policy.recovery.blocked(self.now)))
         if self.waiting_since < inf:
             self.policy = self.policy.waited(self.now)
         if self.now > self.waiting_since + self.rules.wait_s:
-            self.outcome.ended = "no hosts came within --wait-for-hosts"
+            self.give_up("no hosts came within --wait-for-hosts")
             return
         if launch is None:
             self.waiting_since = min(self.waiting_since, self.now)
@@ -446,6 +584,7 @@ class ReplannedJob(SimulatedJob):
             return
         used = frozenset(device.host for processes in self.pipelines.values() for device in processes.devices)
         self.policy = self.policy.training(used, self.now)
+        self.trained = self.launch
         for loss in self.supervisor.losses[self.counted_losses :]:
             device = self.launch.devices[loss.verdict.rank]
             ending = Ending(loss.fault.cause, device.host, error=loss.fault.error, devices=(device,))
@@ -492,14 +631,30 @@ class ReplannedJob(SimulatedJob):
         verdict = end.first if isinstance(end, TooFewPipelines) else end
         device = self.launch.devices[verdict.rank]
         cause = fault.cause if verdict.exited is not None else Cause.HOST_LOST
-        ending = Ending(cause, device.host, self.has_saved, error=fault.error, devices=(device,))
-        self.policy, decision = self.policy.ended(ending._replace(is_everywhere=fault.is_everywhere), self.now)
+        failed = [failure.rank for failure in self.supervisor.whole.failures if not failure.secondary]
+        trained_hosts = frozenset(() if self.trained is None else self.trained.placement.hosts)
+        ending = Ending(
+            cause,
+            device.host,
+            self.has_saved,
+            new_layout=self.trained not in (None, self.launch),
+            is_alone={self.launch.devices[rank].host for rank in failed} == {device.host},
+            error=fault.error,
+            out_of_memory=fault.out_of_memory,
+            lacks_resource=fault.lacks_resource,
+            devices=(device,),
+            has_stepped=self.began_at is not None,
+            trained_hosts=trained_hosts if trained_hosts <= self.hosts() else frozenset(),
+        )
+        self.policy, decision = self.policy.ended(ending, self.now)
         if decision.step is Step.END:
-            self.outcome.ended = decision.reason
+            self.give_up(decision.reason)
+        if decision.step is Step.REVERT:
+            self.intended = self.trained
         self.end_attempt(decision.delay_s)
 
     def idle(self) -> list[object]:
-        healthy = list(filter(self.is_healthy, GPUS))
+        healthy = list(filter(self.can_start, GPUS))
         training = {gpu for processes in self.pipelines.values() if processes.trains for gpu in processes.devices}
         if training.issuperset(healthy):
             return []

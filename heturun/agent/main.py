@@ -6,6 +6,7 @@ There is one agent per host with the local and ssh launchers, and one per rank u
 the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
 
 While the workers would save a checkpoint on SIGTERM or SIGUSR1, the agent reports those signals instead, and stays.
+If it then loses the launcher, it sends SIGTERM and grants the job's whole grace period.
 
 The agent needs only the standard library and `cryptography`. It spawns from its main thread, because PR_SET_PDEATHSIG
 fires when the spawning thread exits.
@@ -44,11 +45,13 @@ from pipeline.cluster.standby.protocol import Declined
 from pipeline.cluster.version_check import version_info
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.extra_arguments import STANDBY
+from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 
 GRACE_S = DEADLINES.terminate_s
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
 ABORT_GRACE_S = 0.3  # time for a rank that called MPI_Abort to exit with its own status
 DRAIN_S = 0.5  # time to drain output after an exit; a grandchild may keep the pipe open
+LAST_WORDS_S = 0.1  # for the output of a process that has crashed to be queued before its exit
 LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
@@ -111,6 +114,8 @@ class Agent:
         self.abandoned = False  # the launcher disconnected before the processes had exited
         self.job_ended = False  # the launcher has ended the whole job
         self.held = False  # whether the workers save on a signal
+        self.saving_s = 0.0  # their grace period
+        self.may_outlive_launcher = False  # to save
         self.preempted = threading.Event()  # set when the launcher has asked them to
         self.parent_pid = os.getppid()
         self.program_rank: int | None = None  # under --split
@@ -124,6 +129,7 @@ class Agent:
             "HETURUN_ADDRESS": advertised_address(start["address"], start["interface"], self.channel.local_address),
         }
         self.program_rank = start.get("program_rank")
+        self.may_outlive_launcher = bool(start.get("may_outlive_launcher"))
         for process in start["processes"]:
             self._spawn(process, start["directory"], changes, start.get("ignored", ()))
         self.send_queue.start()
@@ -151,6 +157,8 @@ class Agent:
         if isinstance(event, StopRequest) and self._sits_out(event.number):
             for rank in self._living():
                 self.send_queue.put({"type": "signalled", "rank": rank, "signal": int(event.number)})
+        elif isinstance(event, StopRequest) and event.what == "lost" and self._lets_save:
+            self._save_without_launcher()
         elif isinstance(event, StopRequest):
             self._end(event)
         elif event.status is None:
@@ -164,11 +172,26 @@ class Agent:
     def _sits_out(self, number: int) -> bool:
         """Return whether the workers get to save after this signal.
 
-        The parent's death also arrives as SIGTERM. It ends them, unless it is part of a signal to the whole job.
+        The parent's death also arrives as SIGTERM. It ends them, unless it is part of a signal to the whole job, or
+        comes from the launcher's death.
         """
         if not self.held or number not in PREEMPTION_SIGNALS:
             return False
-        return os.getppid() == self.parent_pid or self.preempted.wait(ABORT_GRACE_S)
+        if os.getppid() == self.parent_pid or self.preempted.wait(ABORT_GRACE_S):
+            return True
+        return self._lets_save and self.disconnected.is_set()
+
+    @property
+    def _lets_save(self) -> bool:
+        """Whether the workers get to save if the launcher is lost."""
+        return self.held and self.may_outlive_launcher and not self.job_ended
+
+    def _save_without_launcher(self) -> None:
+        """Send SIGTERM to the processes that are not being ended already. Helpers stay while workers need them."""
+        for child in self._living().values():
+            if not child.killed:
+                child.pass_signal(signal.SIGTERM)
+                child.kill_at = time.monotonic() + self.saving_s + GRACE_S
 
     def _living(self) -> dict[int, Child]:
         """Return the started processes that are not yet closed, by rank."""
@@ -244,7 +267,10 @@ class Agent:
         ]
         for reader in readers:
             reader.start()
-        self.events.put(Ended(child.rank, child.process.wait()))
+        status = child.process.wait()
+        if status not in (0, -signal.SIGKILL) and not child.killed:
+            readers[-1].join(LAST_WORDS_S)
+        self.events.put(Ended(child.rank, status))
         deadline = time.monotonic() + DRAIN_S
         for reader in readers:
             reader.join(max(0.0, deadline - time.monotonic()))
@@ -263,6 +289,7 @@ class Agent:
                 self.send_queue.acknowledge()
             elif message["type"] == HOLD:
                 self.held = bool(message["on"])
+                self.saving_s = float(message.get("grace_s", 0.0))
             elif message["type"] == PREEMPT:
                 self.preempted.set()
             elif message["type"] == PASS_SIGNAL and message["rank"] in self.children:
@@ -349,9 +376,9 @@ def explain_spawn_error(error: OSError, command: Sequence[str], directory: str) 
     return f"cannot start {command[0]!r} on {host}: {error.strerror}; is it on the PATH of every host?"
 
 
-def die_with_parent() -> None:
-    """Have the kernel send SIGTERM to this process when the thread that started it exits. For `preexec_fn`."""
-    prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+def die_with_parent(number: int = signal.SIGTERM) -> None:
+    """Have the kernel send a signal to this process when the thread that started it exits. For `preexec_fn`."""
+    prctl(PR_SET_PDEATHSIG, number)
 
 
 def _prepare_worker(ignored: Sequence[int]) -> None:
@@ -405,7 +432,8 @@ def main(argv: list[str] | None = None) -> int:
         wanted = [process["rank"] for process in start["processes"]]
         start = {**own_start, "processes": [entry for entry in own_start["processes"] if entry["rank"] in wanted]}
     try:
-        _run(agent, start, options, parent_pid)
+        with spared_by_cleaners(options.folder) if options.folder else contextlib.nullcontext():
+            _run(agent, start, options, parent_pid)
     except ValueError as error:
         channel.send({"type": "broken", "message": f"heturun: {error}"})
         channel.finish()

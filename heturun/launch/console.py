@@ -15,10 +15,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple, TextIO
 
 from heturun.launch.events import ProgressUpdate, RankOutput
+from heturun.launch.journal import Journal, Topic
 from heturun.launch.nonblocking_writer import NonBlockingWriter, write_to
 from heturun.launch.process_plan import Process
 from heturun.launch.roles import Helper
@@ -28,10 +30,11 @@ if TYPE_CHECKING:
     from rich.progress import Progress as Bars
     from rich.progress import TaskID
 
-TAIL_LINES = 30
+TAIL_LINES = 500  # of a rank's stderr; a native crash names its cause before several stack traces
+TAIL_S = 60.0  # what a rank has written longer before its exit does not explain that
 PLAIN_EVERY_S = 10.0
 PLAIN_GROWTH = 0.1  # the interval grows to this fraction of the elapsed time, to keep logs short
-KEPT_NOTES = 20  # launcher messages kept for `heturun top`
+WARNINGS = ("warning: ", "WARNING: ")  # how the workers' begin
 IDLE_S = 30.0  # at exit, stop waiting for a reader that is idle this long
 
 
@@ -53,19 +56,21 @@ class PlainLines(NamedTuple):
 class Console:
     """Prints the output of all ranks. Thread-safe, and does not block on a stalled reader.
 
-    `on_broken` is called once if stdout or stderr is a broken pipe.
+    `on_broken` is called once if stdout or stderr is a broken pipe. The launcher's notes, the workers' warnings and the
+    helpers' lines also go to `journal`.
     """
 
-    def __init__(self, processes: Sequence[Process], log_dir: Path | None) -> None:
+    def __init__(self, processes: Sequence[Process], log_dir: Path | None, journal: Journal | None = None) -> None:
+        self.journal = journal or Journal()
+        self.journal.file.warn = self._print_message
         self._lock = threading.Lock()
-        self._prefixes: dict[int, str] = {}
-        self._tails: dict[int, deque[str]] = {}
+        self._processes: dict[int, Process | Helper] = {}
+        self._tails: dict[int, deque[tuple[float, str]]] = {}  # with their times
         self._logs: dict[int, IO[str]] = {}
         self._log_dir = log_dir
-        self._log_names: set[str] = set()  # those that this job has begun, and so continues
+        self._log_names: set[str] = set()  # those that this launcher has opened
         now = time.monotonic()
         self._plain = PlainLines(now, now + PLAIN_EVERY_S)
-        self.notes: deque[tuple[float, str]] = deque(maxlen=KEPT_NOTES)  # (time, line)
         self.bar: ProgressUpdate | None = None  # the latest update
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
@@ -99,7 +104,7 @@ class Console:
         """Register processes whose output will arrive, in place of any earlier ones of their ranks."""
         with self._lock:
             for process in processes:
-                self._prefixes[process.rank] = f"[{process.where}] "
+                self._processes[process.rank] = process
                 self._tails[process.rank] = deque(maxlen=TAIL_LINES)
                 if process.rank in self._logs:
                     _close(self._logs.pop(process.rank))
@@ -109,13 +114,20 @@ class Console:
 
     def output(self, event: RankOutput) -> None:
         """Print and log a rank's lines, and keep the tail of its stderr."""
-        prefix = self._prefixes[event.rank]
+        process = self._processes[event.rank]
+        prefix = f"[{process.where}] "
+        for line in event.lines:
+            if line.startswith(WARNINGS):
+                self.journal.add_output(Topic.WARNING, line, where=process.where)
+            elif isinstance(process, Helper):
+                self.journal.add_output(Topic.NOTE, line, where=process.where)
         with self._lock:
             writer = self._out if event.stream == "stdout" else self._err
             if writer is not None:
                 writer.put(*[prefix + line for line in event.lines])
             if event.stream == "stderr":
-                self._tails[event.rank].extend(event.lines)
+                now = time.monotonic()
+                self._tails[event.rank].extend((now, line) for line in event.lines)
             if event.rank in self._logs:
                 self._log(event)
 
@@ -129,9 +141,10 @@ class Console:
             del self._logs[event.rank]
             self.note(f"--log-dir: {log.name} cannot be written ({error.strerror}); this log ends here")
 
-    def note(self, *lines: str) -> None:
-        """Print launcher messages on stderr and keep them for `heturun top`."""
-        self.notes.extend((time.monotonic(), line) for line in lines)
+    def note(self, *lines: str, topic: Topic = Topic.NOTE, part: str = "", cause: str = "") -> None:
+        """Print launcher messages on stderr, and add them to the journal."""
+        for line in lines:
+            self.journal.add(Topic.WARNING if line.startswith(WARNINGS) else topic, line, part=part, cause=cause)
         self._print_message(*lines)
 
     def _print_message(self, *lines: str) -> None:
@@ -141,7 +154,15 @@ class Console:
     def tail(self, rank: int) -> list[str]:
         """Return the last lines that a rank wrote to stderr."""
         with self._lock:
-            return list(self._tails[rank])
+            return [line for _, line in self._tails.get(rank, ())]
+
+    def exited(self, rank: int) -> None:
+        """Drop the kept lines of a rank that are too old to explain its exit."""
+        oldest = time.monotonic() - TAIL_S
+        with self._lock:
+            tail = self._tails[rank]
+            while tail and tail[0][0] < oldest:
+                tail.popleft()
 
     def forget_tails(self, ranks: Sequence[int] | None = None) -> None:
         """Drop the kept lines of these ranks, or of all, which are about to be restarted."""
@@ -235,11 +256,16 @@ def _close(log: IO[str]) -> None:
 
 
 def _open_logs(processes: Sequence[Process | Helper], log_dir: Path, begun: Collection[str]) -> dict[int, IO[str]]:
+    """Open the logs for appending, and mark where those of an earlier launcher end."""
     try:
         log_dir.mkdir(parents=True, exist_ok=True)
-        names = {process.rank: process.log_name for process in processes}
-        return {
-            rank: (log_dir / name).open("a" if name in begun else "w", encoding="utf-8") for rank, name in names.items()
-        }
+        logs: dict[int, IO[str]] = {}
+        for process in processes:
+            path = log_dir / process.log_name
+            has_earlier_lines = path.is_file() and path.stat().st_size > 0
+            logs[process.rank] = path.open("a", encoding="utf-8")
+            if has_earlier_lines and process.log_name not in begun:
+                print(f"--- heturun was started again at {datetime.now():%Y-%m-%d %H:%M:%S}", file=logs[process.rank])
+        return logs
     except OSError as error:
         raise UserError(f"--log-dir {log_dir}: {error.strerror}; give a directory that can be written") from error

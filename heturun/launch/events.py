@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from pipeline.core.error_report import ErrorReport
 from pipeline.core.worker_status import WorkerStatus
 
 
@@ -59,6 +60,7 @@ class Failed(NamedTuple):
     secondary: bool
     incarnation: int = 0
     status: int | None = None
+    error: ErrorReport | None = None
 
 
 class AgentJoined(NamedTuple):

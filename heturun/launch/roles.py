@@ -3,7 +3,7 @@
 - coordinator: runs on the first host that has a server, and starts when a worker looks it up. If it fails, it is
   replaced. After three failed replacements in a row the workers get a minute to write a checkpoint, then the job ends.
 - server: parameter servers, as many as the cluster file has; all start when a worker looks one up. If one fails, the
-  job ends, unless other servers hold replicas of all its shards.
+  workers likewise save and the job ends, unless other servers hold replicas of all its shards.
 
 heturun starts the helpers, prefixes their output with their names, notifies them of lost pipelines, restarts them where
 allowed and stops them after the workers. A helper signals that it is ready by publishing a value under its name.
@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from heturun.launch.cluster_config import Cluster
 
-LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator is lost
+LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator or a server is lost
 Places = Callable[[Cluster, str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
 
 

@@ -38,6 +38,19 @@ class HostPool:
         """Return the hosts that may get workers. One with a full disk only serves the snapshots that it has."""
         return [member for member in self.staying() if not member.disk_problem and not self._is_left_out(member)]
 
+    def with_blocked(self) -> tuple[list[Member], list[Device]] | None:
+        """Return the hosts and the broken devices if those that could not start are tried too; None if all could."""
+        blocked = self._recovery.blocked(time.monotonic())
+        if not blocked:
+            return None
+        hosts = self.working()
+        for member in self.staying():
+            if Part(Kind.HOST, member.name) in blocked and not member.disk_problem:
+                hosts.append(member)
+        hosts.sort(key=self.staying().index)
+        broken = self.failed_devices(only_broken=True)
+        return hosts, [device for device in broken if Part(Kind.DEVICE, device) not in blocked]
+
     def follow(self, recovery: Recovery) -> list[str]:
         """Leave out what the policy does, and describe what is new. A host stays a member, and serves its snapshots."""
         before = self.left_out()

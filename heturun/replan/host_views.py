@@ -49,7 +49,7 @@ def send_status(members: Members, view: Callable[[], JobView], closed: threading
         joined = [member for member in members.alive() if not member.starter]
         if not joined:
             continue
-        message = {"type": "status", "view": replace(view(), command="", notes=()).to_values()}
+        message = {"type": "status", "view": replace(view(), command="", notes=(), checkpoint=None).to_values()}
         for member in joined:
             with suppress(OSError):  # the thread that follows this host notices
                 member.channel.send(message)

@@ -132,6 +132,7 @@ class Members:
             plan,
             self._key,
             own=self._own,
+            warn=note,
             name=self._name,
             port=self._port,
             identity=identity,

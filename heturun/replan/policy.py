@@ -6,6 +6,8 @@ while an attempt runs
   a host joins, an elastic job loses a         PLAN, while training goes on; DRAIN if `repays` says so. Each such
   pipeline, or a worker stays off its speed    relaunch doubles the time that must pass before the next
 after an attempt
+  an obstacle kept a job that has trained      RELAUNCH for as long as `recovery.py` says; LEAVE_OUT a host that alone
+  from its first step                          has met it, unless the job needs that host
   it was drained, or lost a worker or host     RELAUNCH, but only a few times in a row without a new save
   a new host or a new layout did not start     EXPEL the host, or REVERT to the layout that trained
   a host no longer has the job's model or data EXPEL it if it has joined by itself, else END
@@ -26,7 +28,7 @@ from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 from heturun.launch.supervisor.faults import Cause, Fault
-from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Record, Recovery
+from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Recovery
 from pipeline.placement import Device
 
 OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
@@ -114,10 +116,12 @@ class Ending(NamedTuple):
         new_layout: whether its layout differs from the last one that trained.
         is_borrowed: whether that host has joined by itself.
         is_alone: whether the other hosts have failed only because that one has.
-        error, out_of_memory, is_everywhere: as in a `Fault`.
+        error, out_of_memory, lacks_resource: as in a `Fault`.
         devices: those of the workers that have failed by themselves.
         admits_hosts: whether the job has --listen.
         is_known: whether any worker has said what the job trains.
+        has_stepped: whether a pipeline has made a step, which may not have been measured yet.
+        trained_hosts: those of the last layout that trained, if they are all there.
     """
 
     cause: Cause
@@ -130,12 +134,14 @@ class Ending(NamedTuple):
     out_of_memory: bool = False
     admits_hosts: bool = False
     is_known: bool = True
-    is_everywhere: bool = False
+    lacks_resource: bool = False
     devices: tuple[Device, ...] = ()
+    has_stepped: bool = False
+    trained_hosts: frozenset[str] = frozenset()
 
     @property
     def fault(self) -> Fault:
-        return Fault(self.cause, self.error, self.out_of_memory, self.is_everywhere)
+        return Fault(self.cause, self.error, self.out_of_memory, self.lacks_resource)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,7 +158,7 @@ class ReplanState:
         optional: the recent relaunches that the job did not need.
         proven: the hosts that have trained.
         fruitless: why the attempts since the last save have ended.
-        records: those of the `recovery` policy.
+        history: that of the `recovery` policy, without its rules.
     """
 
     rules: ReplanRules
@@ -165,11 +171,15 @@ class ReplanState:
     optional: int = 0
     proven: frozenset[str] = frozenset()
     fruitless: tuple[Cause, ...] = ()
-    records: Mapping[Part, Record] = field(default_factory=dict)
+    history: Recovery = field(default_factory=Recovery)
 
     @property
     def recovery(self) -> Recovery:
-        return Recovery(self.rules.max_restarts, self.rules.wait_s, self.records)
+        return replace(self.history, max_restarts=self.rules.max_restarts, wait_s=self.rules.wait_s, replans=True)
+
+    def continuing(self) -> ReplanState:
+        """Return the state of a job that has trained under an earlier launcher."""
+        return replace(self, history=self.recovery.trains())
 
     def launched(
         self, hosts: frozenset[str] | None, *, planned_earlier: bool = False, left_out: frozenset[Part] = frozenset()
@@ -195,7 +205,12 @@ class ReplanState:
         if self.training_since < inf or self.paused_at is None:
             return self
         return replace(
-            self, paused_at=None, pause_s=now - self.paused_at, training_since=now, proven=self.proven | used
+            self,
+            paused_at=None,
+            pause_s=now - self.paused_at,
+            training_since=now,
+            proven=self.proven | used,
+            history=self.recovery.trains(*(Part(Kind.HOST, host) for host in used)),
         )
 
     def measured(self, times: Mapping[str, float], now: float) -> ReplanState:
@@ -290,10 +305,18 @@ class ReplanState:
 
     def ended(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
         """Return the new state and what follows an attempt. The reason for END is empty if the failure says it all."""
-        fruitless = () if ending.saved else (*self.fruitless, ending.cause)
-        state = replace(self, fruitless=fruitless, paused_at=now if self.paused_at is None else self.paused_at)
+        state = replace(self, paused_at=now if self.paused_at is None else self.paused_at)
         if ending.cause is not Cause.DRAINED:
             state = replace(state, transfer_s=0.0)
+        if ending.saved:
+            state = replace(state, history=state.recovery.progressed())
+        elif ending.has_stepped:
+            state = replace(state, history=state.recovery.trains())
+        elif self._is_blocked(ending):
+            return state._blocked(ending, now)
+
+        fruitless = () if ending.saved else (*self.fruitless, ending.cause)
+        state = replace(state, fruitless=fruitless)
         if fruitless.count(Cause.WORKER_LOST) >= WORKER_LOSSES or len(fruitless) >= HOST_LOSSES:
             return state, Decision(Step.END, f"{len(fruitless)} attempts in a row have ended without saving progress")
         if ending.cause in (Cause.DRAINED, Cause.HOST_LOST):
@@ -325,6 +348,44 @@ class ReplanState:
             return state, Decision(Step.END, record.why_not)
         return state, Decision(Step.RELAUNCH, delay_s=record.delay_s)
 
+    def _is_blocked(self, ending: Ending) -> bool:
+        """Return whether a job that has trained has met an obstacle, rather than a host or a layout that is no good."""
+        if self.training_since < inf or not self.recovery.has_trained or not ending.fault.is_obstacle:
+            return False
+        if ending.cause is Cause.DEVICE_FAILED:
+            return True
+        if ending.is_borrowed and ending.host not in self.proven:
+            return False
+        if not ending.new_layout or ending.cause is Cause.WORKER_LOST:
+            return True
+        if ending.out_of_memory and ending.cause is Cause.USAGE_ERROR:  # the check at start-up will not relent
+            return False
+        is_added_host = ending.is_alone and ending.host not in ending.trained_hosts
+        return is_added_host or not ending.trained_hosts
+
+    def _blocked(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
+        """Go on at once without the devices or the host that alone have met an obstacle, or else wait for it."""
+        state = self._failed(JOB, ending, now)
+        record = state.recovery.of(JOB)
+        if record.is_final:
+            return state, Decision(Step.END, record.why_not)
+
+        parts = []
+        has_other_hosts = self.considered is not None and len(self.considered.hosts) > 1
+        if ending.cause is Cause.DEVICE_FAILED:
+            parts = [Part(Kind.DEVICE, device) for device in ending.devices]
+        elif ending.is_alone and has_other_hosts:
+            parts = [Part(Kind.HOST, str(ending.host))]
+        left_out = self.recovery.left_out(now)
+        for part in parts:
+            if part not in left_out:  # otherwise it was tried early, since the job needs it
+                state = state._failed(part, ending, now)
+
+        newly_left_out = state.recovery.left_out(now) - left_out
+        if not newly_left_out:
+            return state, Decision(Step.RELAUNCH, delay_s=record.delay_s)
+        return state, Decision(Step.RELAUNCH if ending.cause is Cause.DEVICE_FAILED else Step.LEAVE_OUT)
+
     def pipeline_lost(self, ending: Ending, now: float) -> ReplanState:
         """Return the state after a failure that an elastic job has survived."""
         if ending.is_borrowed and ending.is_alone and ending.cause is not Cause.DEVICE_FAILED:
@@ -342,9 +403,11 @@ class ReplanState:
         return state
 
     def _failed(self, part: Part, ending: Ending, now: float) -> ReplanState:
-        worked_s = None if self.training_since == inf else now - self.training_since
+        worked_s = None
+        if self.training_since < inf or ending.has_stepped or ending.saved:
+            worked_s = max(0.0, now - self.training_since)
         recovery = self.recovery.failed(part, ending.fault, now, worked_s=worked_s, saved=ending.saved)
-        return replace(self, records=recovery.records)
+        return replace(self, history=recovery)
 
     def _is_hosts_own(self, ending: Ending) -> bool:
         """Return whether a failure is that of a joined host, and not the job's."""

@@ -30,12 +30,15 @@ from heturun.launch.cluster_config import Node
 from heturun.launch.console import Console
 from heturun.launch.encryption import check_encryption
 from heturun.launch.events import JobEvent, Published, Signalled
+from heturun.launch.journal import Topic
 from heturun.launch.process_plan import ProcessPlan, plan_job, shown
 from heturun.launch.supervisor.attempts import Signals, handling_signals, private_folder, run_attempts
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from heturun.launch.supervisor.faults import Cause
-from heturun.launch.supervisor.job import CHECKPOINT, End, fault_policy
-from heturun.launch.supervisor.job_view import HostView, JobView
+from heturun.launch.supervisor.job import End, fault_policy, open_journal, repeated_advice
+from heturun.launch.supervisor.job_report import ALL_WORKERS, LISTED
+from heturun.launch.supervisor.job_view import HostView, JobView, with_journal
+from heturun.launch.supervisor.recovery import JOB
 from heturun.launch.supervisor.status_server import serve_status
 from heturun.replan.admission import Member
 from heturun.replan.export_delivery import ExportDelivery
@@ -64,13 +67,12 @@ from pipeline.cluster.launcher_client import EARLIER_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.limits import MAX_TIMEOUT_S
-from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, LAST_SAVE, Save
 from pipeline.errors import UserError
 from pipeline.placement import Device
 
 ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"
 UNKNOWN_PROGRAM_S = 120.0  # until a note says that the program has used none of them
-LISTED = 10  # relaunches in the summary
 
 
 class Pause(NamedTuple):
@@ -134,11 +136,10 @@ class Relauncher:
         self._trained: Launch | None = None  # the last layout that has trained
         self._job: ReplannedJob | None = None  # the running attempt, or the last
         self._review: Review | None = None  # of that attempt
-        self._saved_before = (0, 0)  # the progress of the saves when it began
+        self._snapshot_step = 0  # the highest when it began
         has_workers = all(len(first.on(node.host)) <= node.workers for node in first.cluster.nodes)
         self._plans_first = not has_workers or pipelines < self._min_replicas  # the user's layout cannot run
         self._pause = Pause("", None if self._plans_first else self._replanner.launch)  # before the next one
-        self._reasons: list[str] = []  # of the relaunches so far
         self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
         self._doing = "starting"  # while no attempt runs
@@ -146,6 +147,7 @@ class Relauncher:
     def run(self) -> int:
         """Run the job to its end, and return the exit status."""
         self._signals.send_to(self._waiter.events)
+        self._console.journal.file.start()
         serve_status(self._folder, self._first.command, self._view)
         self._adopt()
         started_at = time.monotonic()
@@ -154,7 +156,10 @@ class Relauncher:
         try:
             return run_attempts(self, self._signals)
         except JobEnds as end:
-            self._console.finish(*self._summary(), f"heturun: {end}; {self._saves.describe()}")
+            journal = self._console.journal
+            outcome = f"{end}; {self._saves.describe()}"
+            journal.end(end.status, outcome)
+            self._console.finish(*repeated_advice(journal), *self._summary(), f"heturun: {outcome}")
             return end.status
         finally:
             has_ended.set()
@@ -165,6 +170,8 @@ class Relauncher:
         record = self._members.adopted
         if record is None:
             self._console.note(*self._first.notes)
+            if self._first.options.resumes and self._console.journal.continues:
+                self._state = self._state.continuing()
             return
         try:
             self._attempt = Attempt.from_json(record["attempt"])
@@ -172,9 +179,11 @@ class Relauncher:
             self._findings = Findings(record.get("findings", {}))
             checkpoint = record.get("checkpoint")
             if checkpoint is not None and os.path.isdir(checkpoint):  # so a requeue on other hosts need not wait
-                self._saves.add_checkpoint(checkpoint)
+                self._saves.last_checkpoint = checkpoint
         except (KeyError, TypeError, ValueError) as error:
             raise UserError(f"the hosts' record of the job cannot be read ({error}); give --start-afresh") from None
+        if self._members.has_saved:
+            self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")
 
     def _remember(self) -> None:
@@ -205,14 +214,14 @@ class Relauncher:
                 if isinstance(outcome, Launch):
                     return outcome
                 if wait.deadline is not None and outcome != obstacle:
-                    self._console.note(f"still waiting: {outcome}")
+                    self._console.note(f"still waiting: {outcome}", topic=Topic.WAIT)
                     self._doing = f"waiting for hosts: {outcome}"
                 obstacle = outcome
                 intended = None  # other hosts get a layout of their own
             elif step is WaitStep.ANNOUNCE:
                 self._doing = f"waiting for hosts: {obstacle}"
                 waiting = f"waiting up to {wait_s:g} s for hosts"
-                self._console.note(f"{reason}; {obstacle}; {waiting}; {self._saves.describe()}")
+                self._console.note(f"{reason}; {obstacle}; {waiting}; {self._saves.describe()}", topic=Topic.WAIT)
             elif step is WaitStep.GIVE_UP:
                 raise JobEnds(1, f"{reason}; {obstacle}")
             elif step is WaitStep.TIME_OUT:
@@ -223,6 +232,9 @@ class Relauncher:
         names = self._hosts.names()  # before planning, so that a host that joins meanwhile counts as new
         left_out = self._hosts.left_out()
         launch = self._layout(intended)
+        with_blocked = self._hosts.with_blocked()
+        if with_blocked is not None and self._objection(launch):  # their obstacle may have passed
+            launch = self._plan(*with_blocked)
         obstacle = self._objection(launch) or self._begin()
         if obstacle or launch is None:
             return obstacle
@@ -334,9 +346,9 @@ class Relauncher:
         launch = self._next_launch(self._pause)
         reason = self._pause.reason
         if reason:
-            self._reasons.append(reason)
             self._attempt = replace(self._attempt, relaunches=self._attempt.relaunches + 1)
-            self._console.note(f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}")
+            line = f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}"
+            self._console.note(line, topic=Topic.RELAUNCH, part=ALL_WORKERS, cause=reason)
             if self._trained is not None and self._keeper.newest is None and self._saves.last_checkpoint is None:
                 self._console.note("nothing is saved, so training repeats from the job's first step")
         elif launch.only_measures:
@@ -344,7 +356,7 @@ class Relauncher:
         elif self._plans_first:
             self._console.note(f"starting with {launch.describe()}")
         plan = self._process_plan(launch)
-        self._saved_before = self._saves.progress()
+        self._snapshot_step = self._saves.highest_snapshot_step()
         routes = self._members.routes()
         loopbacks = {node.host: LOOPBACK for node in plan.all_nodes}  # for hosts that have only just been lost
         routes = replace(routes, launcher={**loopbacks, **routes.launcher})
@@ -369,6 +381,7 @@ class Relauncher:
             folder=self._folder,
             rules=self._faults,
             members=self._members,
+            saves=None if self._job is None else self._job.saves,
             observe=self._observe,
             review=self._look,
             last_save=self._saves.describe,
@@ -411,10 +424,12 @@ class Relauncher:
         self._waiter.wait_for(in_background(self._delivery.deliver), "sending the trained weights to the hosts")
         if self._uses_heturun:
             return job.conclude(None, summary=self._summary())
-        self._console.finish(
-            f"heturun: --replan: {shown(self._first.command):.80} has ended without training through {ENTRY_POINTS}; "
+        outcome = (
+            f"--replan: {shown(self._first.command):.80} has ended without training through {ENTRY_POINTS}; "
             "use one of them, or leave out --replan"
         )
+        self._console.journal.end(USER_STATUS, outcome)
+        self._console.finish(f"heturun: {outcome}")
         return USER_STATUS
 
     def _after(self, job: ReplannedJob, end: End) -> Pause | int:
@@ -438,8 +453,10 @@ class Relauncher:
         cause, reason = job.cause(end, self._hosts.names())
         ending = job.ending(end, cause)
         member = self._hosts.named(ending.host)
+        trained_hosts = frozenset(() if self._trained is None else self._trained.placement.hosts)
         ending = ending._replace(
-            saved=self._saves.progress() != self._saved_before,
+            saved=job.has_progressed or self._saves.highest_snapshot_step() > self._snapshot_step,
+            trained_hosts=trained_hosts if trained_hosts <= self._hosts.names() else frozenset(),
             new_layout=self._trained not in (None, launch),
             is_borrowed=member is not None and not member.starter,
             admits_hosts=self._members.admits_hosts and not launch.only_measures,
@@ -450,7 +467,10 @@ class Relauncher:
         if left_out:
             reason = f"{', '.join(left_out)}: {reason}"
         if decision.delay_s and not left_out:
-            self._console.note(f"{reason}; the job starts again in {decision.delay_s:g} s")
+            plan = f"the job starts again in {decision.delay_s:.0f} s"
+            if self._state.recovery.of(JOB).is_free:
+                plan += f", and is tried for up to {self._state.rules.wait_s:g} s (--wait-for-hosts), using no restart"
+            self._console.note(f"{reason}; {plan}", topic=Topic.WAIT)
             self._waiter.idle(decision.delay_s)
             self._state = self._state.waited(time.monotonic())
         if member is not None:
@@ -468,11 +488,12 @@ class Relauncher:
         if decision.step is Step.RELAUNCH:
             return Pause(reason, review.proposal if cause is Cause.DRAINED else None)
         if failure is None:
-            raise JobEnds(1, f"{reason}; {decision.reason}")
-        why = decision.reason or "the script has failed by itself, so the job ends"
+            raise JobEnds(1, f"gave up, since {decision.reason}: {reason}")
+        if decision.reason:
+            return job.give_up(failure[0], decision.reason, summary=self._summary())
         closing = []
-        if self._has_begun or decision.reason:
-            closing.append(f"heturun: {why}; {self._saves.describe()}")
+        if self._has_begun:
+            closing.append(f"heturun: the script has failed by itself, so the job ends; {self._saves.describe()}")
         return job.conclude(failure[0], summary=self._summary(), closing=closing)
 
     def _act_on_host(self, step: Step, member: Member, cause: Cause, reason: str) -> Pause | None:
@@ -483,7 +504,8 @@ class Relauncher:
                 return Pause(f"{reason}; it is sent away")
             return Pause(f"host {member.name} is sent away: {reason}")
         if step is Step.LEAVE_OUT:
-            self._replanner.give_less(member)
+            if not member.starter:  # its owner may be using its memory
+                self._replanner.give_less(member)
             return Pause(reason)
         if step is Step.SHRINK:
             self._plans_first = True
@@ -500,9 +522,11 @@ class Relauncher:
             self._replanner.observe(event)
         except ValueError as error:
             self._console.note(f"--replan: a worker's report is ignored: {error}")
-        if isinstance(event, Published) and event.key == CHECKPOINT:
-            self._saves.add_checkpoint(event.value)
-            self._remember()
+        if isinstance(event, Published) and event.key == LAST_SAVE:
+            save = Save.from_json(event.value)
+            if not save.is_resumed:
+                self._saves.last_checkpoint = save.path
+                self._remember()
         elif isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
             self._attempt = replace(self._attempt, resumes=True)
         elif isinstance(event, Published) and event.key == IDENTITY:
@@ -532,7 +556,8 @@ class Relauncher:
         times = self._attempt.relaunches
         if not times:
             return advice
-        reasons = self._reasons[-LISTED:]
+        entries = self._console.journal.about_parts()
+        reasons = [entry.cause for entry in entries if entry.topic is Topic.RELAUNCH][-LISTED:]
         if times > len(reasons):
             reasons.insert(0, "...")
         how_often = "once" if times == 1 else f"{times} times"
@@ -545,9 +570,9 @@ class Relauncher:
         if job is not None and not doing:
             view = job.view(seconds)
         else:
-            notes = tuple((time.monotonic() - when, line) for when, line in list(self._console.notes))
             command = shown(self._first.command)
-            view = JobView(command=command, seconds=seconds, pipelines=(), workers=(), progress=doing, notes=notes)
+            view = JobView(command=command, seconds=seconds, pipelines=(), workers=(), progress=doing)
+            view = with_journal(view, self._console.journal, now=time.time())
         snapshot = self._keeper.newest
         if snapshot is not None:
             age_s = time.monotonic() - self._keeper.newest_since
@@ -579,7 +604,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         "max_restarts": options.max_restarts,
     }
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
-    console = Console((), options.log_dir)
+    console = Console((), options.log_dir, open_journal(plan, log_dir=options.log_dir, is_unattended=True))
     members = Members(
         plan,
         listen=options.listen,

@@ -111,18 +111,18 @@ class ReplannedJob(Job):
             return None
         verdict = end.first if isinstance(end, TooFewPipelines) else end
         fault = self.job_state.fault(end, self.console.tail)
-        if isinstance(end, TooFewPipelines) and not fault.is_everywhere:  # the earlier losses have been dealt with
+        if isinstance(end, TooFewPipelines):  # the earlier losses have been dealt with
             loss = min(reversed(self.job_state.last_losses), key=lambda loss: loss.secondary)
             verdict = loss.verdict
             fault = loss.fault
         if fault.cause is Cause.HOST_DIFFERS:
-            return verdict._replace(message=self.job_state.difference(verdict.rank)), fault
+            return verdict._replace(message=self.job_state.difference(verdict.rank), error=None), fault
         if self.fallback_status == USER_ERROR_STATUS:
             return verdict, fault._replace(cause=Cause.USAGE_ERROR)
         if fault.cause is Cause.UNREACHABLE:  # `cause` looks whether its host is still a member
             return verdict, Fault(Cause.WORKER_LOST)
         if fault.cause is Cause.DEVICE_FAILED and not self._has_workload:
-            return verdict, Fault(Cause.SCRIPT_FAILED)  # no other layout can be planned yet
+            return verdict, fault._replace(cause=Cause.SCRIPT_FAILED)  # no other layout can be planned yet
         return verdict, fault
 
     def cause(self, end: End, hosts: Collection[str]) -> tuple[Cause, str]:
@@ -151,10 +151,11 @@ class ReplannedJob(Job):
     def ending(self, end: End, cause: Cause) -> Ending:
         """Return what this attempt alone can tell the policy about its end."""
         failure = self.failure(end)
+        has_stepped = self.job_state.began_at is not None
         if failure is None:
-            return Ending(cause)
+            return Ending(cause, has_stepped=has_stepped)
         verdict, fault = failure
-        ending = self._ending_of(verdict, fault._replace(cause=cause))
+        ending = self._ending_of(verdict, fault._replace(cause=cause))._replace(has_stepped=has_stepped)
         is_counted = any(loss.verdict == verdict for loss in self.job_state.losses[: self._counted_losses])
         return ending._replace(devices=()) if is_counted else ending
 
@@ -173,7 +174,7 @@ class ReplannedJob(Job):
             is_alone=is_alone,
             error=fault.error,
             out_of_memory=fault.out_of_memory,
-            is_everywhere=fault.is_everywhere,
+            lacks_resource=fault.lacks_resource,
             devices=self._devices_of(failed_ranks),
         )
 

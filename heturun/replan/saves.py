@@ -12,27 +12,20 @@ class Saves:
     def __init__(self, members: Members, keeper: SnapshotKeeper) -> None:
         self._members = members
         self._keeper = keeper
-        self._checkpoints: dict[str, None] = {}  # the paths, in the order of writing
+        self.last_checkpoint: str | None = None  # that the job has written
         self._highest_step = 0
-
-    @property
-    def last_checkpoint(self) -> str | None:
-        return next(reversed(self._checkpoints), None)
-
-    def add_checkpoint(self, path: str) -> None:
-        self._checkpoints[path] = None
 
     def record_snapshot(self) -> None:
         """Note in the job's record if a snapshot exists, so that a later launcher waits for its hosts."""
         if self._keeper.newest is not None:
             self._members.mark_saved()
 
-    def progress(self) -> tuple[int, int]:
-        """Return how far the job has ever saved: the highest step of a snapshot, and the number of checkpoints."""
+    def highest_snapshot_step(self) -> int:
+        """Return how far the job's snapshots have ever got."""
         newest = self._keeper.newest
         if newest is not None:
             self._highest_step = max(self._highest_step, newest.step)
-        return self._highest_step, len(self._checkpoints)
+        return self._highest_step
 
     def describe(self) -> str:
         """Name the last snapshot and checkpoint, for the end of a message."""

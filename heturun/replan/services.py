@@ -21,10 +21,12 @@ from heturun.launch.backends.launchers import LaunchCommand, Launched, find_rout
 from heturun.launch.cluster_config import Node
 from heturun.launch.error_hints import hint_for
 from heturun.launch.process_plan import ProcessPlan, is_outer_job_variable
+from heturun.launch.supervisor.login_check import warn_if_logins_need_agent
 from heturun.replan.host import requests
 from heturun.replan.host.assignment import Assignment, HostConfig
 from heturun.replan.host.service import WAIT_S, ServiceOptions
 from pipeline.cluster.secure import channel as wire
+from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.errors import UserError
 
 LOST_STATUS = 255  # as of ssh
@@ -55,8 +57,19 @@ class ServiceStarter:
     """
 
     def __init__(
-        self, plan: ProcessPlan, key: bytes, *, own: Node, name: str, port: int, identity: Path | None, resident: bool
+        self,
+        plan: ProcessPlan,
+        key: bytes,
+        *,
+        own: Node,
+        name: str,
+        port: int,
+        identity: Path | None,
+        resident: bool,
+        warn: Callable[[str], object],
     ) -> None:
+        self._warn = warn
+        self._has_checked_login = False
         self._plan = plan
         self._key = key
         self._name = name
@@ -81,7 +94,7 @@ class ServiceStarter:
                 self._changed.notify_all()
 
     def _run(self, node: Node, *, local_only: bool, root: str | None, run: str | None) -> str:
-        with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory:
+        with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory, spared_by_cleaners(directory):
             try:
                 nodes = [node] if node is self._own else [self._own, node]
                 routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=nodes)
@@ -90,6 +103,9 @@ class ServiceStarter:
             argv = isolated_command("heturun.replan.host.service")
             if routes.ssh_config is not None:
                 argv = ssh.command(routes.ssh_config, node, shlex.join(["exec", *argv]))
+                if not self._has_checked_login:
+                    self._has_checked_login = True
+                    warn_if_logins_need_agent(routes.ssh_config, [node], self._warn)
             options = ServiceOptions(
                 launcher=wire.join_address(routes.launcher[node.host], self._port),
                 wait_s=WAIT_S if self._resident else 0.0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 
 from heturun.launch.supervisor.job_view import JobView, WorkerView
-from heturun.top.table import COLUMNS, TableRow, head, host_lines, losses, notes, select_rows
+from heturun.top.table import COLUMNS, TableRow, head, host_lines, last_checkpoint, losses, notes, select_rows
 
 MAX_ROWS = 200
 BAR = 120  # width of a time bar, in SVG units
@@ -69,7 +69,7 @@ def render_body(view: JobView) -> str:
     titles = "".join(
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )
-    below = [*([more] if more else []), *losses(view)]
+    below = [*([more] if more else []), *last_checkpoint(view), *losses(view)]
     hosts = "\n".join(host_lines(view))
     return "\n".join(
         [

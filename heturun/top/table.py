@@ -141,6 +141,13 @@ def head(view: JobView) -> str:
     return "  ".join(part for part in parts if part)
 
 
+def last_checkpoint(view: JobView) -> list[str]:
+    """Return a line with the last checkpoint and its age, if the job has written one."""
+    if view.checkpoint is None:
+        return []
+    return [f"last checkpoint: {view.checkpoint}, {timedelta(seconds=int(view.checkpoint_age_s))} ago"]
+
+
 def losses(view: JobView) -> list[str]:
     """Return one line for each pipeline that has been lost."""
     return [
@@ -175,13 +182,13 @@ def _restarts(count: int) -> str:
 
 
 def notes(view: JobView) -> list[str]:
-    """Return the launcher's latest messages, oldest first."""
+    """Return the journal's latest entries, oldest first."""
     return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in view.notes]
 
 
 def render_lines(view: JobView, *, width: int | None = None, height: int | None = None) -> list[str]:
     """Render the whole view; a `width` or `height` of None means no limit."""
-    top = [f"heturun top  {view.command}", head(view), ""]
+    top = [f"heturun top  {view.command}", head(view), *last_checkpoint(view), ""]
     below = losses(view)
     if height is not None:
         below = below[: max(1, height // 6)]

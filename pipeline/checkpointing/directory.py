@@ -2,6 +2,7 @@
 
     DIR/step-00000100/                                one checkpoint
     DIR/step-00000100/keep                            spares it from rotation
+    DIR/step-00000100/keep-advised                    likewise, since a warning has named it (`going_back.py`)
     DIR/damaged-step-00000150/                        set aside at a resume
     DIR/latest                                        "step-00000100"
     DIR/.step-00000200.tmp-5f0c91.p1.g2.9a01.../      being written by job 5f0c91, pipeline 1, generation 2
@@ -31,6 +32,7 @@ TRAINER_STATE_DIRECTORY = "heturun"  # in a Trainer's checkpoint-N: the stages' 
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
 SPARED = "keep"
+ADVISED = "keep-advised"
 _NAME = re.compile(r"step-(\d+)(?:-(\d+))?")
 _UNFINISHED = re.compile(r"\.(?:step-.*|latest|lock)\.tmp-(?:([0-9a-f]+)\.p(\d+)\.g(\d+)\.)?[0-9a-f]+")
 _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
@@ -300,10 +302,12 @@ def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
 def _is_spared(checkpoint: Path) -> bool:
     """Return whether a checkpoint is marked to be kept, or is the per-replica part of one that is."""
     is_per_replica = checkpoint.parent.match(replica_folder(Path(), "*").name)
-    if not is_per_replica:
-        return (checkpoint / SPARED).exists()
+    if _is_marked(checkpoint) or not is_per_replica:
+        return _is_marked(checkpoint)
     header = head_of(checkpoint)._replace(number=0)
-    if (checkpoint / SPARED).exists():
-        return True
-    shared_marks = checkpoint.parent.parent.glob(f"step-{header.step:08d}*/{SPARED}")
-    return any(head_of(mark.parent)._replace(number=0) == header for mark in shared_marks)
+    shared = checkpoint.parent.parent.glob(f"step-{header.step:08d}*")
+    return any(_is_marked(path) and head_of(path)._replace(number=0) == header for path in shared)
+
+
+def _is_marked(checkpoint: Path) -> bool:
+    return (checkpoint / SPARED).exists() or (checkpoint / ADVISED).exists()

@@ -5,6 +5,9 @@
 One process creates the file, and all of the job's candidate writers touch it every second. The lock is stale if its
 process on this host has ended and it is no longer touched, or if it is another host's and has not been touched for
 long. Its age is measured by the file system's clock, so the hosts' clocks need not agree.
+
+A job that is saving for the last time, as after the loss of its launcher, also touches DIR/.lock-ending. A new job
+waits for that one before it chooses the checkpoint to resume.
 """
 
 from __future__ import annotations
@@ -26,11 +29,13 @@ from pipeline.core.deadlines import DEADLINES
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import STDERR, get_logger
+from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 
 logger = get_logger(__name__)
 
 NAME = ".lock"
+ENDING = ".lock-ending"
 TOUCH_S = 1.0
 DEAD_S = DEADLINES.dead_lock_s
 SILENT_S = DEADLINES.silent_lock_s
@@ -101,6 +106,7 @@ class DirectoryLock:
     Args:
         shared: whether other processes of the job may continue after this one has ended.
         touches: whether this process currently is one of those that touch the lock.
+        is_ending: whether this process has been asked to save and stop.
         clock, sleep: used while waiting to see whether another job's lock is stale.
     """
 
@@ -113,7 +119,9 @@ class DirectoryLock:
         touches: Callable[[], bool],
         clock: Callable[[], float],
         sleep: Callable[[float], None],
+        is_ending: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_ending = is_ending
         self.path = directory / NAME
         self.job = job
         self._directory = directory
@@ -149,6 +157,7 @@ class DirectoryLock:
             lock = self._read()
             if lock is not None and lock.owner is not None and lock.owner.job == self.job:
                 self._remove(lock)
+                self.path.with_name(ENDING).unlink(missing_ok=True)
         except OSError as error:  # the checkpoints are safe, whatever happens to the lock
             logger.warning(f"warning: the lock {self.path} cannot be released: {error}")
 
@@ -165,6 +174,8 @@ class DirectoryLock:
                 lock = self._read()
                 if lock is not None and lock.owner is not None and lock.owner.job == self.job:
                     os.utime(self.path)
+                    if self._is_ending():
+                        self.path.with_name(ENDING).touch()
             except FileNotFoundError:
                 continue  # another process of the job has released it
             except OSError as error:
@@ -245,6 +256,27 @@ class DirectoryLock:
         with open(probe, "xb") as file:
             probe.unlink(missing_ok=True)
             return os.fstat(file.fileno()).st_mtime
+
+
+def wait_for_ending_job(directory: Path, *, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
+    """Wait while an earlier job is saving there for the last time. Its grace period bounds that."""
+    marker = directory / ENDING
+    last_touched = None
+    stale_at = 0.0
+    with suppress(OSError):  # there is no such job, or it has ended
+        while True:
+            with open(marker, "rb") as file:  # opening makes a network file system ask its server
+                touched = os.fstat(file.fileno()).st_mtime
+            if last_touched is None:
+                logger.info(f"{directory}: waiting for an earlier job's last checkpoint", extra=STDERR)
+            if touched != last_touched:
+                last_touched = touched
+                stale_at = clock() + DEAD_S
+            if clock() > stale_at:
+                marker.unlink()
+                return
+            report_progress()
+            sleep(POLL_S)
 
 
 def _read_lock(path: Path) -> _LockFile | None:

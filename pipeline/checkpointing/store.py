@@ -22,11 +22,13 @@ from torch import Tensor
 
 from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
 from pipeline.checkpointing.disk import Disk
+from pipeline.checkpointing.last_save import report_save
 from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
+from pipeline.cluster.signals import current_watch
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.core.log import get_logger
-from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, Save
 from pipeline.errors import Preempted, UserError, attempt, one_line
 from pipeline.replicas.collectives import Collectives
 
@@ -90,6 +92,7 @@ class CheckpointStore:
             touches=collectives.is_writer_candidate,
             clock=monotonic,
             sleep=sleep,
+            is_ending=lambda: bool(current_watch().number),
         )
         try:
             claim_error = None
@@ -183,8 +186,14 @@ class CheckpointStore:
             self._failed(SHARED, error)
             return None
         if saved is not None:
-            self.failure = ""
+            self._saved(saved, step)
         return saved
+
+    def _saved(self, checkpoint: Path, step: int) -> None:
+        self.failure = ""
+        world = self._collectives.world
+        if world.stage == 0:
+            report_save(world, Save(str(checkpoint), step, self.run))
 
     def save_replica(
         self,
@@ -295,7 +304,7 @@ class CheckpointStore:
                 raise write.error
             elif kind == SHARED and write.saved is not None:
                 saved = write.saved
-                self.failure = ""
+                self._saved(saved, write.step)
         return saved
 
     def _failed(self, kind: str, error: UserError) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from pipeline.core.error_report import ErrorReport, find_gpu_error, report_of
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError, one_line
@@ -72,7 +73,8 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         note = _rescues.pop()() if _rescues else None
         if note is not None:
             line += f"; {note}"
-        _exit("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
+        is_reported = report_user_error(line, control, error=report_of(error))
+        _exit("" if is_reported else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:
         line = f"error: {one_line(error)}"
         _notify(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
@@ -82,7 +84,10 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         if isinstance(error, PeerOverdue):
             _notify(control, lambda channel: channel.overdue())
         secondary = is_secondary(error)
-        is_reported = _notify(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))
+        report = report_of(error)
+        is_reported = _notify(
+            control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS, error=report)
+        )
         is_routine = secondary and is_reported and HOST_DIRECTORY in os.environ  # under --replan, hosts come and go
         _exit("" if is_routine else text, status=ERROR_STATUS)
     except SystemExit as error:
@@ -95,6 +100,8 @@ def is_secondary(error: BaseException) -> bool:
     """Return whether an error only reports the loss of a peer, rather than a fault in this process."""
     import torch.distributed as dist
 
+    if find_gpu_error(error) is not None:
+        return False
     if isinstance(error, PeerLost | dist.DistError):
         return True
     message = str(error).lower()
@@ -102,9 +109,11 @@ def is_secondary(error: BaseException) -> bool:
     return from_gloo or type(error).__module__.startswith("mpi4py")
 
 
-def report_user_error(line: str, control: LauncherConnection | None = None) -> bool:
+def report_user_error(
+    line: str, control: LauncherConnection | None = None, *, error: ErrorReport | None = None
+) -> bool:
     """Send a usage error to the launcher, which prints it once for all ranks; return whether it was delivered."""
-    return _notify(control, lambda channel: channel.failed(line, secondary=False, status=USER_STATUS))
+    return _notify(control, lambda channel: channel.failed(line, secondary=False, status=USER_STATUS, error=error))
 
 
 def _exit(printed: str, *, status: int) -> None:

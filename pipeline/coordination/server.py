@@ -24,6 +24,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -154,6 +155,10 @@ class Coordinator:
     def end_with_stdin(self) -> None:
         """End when stdin has closed, and no worker has arrived or all are silent."""
         self._stdin = sys.stdin.fileno()
+
+    def end_with_workers(self) -> None:
+        """End once the workers have gone, since no launcher is left to say so. Thread-safe."""
+        self._parentless = True
 
     def run(self, *, for_ever: bool = False) -> None:
         """Serve until every worker has left or is lost and silent; with `for_ever`, until `end` or a signal."""
@@ -361,6 +366,11 @@ def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, 
         coordinator.lost(pipeline, str(message.get("message")), incarnation)
 
 
+def _tell_launcher(control: LauncherClient, key: str, value: str) -> None:
+    with suppress(ConnectionError):  # the workers still need the coordinator, to save
+        control.publish(key, value)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="Serves the workers of one job; the job's key is in HETURUN_KEY.")
     parser.add_argument("--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="where to listen")
@@ -374,11 +384,13 @@ def main() -> None:
     exposed = relay.expose(coordinator.address)
     control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, signals, message))
     if control is not None:
-        coordinator.on_probe = partial(control.publish, COORDINATOR_ALIVE, "")
-        coordinator.on_serving = partial(control.publish, COORDINATOR_SERVING, "")
+        control.on_lost = coordinator.end_with_workers
+        tell = partial(_tell_launcher, control)
+        coordinator.on_probe = partial(tell, COORDINATOR_ALIVE, "")
+        coordinator.on_serving = partial(tell, COORDINATOR_SERVING, "")
         control.publish(COORDINATOR, exposed.address)
-        coordinator.on_stopped = partial(control.publish, STOPPED)
-        coordinator.on_server = lambda what, number: control.publish(what, f"server{number}")
+        coordinator.on_stopped = partial(tell, STOPPED)
+        coordinator.on_server = lambda what, number: tell(what, f"server{number}")
     else:
         print(f"coordinator {coordinator.address}", flush=True)
     # The launcher ends it, so that a worker that returns late still learns that the job is over.

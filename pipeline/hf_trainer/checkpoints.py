@@ -17,9 +17,11 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_N
 from transformers.utils import SAFE_WEIGHTS_NAME
 
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
+from pipeline.checkpointing.last_save import check_visible, last_save_before_start, report_save
 from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
+from pipeline.core.resume_rule import Save
 from pipeline.errors import UserError
 from pipeline.export.model_files import learns_prompts, load_exported
 from pipeline.hf_trainer import checks, resuming
@@ -32,8 +34,6 @@ from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import trains_once
 
 logger = get_logger(__name__)
-
-LAST_CHECKPOINT = "last checkpoint"  # the key under which the launcher learns of one
 
 
 class Checkpoints:
@@ -56,6 +56,7 @@ class Checkpoints:
         self._handover = handover
         self._attempt = current_attempt(os.environ)
         self._has_trained = False  # whether `train` was called
+        self._has_checked_sharing = False
         self._saves = 0  # the calls of `save`
         self._snapshots: TrainerSnapshots | None = None  # under --replan
 
@@ -134,8 +135,8 @@ class Checkpoints:
         self._stock._save_checkpoint(model, trial)
         job.vote()
         self._share_best_checkpoint()
-        if trainer.args.should_save and self._jobs.world.control is not None and self.shares_output_dir:
-            self._jobs.world.control.publish(LAST_CHECKPOINT, str(directory))
+        if trainer.args.should_save and self.shares_output_dir:
+            report_save(self._jobs.world, Save(str(directory), trainer.state.global_step))
 
     def _share_output_dir(self) -> None:
         """Adopt the main rank's `output_dir` if each rank has made up its own, as from the time of day."""
@@ -177,9 +178,21 @@ class Checkpoints:
             raise trains_once()
         snapshot = None if self._snapshots is None else self._snapshots.resumed
         checkpoint = resuming.checkpoint_to_resume(asked_for, self._trainer.args.output_dir, snapshot)
+        if snapshot is None:
+            self._check_and_report(checkpoint)
         self._has_trained = True
         self.has_ended = resuming.has_ended(checkpoint)
         return checkpoint
+
+    def _check_and_report(self, checkpoint: Any) -> None:
+        """Refuse a restart that goes back beyond a checkpoint which it cannot see, and report what it resumes."""
+        world = self._jobs.world
+        step = resuming.step_of(checkpoint)
+        last_save = last_save_before_start(world)
+        if last_save is not None and step < last_save.step:
+            check_visible(last_save, world.host)
+        if step and world.rank == 0:
+            report_save(world, Save(os.fspath(checkpoint), step, is_resumed=True))
 
     def load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
         trainer = self._trainer
@@ -255,10 +268,13 @@ class Checkpoints:
         return self._snapshots is None or self._snapshots.snapshots.is_shared
 
     def before_step(self) -> None:
-        """Let the snapshots begin, if this is the first step."""
+        """Before the first step, let the snapshots begin, or else check that all hosts see the `output_dir`."""
+        args = self._trainer.args
         if self._snapshots is not None:
-            args = self._trainer.args
             self._snapshots.before_step(self._jobs.running, args.output_dir, loads_best=args.load_best_model_at_end)
+        elif not self._has_checked_sharing and args.save_strategy != "no":
+            self._has_checked_sharing = True
+            self._jobs.running.peers.warn_unless_shared(os.fspath(args.output_dir), option="output_dir")
 
     def snapshot(self, *, background: bool) -> None:
         """Take a snapshot, except after the last step: a Trainer that resumes there may make another."""

@@ -44,6 +44,14 @@ def has_ended(checkpoint: Any) -> bool:
     return isinstance(checkpoint, str) and bool(_own_marker(Path(checkpoint)).get("has_ended"))
 
 
+def step_of(checkpoint: Any) -> int:
+    """Return the N of a path to checkpoint-N; 0 for any other argument of `train`."""
+    if not isinstance(checkpoint, str | os.PathLike):
+        return 0
+    kind, _, number = Path(checkpoint).name.partition("-")
+    return int(number) if kind == "checkpoint" and number.isdecimal() else 0
+
+
 def _newest(checkpoints: Iterable[Path]) -> str | None:
     """Return the complete checkpoint-N with the highest N."""
     steps = {}

@@ -14,7 +14,6 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict
@@ -23,8 +22,10 @@ from torch import Tensor
 
 from pipeline.checkpointing.directory import find_latest, head_of, next_number
 from pipeline.checkpointing.frozen_weights import FrozenWriter
+from pipeline.checkpointing.last_save import check_visible, last_save_before_start
 from pipeline.checkpointing.manifest import Manifest
 from pipeline.checkpointing.selection import find_damage, select_checkpoint
+from pipeline.checkpointing.sharing import hosts_without
 from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.snapshots.frozen import FrozenTensor, left_out_of
 from pipeline.cluster.snapshots.plan import KEPT, TRANSIENT, SnapshotId
@@ -157,25 +158,9 @@ class Snapshots:
         return folder
 
     def connect(self, collectives: Collectives, directory: str | None) -> None:
-        """Find out whether all ranks see the same `directory`, by a file that the leader puts there."""
+        """Find out whether all ranks see the same `directory`."""
         self._collectives = collectives
-        collectives.connect()
-        name = f".shared-{secrets.token_hex(8)}"
-        marker = None
-        if directory is not None and collectives.is_leader:
-            marker = Path(directory, name)
-        if marker is not None and not collectives.joined_late:
-            with suppress(OSError):  # the check of the outputs reports it
-                marker.parent.mkdir(parents=True, exist_ok=True)
-                marker.touch()
-        try:
-            name = Path(collectives.broadcast_from_zero(name)).name
-            sees_marker = directory is not None and Path(directory, name).exists()
-            self.is_shared = self._alike(sees_marker) == "True"
-        finally:
-            if marker is not None:
-                with suppress(OSError):
-                    marker.unlink()
+        self.is_shared = not hosts_without(directory, collectives)
         self._directory = Path(directory) if directory is not None and self.is_shared else None
 
     def _alike(self, value: object) -> str | None:
@@ -195,6 +180,7 @@ class Snapshots:
         """
         self.connect(collectives, settings.checkpoint)
         self.final_directory = Path(settings.checkpoint or Path(settings.out, "checkpoint"))
+        self._check_last_checkpoint(settings)
         snapshot = self._attempt.resumes or self._distribute(settings)
         decided = StorageOptions()
         if not self.is_shared:
@@ -216,6 +202,23 @@ class Snapshots:
             # An empty --resume stands for the newest checkpoint in --checkpoint.
             decided["resume"] = str(directory) if source is Resume.SNAPSHOT else ""
         return decided
+
+    def _check_last_checkpoint(self, settings: Settings) -> None:
+        """Raise `UserError` on all ranks if the job must resume its last checkpoint, and cannot see it."""
+        collectives = self._collectives
+        save = last_save_before_start(collectives.world)
+        snapshot = self._attempt.resumes
+        if save is None or settings.checkpoint is None or (save.is_resumed and settings.resume):
+            return
+        if snapshot is not None and (snapshot.step >= save.step or not self.is_shared):
+            return
+        problem = None
+        if self._is_main_rank():
+            own_path = Path(settings.checkpoint, Path(save.path).name)  # hosts may have other paths
+            problem = attempt(lambda: check_visible(save._replace(path=str(own_path)), collectives.world.host))
+        text = collectives.first_problem(None if problem is None else str(problem))
+        if text is not None:
+            raise UserError(text)
 
     def _is_outdated(self, snapshot: Path) -> bool:
         """Return whether the shared directory has a checkpoint of this run that was written after the snapshot."""

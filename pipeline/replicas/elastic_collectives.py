@@ -23,7 +23,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
-from pipeline.cluster.launcher_client import COORDINATOR_SILENT, successor_key
+from pipeline.cluster.launcher_client import COORDINATOR_SILENT, NO_SUCCESSOR, successor_key
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import read_value
@@ -503,6 +503,9 @@ def follow_successors(lookup: Callable[..., str], client: Client) -> None:
     number = 0
     try:
         while successor := lookup(successor_key(number), timeout_s=FOR_EVER_S):
+            if successor.startswith(NO_SUCCESSOR):
+                client.give_up_coordinator(successor.removeprefix(NO_SUCCESSOR))
+                return
             text, address = successor.split()
             number = int(text)
             client.replace_coordinator(number, address)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, NamedTuple
 
 import torch.distributed as dist
 
+from pipeline.checkpointing.sharing import warn_unless_shared
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
@@ -144,6 +145,12 @@ class Peers:
                 raise client.failure or PeerLost(
                     f"pipeline {self._world.pipeline} was declared lost, and cannot rejoin a Trainer"
                 )
+
+    def warn_unless_shared(self, directory: str, *, option: str) -> None:
+        """Warn if a host does not see the main rank's `directory`."""
+        main_directory = self.of_main(directory)
+        with self._failing_if_cut_off():
+            warn_unless_shared(main_directory, self._collectives, option=option)
 
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""

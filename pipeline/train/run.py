@@ -14,9 +14,11 @@ from typing import Any
 
 import torch
 
+from pipeline.checkpointing.last_save import report_resume
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.launcher_client import FINISHED
 from pipeline.cluster.signals import saving_on_signals
+from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
@@ -30,9 +32,11 @@ from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_fo
 from pipeline.placement import Place
 from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, Done, StaticCollectives
+from pipeline.report.job_totals import Totals
 from pipeline.report.peak_memory import forget_peak_memory
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
+from pipeline.report.training_log import TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.attempts.attempt_settings import attempt_decisions
@@ -47,6 +51,7 @@ from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import Split, Task
 from pipeline.train.profiling.measure import measure
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
+from pipeline.train.saving.directory_checks import check_checkpoint_directory
 from pipeline.train.saving.stream_state import position_stream
 from pipeline.train.startup import (
     dry_run,
@@ -146,7 +151,16 @@ def train_rank(
 ) -> None:
     """Plan the run, build the worker, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
+    check_checkpoint_directory(decisions.settings, collectives)
     worker, machine = open_worker(FitLoop, decisions, task, collectives, transport, hooks=hooks, snapshots=snapshots)
+    resume = worker.plan.resume
+    if (
+        resume is not None
+        and collectives.is_leader
+        and not collectives.joined_late
+        and not local_snapshot(resume.folder)
+    ):
+        report_resume(world, resume.folder)
     checkpoints = worker.checkpoints
     trace_failure = ""
     summary_failure = ""
@@ -223,7 +237,11 @@ def write_summary(worker: FitLoop) -> str:
     """
     collectives = worker.collectives
     out = worker.settings.out
-    local_results = {"report": worker.report(steps=worker.settings.trace_steps).to_values(), **worker.log.curves()}
+    local_results: dict[str, Any] = {
+        "report": worker.report(steps=worker.settings.trace_steps).to_values(),
+        **worker.log.curves(),
+    }
+    local_results["job"] = worker.log.totals.now()._asdict() if isinstance(worker.log, TrainingLog) else None
     worker.log.close()
     worker.transport.close()
     written = False
@@ -248,7 +266,8 @@ def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: b
     reports = [RankReport.from_values(results["report"]) for results in gathered]
     last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
     curves = {name: last_stage[name] for name in ("curve", "validations", "reached")}
-    write_reports(out, reports, plots=plots, **curves)
+    job = None if last_stage["job"] is None else Totals(**last_stage["job"])
+    write_reports(out, reports, plots=plots, job=job, **curves)
 
 
 def log_on_rank_zero(world: World) -> Callable[[str], None]:

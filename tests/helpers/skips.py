@@ -18,6 +18,7 @@ _EVERYWHERE = [
     "no * on PATH (conda-forge: kubernetes-server *",
     "no browser here *",
     "no chromium here *",
+    "no systemd-analyze here",
     "* is out of reach: *",  # the Hugging Face Hub
     "no model to be had: *",  # likewise
     "needs the whole suite to be collected",

@@ -200,7 +200,7 @@ def test_a_loss_from_which_a_pipeline_has_rejoined_does_not_explain_the_jobs_end
 
 def test_root_cause_is_the_primary_failure_when_all_pipelines_are_lost() -> None:
     told = Harness()
-    waited = Failed(0, "Traceback\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)
+    waited = Failed(0, "Traceback (most recent call last):\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)
     assert told.at(1.0, waited)[0] == NotifyHelpers(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
     told.at(1.0 + SETTLE_S, *exit_events(0, 1), *exit_events(1, 143, killed=True))
     assert told.verdict(3.0) is None
@@ -558,7 +558,7 @@ def test_lost_pipeline_restarts_and_the_coordinator_is_notified_promptly(launche
 @both_launchers
 def test_losing_the_last_replica_ends_the_job_and_names_the_checkpoint(launcher: str, folder: Path) -> None:
     code = (
-        f"{WORK}\ncontrol.publish('last checkpoint', '/c/step-7')\n"
+        f"{WORK}\ncontrol.publish('last save', '[\"/c/step-7\", 7, \"\", false]')\n"
         "if rank == 2: die()\nif rank == 1:\n    wait('lost 1 0'); print('no memory', file=sys.stderr); sys.exit(5)\n"
         "wait('never')"
     )

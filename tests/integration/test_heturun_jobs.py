@@ -132,7 +132,7 @@ def test_stdout_and_stderr_stay_apart_and_a_log_is_kept_for_every_rank(tmp_path:
     done = heturun("-w", "2", "--log-dir", str(logs), *program(code))
     assert sorted(done.stdout.splitlines()) == [f"[localhost/0/{i}] out {i}" for i in range(2)]
     assert sorted(done.stderr.splitlines()) == [f"[localhost/0/{i}] err {i}" for i in range(2)]
-    found = {path.name: sorted(path.read_text().splitlines()) for path in logs.iterdir()}
+    found = {path.name: sorted(path.read_text().splitlines()) for path in logs.glob("*.log")}
     assert found == {f"rank{i}-localhost-stage0-pipeline{i}.log": [f"err {i}", f"out {i}"] for i in range(2)}
 
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
+import subprocess
 import sys
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from bench import all_faults
 from tests.conftest import thorough
-from tests.helpers.heturun_jobs import ROOT, heturun, program
+from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun, program
 from tests.helpers.local_hosts import local_hosts
+from tests.integration.test_elastic_launcher import needs_mpi
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -54,11 +60,67 @@ def test_a_restarted_loop_or_trainer_resumes_until_its_script_is_edited(tmp_path
 
 
 @thorough
-def test_a_job_whose_gpu_stays_broken_is_tried_for_as_long_as_it_waits_for_hosts(tmp_path: Path) -> None:
+def test_a_job_whose_gpu_is_broken_from_the_start_gives_up_after_three_attempts(tmp_path: Path) -> None:
     script = [*program("sys.exit('CUDA error: uncorrectable ECC error encountered')"), "--checkpoint", "ck"]
-    done = heturun("-w", "1", "--max-restarts", "9", "--wait-for-hosts", "2", *script, cwd=tmp_path)
-    assert done.returncode == 1 and "(1 of 9 restarts)" in done.stderr, done.stderr
-    assert "have not come back within --wait-for-hosts 2" in done.stderr
+    done = heturun("-w", "1", "--max-restarts", "9", *script, cwd=tmp_path)
+    assert done.returncode == 1 and done.stderr.count("the job starts again") == 2, done.stderr
+    assert re.match("heturun: gave up, since 3 attempts .*ECC", done.stderr.splitlines()[-1])
+
+
+NIGHT = """
+import os, time, heturun, torch
+class Night:
+    def on_log(self, args, state, control, **_):
+        time.sleep(0.05)
+        with open("steps", "a") as file:
+            print(state.global_step, file=file)
+        if state.global_step == 25 and not os.path.exists("crashed"):
+            open("crashed", "w").close()
+            os.rename("disk", "unmounted")
+            os.kill(os.getpid(), 9)
+        if state.global_step == 43 and not os.path.exists("orphaned"):
+            open("orphaned", "w").close()
+            time.sleep(3)
+data = torch.randn(80, 6), torch.arange(80) % 3
+heturun.fit(torch.nn.Linear(6, 3), data, batch_size=8, epochs=6, disp_batches=1, callbacks=[Night()])
+"""
+
+
+@thorough
+@pytest.mark.parametrize("launcher", ["local", pytest.param("mpi", marks=needs_mpi)])
+def test_a_job_waits_for_its_disk_saves_without_its_launcher_and_keeps_one_journal(
+    tmp_path: Path, launcher: str
+) -> None:
+    (tmp_path / "train.py").write_text(NIGHT)
+    command = ["-w", "1", "--launcher", launcher, "--max-restarts", "1", sys.executable, "train.py"]
+    command += ["--checkpoint", "disk/ck", "--resume", "--no-plots"]
+    log = tmp_path / "log"
+    with log.open("w") as file:
+        first = subprocess.Popen([*HETURUN, *command], cwd=tmp_path, stdout=file, stderr=file, env=clean_environment())
+    try:
+        wait_for(lambda: "cannot see disk/ck/step-00000020" in log.read_text(), first, log)
+        shutil.rmtree(tmp_path / "disk", ignore_errors=True)
+        (tmp_path / "unmounted").rename(tmp_path / "disk")
+        wait_for((tmp_path / "orphaned").exists, first, log)
+    finally:
+        first.kill()
+        first.wait()
+    done = heturun(*command, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    steps = [int(step) for step in (tmp_path / "steps").read_text().split()]
+    assert steps == [*range(1, 26), *range(21, 61)]
+    topics = [line.split()[2] for line in (tmp_path / "disk/ck/journal.txt").read_text().splitlines()]
+    assert [topic for topic in topics if topic in ("command", "restart", "wait", "resume", "end")] == [
+        "command", "restart", "wait", "resume", "command", "resume", "end",
+    ]  # fmt: skip
+    assert json.loads((tmp_path / "out/summary.json").read_text())["totals"]["samples"] == 480
+
+
+def wait_for(condition: Callable[[], bool], launcher: subprocess.Popen[bytes], log: Path) -> None:
+    deadline = time.monotonic() + 300
+    while not condition():
+        assert launcher.poll() is None and time.monotonic() < deadline, log.read_text()
+        time.sleep(0.05)
 
 
 THREE_GPUS = """

@@ -36,8 +36,8 @@ from pipeline.errors import UserError
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])
 AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend", "typing_extensions")  # all that agents and services need
 PDEATHSIG_WRAPPER = (
-    "import ctypes, os, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl(1, 15, 0, 0, 0); "
-    "os.execvp(sys.argv[1], sys.argv[1:])"
+    "import ctypes, os, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl(1, int(sys.argv[1]), 0, 0, 0); "
+    "os.execvp(sys.argv[2], sys.argv[2:])"
 )
 REMOTE_TMP = Path("/tmp")  # parent of the job's directory on remote hosts
 
@@ -46,7 +46,10 @@ REMOTE_TMP = Path("/tmp")  # parent of the job's directory on remote hosts
 class LaunchCommand:
     """A local command (mpirun, ssh, srun or an agent) that starts the agents of `ranks`.
 
-    `key_on_stdin`: it reads the job's key from stdin.
+    Attributes:
+        key_on_stdin: it reads the job's key from stdin.
+        death_signal: what it gets if the launcher dies. mpirun would follow up SIGTERM with SIGKILL, before the
+            workers have saved; SIGUSR1 it only passes on.
     """
 
     name: str
@@ -54,6 +57,7 @@ class LaunchCommand:
     ranks: tuple[int, ...]
     key_on_stdin: bool = False
     incarnation: int = 0
+    death_signal: int = signal.SIGTERM
 
 
 @dataclass(frozen=True)
@@ -64,6 +68,7 @@ class Routes:
     launcher: Mapping[str, str]  # host -> address without port
     ssh_config: Path | None  # None when no host is reached over ssh
     subnet: str | None
+    identity: Path | None = None  # the key that `ssh_config` names
 
     @property
     def local_only(self) -> bool:
@@ -109,7 +114,8 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None, nodes
     towards = {host: _launcher_address(plan, here, name) for host, name in reached.items()}
     own_address = next(iter(towards.values()))
     subnet = hosts.common_subnet(own_address, reached.values())
-    return Routes(here, {**dict.fromkeys(here, own_address), **towards}, config if over_ssh else None, subnet)
+    addresses = {**dict.fromkeys(here, own_address), **towards}
+    return Routes(here, addresses, config if over_ssh else None, subnet, identity)
 
 
 @dataclass(frozen=True)
@@ -140,6 +146,16 @@ class LaunchCommands:
             return [self._mpirun(self.mpirun, pipeline, incarnation)]
         used = dict.fromkeys(process.host for process in pipeline)
         return [self._plain(host, [p for p in pipeline if p.host == host], incarnation) for host in used]
+
+    def restore_files(self) -> None:
+        """Write the ssh configuration anew if it is missing, as after a cleaner of /tmp that heeds no lock."""
+        config = self.routes.ssh_config
+        if config is None or config.exists():
+            return
+        self.folder.mkdir(mode=0o700, exist_ok=True)
+        if self.folder.lstat().st_uid == os.geteuid():  # another user may have taken the name
+            remote = [node for node in self.plan.all_nodes if node.host not in self.routes.here]
+            ssh.write_config(config, remote, identity=self.routes.identity, lost_s=self.plan.lost_s)
 
     def helper(self, helper: Helper, incarnation: int) -> LaunchCommand:
         return self._plain(helper.host, [helper], incarnation)
@@ -181,7 +197,9 @@ class LaunchCommands:
             argv = self._key_delivery_prefix(world, list(remote), remote_dir) + argv
         name = "mpirun" if self.plan.placement is None else f"mpirun of pipeline {world[0].pipeline}"
         ranks = tuple(process.rank for process in world)
-        return LaunchCommand(name, tuple(argv), ranks, key_on_stdin=bool(remote), incarnation=incarnation)
+        return LaunchCommand(
+            name, tuple(argv), ranks, key_on_stdin=bool(remote), incarnation=incarnation, death_signal=signal.SIGUSR1
+        )
 
     def _mpi_agent(self, process: Process, remote_dir: str, incarnation: int) -> list[str]:
         """Return an agent command for mpirun. Local agents inherit the key; remote ones read it from a file."""
@@ -221,12 +239,12 @@ def agent_command(address: str, ranks: Sequence[int], incarnation: int, *, lost_
     return [*isolated_command("heturun.agent.main"), "--lost-after", str(lost_s), *arguments]
 
 
-def tied(argv: Sequence[str]) -> list[str]:
-    """Wrap a command so that it gets SIGTERM when the launcher's main thread exits; the pid stays the same.
+def tied(argv: Sequence[str], number: int = signal.SIGTERM) -> list[str]:
+    """Wrap a command so that it gets a signal when the launcher's main thread exits; the pid stays the same.
 
     This replaces `preexec_fn`, which is unsafe once the launcher has threads.
     """
-    return [sys.executable, "-I", "-c", PDEATHSIG_WRAPPER, *argv]
+    return [sys.executable, "-I", "-c", PDEATHSIG_WRAPPER, str(int(number)), *argv]
 
 
 def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:

@@ -28,6 +28,7 @@ from heturun.launch.events import (
     Signalled,
 )
 from heturun.launch.supervisor.job import SIGNALS, End, Job
+from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 
 J = TypeVar("J", bound=Job)
 
@@ -97,6 +98,7 @@ def private_folder() -> Iterator[Path]:
     simple = re.fullmatch(r"[\w./+-]*", tempfile.gettempdir(), re.ASCII)
     directory = Path(tempfile.mkdtemp(prefix="heturun-", dir=None if simple else "/tmp"))
     try:
-        yield directory
+        with spared_by_cleaners(directory):
+            yield directory
     finally:
         shutil.rmtree(directory, ignore_errors=True)

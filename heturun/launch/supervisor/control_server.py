@@ -37,6 +37,7 @@ from pipeline.cluster.secure.pending_connections import PendingConnections, rais
 from pipeline.cluster.signals import END, HOLD, SIGNALLED
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.error_report import ErrorReport
 from pipeline.core.io.encoding import describe_parse_error
 
 SILENT_S = DEADLINES.host_unresponsive_s
@@ -360,7 +361,11 @@ def _send(channel: wire.Channel, message: wire.ControlMessage) -> None:
 def _failed(message: wire.ControlMessage, rank: int, incarnation: int) -> Failed:
     status = message.get("status")
     known = None if status is None else int(status)
-    return Failed(rank, str(message["message"]), bool(message["secondary"]), incarnation, known)
+    error = None
+    if message.get("error") is not None:
+        line, classes = message["error"]
+        error = ErrorReport(str(line), tuple(map(str, classes)))
+    return Failed(rank, str(message["message"]), bool(message["secondary"]), incarnation, known, error)
 
 
 def _event(message: wire.ControlMessage, incarnation: int) -> JobEvent:

@@ -15,7 +15,13 @@ from math import inf
 from heturun.launch.events import Failed, JobEvent, Published
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.elastic_policy import HelperState
-from pipeline.cluster.launcher_client import COORDINATOR, COORDINATOR_ALIVE, COORDINATOR_SILENT, successor_key
+from pipeline.cluster.launcher_client import (
+    COORDINATOR,
+    COORDINATOR_ALIVE,
+    COORDINATOR_SILENT,
+    NO_SUCCESSOR,
+    successor_key,
+)
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.core.deadlines import DEADLINES
 
@@ -66,14 +72,19 @@ class CoordinatorMonitor:
             self._control.push(self._rank, {"type": "probe"})
             self.deadline = now + PROBE_S
 
+    def release_workers(self, reason: str = "") -> None:
+        """Tell the workers that no coordinator serves them any more, so that one pipeline saves its own weights."""
+        if not self._given_up:
+            self._given_up = True
+            self._control.publish(successor_key(self._number), f"{NO_SUCCESSOR}{reason}" if reason else "")
+
     def check(self, state: HelperState, now: float) -> None:
         """Kill a coordinator that has missed its deadline, and release the workers if none will follow it."""
         if state.incarnation > self._incarnation:
             self._incarnation = state.incarnation
             self.deadline = now + REPLACEMENT_START_S
-        if state.failed_at < inf and not self._given_up:
-            self._given_up = True
-            self._control.publish(successor_key(self._number), "")
+        if state.failed_at < inf:
+            self.release_workers()
         if now < self.deadline:
             return
         probed_at = self.deadline - PROBE_S

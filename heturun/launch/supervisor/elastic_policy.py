@@ -6,7 +6,7 @@ a rank of an elastic job fails           NotifyHelpers, at once
   once the cause is known                AbandonPipeline; the job ends if too few pipelines remain
   once all its ranks are closed          CleanUpPipeline; RestartPipeline when `recovery.py` says, if a replica is left
 the coordinator fails                    RestartHelper, until three replacements in a row have failed
-a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves
+a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves, or time to save
   unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
                                          and recovers its shards from their replicas
 a pipeline finishes successfully         those that have not finished training get END_S, since a frozen one never
@@ -22,18 +22,20 @@ from math import inf
 from typing import NamedTuple
 
 from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Published, Signalled
-from heturun.launch.roles import Helper
-from heturun.launch.supervisor.faults import Cause, Fault, classify, is_stop
-from heturun.launch.supervisor.recovery import HEALTHY_S, OBSTACLES, WAIT_S, Kind, Part, Record, Recovery
+from heturun.launch.roles import LAST_CHECKPOINT_S, Helper
+from heturun.launch.supervisor.faults import Cause, Fault, classify, error_of, is_stop
+from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Record, Recovery
 from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import (
     COORDINATOR_SERVING,
     DIFFERS,
     FINISHED,
+    FIRST_STEP,
     SERVER_LOST,
     SERVER_RETURNED,
     STOPPED,
 )
+from pipeline.cluster.signals import SAVES
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.server_ring import ServerRing
 
@@ -124,7 +126,12 @@ class TooFewPipelines(NamedTuple):
 
 
 class PipelineLoss(NamedTuple):
-    """Record of a lost pipeline. `secondary`: it failed only because it was waiting for others."""
+    """Record of a lost pipeline.
+
+    Attributes:
+        secondary: it failed only because it was waiting for others.
+        was_blocked: an obstacle kept it from its first step.
+    """
 
     pipeline: int
     incarnation: int
@@ -133,11 +140,12 @@ class PipelineLoss(NamedTuple):
     fault: Fault
     time: float
     had_joined: bool
+    was_blocked: bool = False
 
     @property
     def is_failed_try(self) -> bool:
         """Whether the pipeline was lost before, and could not start again."""
-        return self.incarnation > 0 and not self.had_joined and self.fault.cause in OBSTACLES
+        return self.incarnation > 0 and self.was_blocked
 
 
 @dataclass(frozen=True)
@@ -148,6 +156,8 @@ class PipelineState:
         silent: the ranks whose hosts are currently unresponsive.
         trained: it has trained to the end.
         joined_at: when it reached the coordinator.
+        stepped: the ranks that have made a step.
+        began_at: when all had.
         differences: by rank, how its program differs from the job's.
     """
 
@@ -161,6 +171,8 @@ class PipelineState:
     silent: frozenset[int] = frozenset()
     trained: bool = False
     joined_at: float | None = None
+    stepped: frozenset[int] = frozenset()
+    began_at: float | None = None
     differences: Mapping[int, str] = field(default_factory=dict)
 
     @property
@@ -173,6 +185,11 @@ class PipelineState:
             return self
         if isinstance(event, Published) and event.key == FINISHED and event.rank in self.outcome.ranks:
             return replace(self, trained=True)
+        if isinstance(event, Published) and event.key == FIRST_STEP and event.rank in self.outcome.ranks:
+            stepped = self.stepped | {event.rank}
+            if self.began_at is None and stepped.issuperset(self.outcome.ranks):
+                return replace(self, stepped=stepped, began_at=now)
+            return replace(self, stepped=stepped)
         if isinstance(event, Published) and event.key == DIFFERS and event.rank in self.outcome.ranks:
             return replace(self, differences={**self.differences, event.rank: event.value})
         if isinstance(event, HostUnresponsive):
@@ -285,6 +302,8 @@ class SupervisorState:
         server_copies: the replication factor of the parameter servers' shards.
         is_restart: an earlier attempt has run.
         has_resumed: that attempt was elastic, so this one survives the loss of a pipeline from its start.
+        began_at: when the first pipeline of this attempt had made a step.
+        saves: the workers have begun to train with checkpoints.
     """
 
     pipelines: tuple[PipelineState, ...]
@@ -301,6 +320,8 @@ class SupervisorState:
     server_copies: int = 1
     is_restart: bool = False
     has_resumed: bool = False
+    saves: bool = False
+    began_at: float | None = None
 
     @classmethod
     def of(
@@ -325,11 +346,18 @@ class SupervisorState:
 
     def following(self, previous: SupervisorState, now: float) -> SupervisorState:
         """Return the initial state of an attempt that repeats the layout of `previous`."""
-        state = replace(self, recovery=previous.recovery, is_restart=True)
-        if previous.elastic is None:
+        return self._restarted(previous.recovery, previous.elastic, now)
+
+    def continuing(self, now: float) -> SupervisorState:
+        """Return the initial state of a job that has trained under an earlier launcher."""
+        return self._restarted(self.recovery.trains(), self.default_min_replicas, now)
+
+    def _restarted(self, recovery: Recovery, elastic: int | None, now: float) -> SupervisorState:
+        state = replace(self, recovery=recovery, is_restart=True)
+        if elastic is None:
             return state
         pipelines = tuple(replace(pipeline, start_by=now + self.rules.start_s) for pipeline in self.pipelines)
-        return replace(state, pipelines=pipelines, elastic=previous.elastic, has_resumed=True)
+        return replace(state, pipelines=pipelines, elastic=elastic, has_resumed=True)
 
     def after(self, event: JobEvent, now: float) -> SupervisorState:
         """Return the state after `event`, which arrived at time `now`."""
@@ -337,16 +365,21 @@ class SupervisorState:
             return self._joined(event, now)
         if isinstance(event, Published) and event.key == STOPPED:
             return replace(self, stopped=True, stop_by=min(self.stop_by, now + max(END_S, self.rules.stop_s)))
+        if isinstance(event, Published) and event.key == SAVES:
+            return replace(self, saves=self.saves or bool(event.value))
         if isinstance(event, Signalled):
             return self
         if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
             event = Lost(event.ranks, HOST_UNREACHABLE, event.incarnation)
-        return replace(
+        state = replace(
             self,
             pipelines=tuple(pipeline.after(event, now) for pipeline in self.pipelines),
             whole=self.whole.after(event, now),
             helpers=tuple(helper.after(event, now) for helper in self.helpers),
         )
+        if state.began_at is None and any(pipeline.began_at is not None for pipeline in state.pipelines):
+            return replace(state, began_at=now, recovery=state.recovery.trains())
+        return state
 
     def _joined(self, event: Elastic, now: float) -> SupervisorState:
         state = self
@@ -454,8 +487,9 @@ class SupervisorState:
         if pipeline.outcome.failures and not pipeline.notified:
             pipeline = replace(pipeline, notified=True)
             if pipeline.outcome.started or not pipeline.incarnation:  # otherwise the helpers know it as lost
-                message = _last_line(pipeline.outcome.failures[0].message) or "a process ended"
-                orders.append(NotifyHelpers(*known, message))
+                first = pipeline.outcome.failures[0]
+                error = error_of(RootCause(first.rank, first.status, first.message, first.error))
+                orders.append(NotifyHelpers(*known, "a process ended" if error is None else error.line))
         verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
         if verdict is not None:
             pipeline = replace(pipeline, lost=True)
@@ -471,18 +505,26 @@ class SupervisorState:
     ) -> tuple[SupervisorState, AbandonPipeline]:
         """Record a pipeline's loss, and ask the recovery policy about it."""
         fault = self._classify(verdict, pipeline.outcome, tail, is_restart=self.is_restart or pipeline.incarnation > 0)
-        worked_s = None if pipeline.joined_at is None else now - pipeline.joined_at
+        worked_s = None if pipeline.began_at is None else now - pipeline.began_at
         recovery = self.recovery.failed(pipeline.part, fault, now, worked_s=worked_s)
         secondary = pipeline.outcome.primary is None or is_stop(verdict)
-        loss = PipelineLoss(pipeline.number, pipeline.incarnation, verdict, secondary, fault, now, worked_s is not None)
+        loss = PipelineLoss(
+            pipeline.number,
+            pipeline.incarnation,
+            verdict,
+            secondary,
+            fault,
+            now,
+            had_joined=pipeline.joined_at is not None,
+            was_blocked=recovery.of(pipeline.part).is_free,
+        )
 
         if secondary and self.stop_by < inf and not loss.had_joined:  # its start is called off, which is no failure
             state = replace(self, losses=(*self.losses, loss))
             return state, AbandonPipeline(pipeline.number, pipeline.incarnation, verdict, self.left, is_repeat=True)
 
         earlier = [other for other in self.losses if other.pipeline == pipeline.number]
-        was_blocked = bool(earlier) and not earlier[-1].had_joined and earlier[-1].fault == fault
-        is_repeat = was_blocked and recovery.of(pipeline.part).is_free
+        is_repeat = loss.was_blocked and bool(earlier) and earlier[-1].was_blocked and earlier[-1].fault == fault
         losses = list(self.losses)
         if is_repeat:  # a host that is away for days is tried thousands of times
             losses.remove(earlier[-1])
@@ -555,6 +597,9 @@ class SupervisorState:
     @property
     def _user_error(self) -> RootCause | None:
         """The usage error that ends the job. One after a restart costs only its pipeline, since the command has run."""
+        for loss in self.losses:
+            if loss.fault.cause is Cause.DIVERGED:  # no replica could mend it
+                return loss.verdict
         if self.has_resumed:
             return None
         for loss in self.losses:
@@ -582,9 +627,6 @@ class SupervisorState:
     @property
     def _decisive_loss(self) -> PipelineLoss:
         """The loss that explains why too few pipelines are left: of the last ones, the first with its own cause."""
-        everywhere = self._loss_everywhere
-        if everywhere is not None:
-            return everywhere
         last_losses = self.last_losses
         unreached = [loss for loss in last_losses if loss.fault.cause is Cause.UNREACHABLE]
         consequences = (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
@@ -601,25 +643,18 @@ class SupervisorState:
         last_joined = {loss.pipeline: loss.incarnation for loss in recent if loss.had_joined}
         return [loss for loss in recent if loss.incarnation >= last_joined.get(loss.pipeline, 0)]
 
-    @property
-    def _loss_everywhere(self) -> PipelineLoss | None:
-        """A loss whose error several pipelines have had, among them all that have failed at the end."""
-        own_losses = [loss for loss in self.last_losses if not loss.secondary]
-        failed_last = {loss.pipeline for loss in own_losses if loss.had_joined}
-        for loss in own_losses:
-            alike = [other for other in self.losses if other.fault == loss.fault]
-            pipelines = {other.pipeline for other in alike if other.time >= loss.time - HEALTHY_S}
-            if loss.fault.error and len(pipelines) > 1 and pipelines >= failed_last:
-                return loss
-        return None
-
     def fault(self, end: RootCause | TooFewPipelines, tail: Tail = lambda _: ()) -> Fault:
         """Return the kind of the failure that has ended the job."""
         if isinstance(end, TooFewPipelines):
-            return self._decisive_loss.fault._replace(is_everywhere=self._loss_everywhere is not None)
+            return self._decisive_loss.fault
         outcome = next((state.outcome for state in self.helpers if state.helper.rank == end.rank), self.whole)
         was_ready = any(state.was_ready for state in self.helpers if state.helper.rank == end.rank)
         return self._classify(end, outcome, tail, is_restart=self.is_restart and not was_ready)
+
+    def ended_by(self, fault: Fault, now: float, *, saved: bool) -> SupervisorState:
+        """Return the state in which the recovery policy has judged this attempt. `saved`: it has made progress."""
+        worked_s = None if self.began_at is None else now - self.began_at
+        return replace(self, recovery=self.recovery.failed(JOB, fault, now, worked_s=worked_s, saved=saved))
 
     @property
     def _settled_at(self) -> float:
@@ -643,7 +678,14 @@ class SupervisorState:
     def _fatal_at(self, failed: HelperState) -> float:
         """Return when a helper's failure ends the job: after its grace period if it was ready and workers still run."""
         waits = failed.was_ready and not self.closed
-        return failed.failed_at + (failed.helper.role.grace_s if waits else 0.0)
+        grace_s = LAST_CHECKPOINT_S if self.saves_without_server else failed.helper.role.grace_s
+        return failed.failed_at + (grace_s if waits else 0.0)
+
+    @property
+    def saves_without_server(self) -> bool:
+        """Whether the job cannot go on for lack of a parameter server, but a pipeline can still save its weights."""
+        failed = self._failed
+        return self.saves and failed is not None and failed.was_ready and failed.helper.role.keeps_weights
 
     def next_deadline(self, now: float) -> float | None:
         """Return the next time at which an action or a verdict may become due without a new event."""
@@ -710,8 +752,3 @@ class SupervisorState:
     def _parts(self, incarnation: int) -> list[RankStates]:
         all_parts: list[PipelineState | HelperState] = [*self.pipelines, *self.helpers]
         return [part.outcome for part in all_parts if part.incarnation == incarnation]
-
-
-def _last_line(message: str | None) -> str:
-    """Return the last line of a traceback, which names the error."""
-    return (message or "").strip().rpartition("\n")[2].strip()

@@ -8,23 +8,31 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS, RootCause
+from heturun.launch.supervisor.crash_output import find_cause
+from heturun.launch.supervisor.root_cause import SIGNALLED, USER_ERROR_STATUS, RootCause
+from pipeline.core.error_report import GPU_ERROR, ErrorReport
 
 KILLED = tuple(128 + number for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1))
-LAST_LINES = 8  # of an error, in which its kind is looked for; CUDA adds advice
+NOT_STARTED_STATUS = 127  # the command or its working directory is missing
 # The errors of torch's allocators, of Python, and of the check at start-up.
-OUT_OF_MEMORY = re.compile(r"out of memory|MemoryError|can't allocate memory|ALLOC_FAILED|needs? about .* of memory")
+OUT_OF_MEMORY = re.compile(
+    r"out of memory|MemoryError|(can't|Cannot) allocate memory|bad_alloc|ALLOC_FAILED|needs? about .* of memory"
+)
 # The errors of CUDA and HIP that no program causes. An illegal address or a launch failure may be a kernel's bug.
 BROKEN_DEVICE = re.compile(
-    r"uncorrectable (ECC|NVLink) error|busy or unavailable|fallen off the bus|GPU is lost"
+    r"uncorrectable (ECC|NVLink) error|peer GPU memory over nvlink|busy or unavailable|fallen off the bus|GPU is lost"
     r"|(CUDA|HIP)( error:)? unknown error|no (CUDA|ROCm)-capable device|No (CUDA|HIP) GPUs are available"
+    r"|system not yet initialized"
 )
 NO_USABLE_GPU = re.compile(r"the GPUs of \S+ cannot be used")
 MISSING_DEVICE = re.compile(rf"gpu\d+ does not exist|invalid device ordinal|{NO_USABLE_GPU.pattern}")
+# Libraries also report a missing file with classes of their own.
+MISSING_FILE = re.compile(r"No such file|[Nn]ot found|does(n't| not) exist|No space left|Read-only file system")
 # A file server or a network that is down fails all pipelines alike, and the same work may succeed later.
+OUTAGE_CLASSES = ("SampleReadError", "ConnectionError", "TimeoutError")
 OUTAGE = re.compile(
-    r"SampleReadError|file system responding|no progress for|Stale file handle|Input/output error"
-    r"|Transport endpoint|Connection\w*Error|TimeoutError|timed out"
+    r"file system responding|no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
+    r"|Connection\w*Error|operation timeout|remote process exited"
 )
 
 
@@ -38,6 +46,7 @@ class Cause(Enum):
     DEVICE_FAILED = auto()
     SCRIPT_FAILED = auto()
     USAGE_ERROR = auto()
+    DIVERGED = auto()  # the loss has
     HOST_DIFFERS = auto()  # from the job, in its model, data or options
 
 
@@ -45,19 +54,36 @@ class Fault(NamedTuple):
     """A failure, as the policy sees it.
 
     Attributes:
-        error: the last line of an error that the same work would raise again, without numbers; otherwise "".
-        is_everywhere: whether all pipelines that were training have failed with that error.
+        error: what identifies an error or a native crash, without numbers; "" for a kill, a timeout or an outage.
+        lacks_resource: whether it may come from a missing file, disk or memory. That includes every usage error,
+            since a command that has trained has no mistake.
     """
 
     cause: Cause
     error: str = ""
     out_of_memory: bool = False
-    is_everywhere: bool = False
+    lacks_resource: bool = False
+
+    @property
+    def is_obstacle(self) -> bool:
+        """Whether it may go away by itself, if it keeps a job that has trained from starting."""
+        return self.lacks_resource or self.cause in (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
 
 
 def is_stop(verdict: RootCause) -> bool:
     """Return whether a worker has failed only because the coordinator had stopped the job."""
-    return "TooFewReplicas: " in (verdict.message or "")
+    return verdict.error is not None and verdict.error.is_a("TooFewReplicas")
+
+
+def error_of(verdict: RootCause, stderr: Sequence[str] = ()) -> ErrorReport | None:
+    """Return the error that a rank has reported, else the one that its message or its last output names."""
+    if verdict.error is not None:
+        return verdict.error
+    if verdict.message is not None:
+        return find_cause(verdict.message.splitlines())
+    if verdict.exited == SIGNALLED + signal.SIGKILL:  # its output explains nothing
+        return None
+    return find_cause(stderr, was_signalled=(verdict.exited or 0) > SIGNALLED)
 
 
 def classify(
@@ -83,18 +109,27 @@ def classify(
     if secondary or is_stop(verdict) or verdict.exited in (None, *KILLED):
         return Fault(Cause.WORKER_LOST)
 
-    output = stderr if verdict.message is None else verdict.message.splitlines()
-    lines = [line for line in output if line.strip()]
-    ending = "\n".join(lines[-LAST_LINES:])
-    out_of_memory = OUT_OF_MEMORY.search(ending) is not None
-    if BROKEN_DEVICE.search("\n".join(lines)) or (is_restart and MISSING_DEVICE.search(ending)):
-        return Fault(Cause.DEVICE_FAILED)
+    error = error_of(verdict, stderr) or ErrorReport("")
+    identity = _identity(error) or f"status {verdict.exited}"
+    out_of_memory = OUT_OF_MEMORY.search(error.line) is not None
+    if BROKEN_DEVICE.search(error.line) or (is_restart and MISSING_DEVICE.search(error.line)):
+        return Fault(Cause.DEVICE_FAILED, identity)
     if differs and not out_of_memory:
         return Fault(Cause.HOST_DIFFERS)
+    if error.is_a("TrainingDiverged"):
+        return Fault(Cause.DIVERGED, identity)
 
-    error = re.sub(r"0x\w+|\d+", "", "".join(lines[-1:]))
-    is_exception = verdict.message is not None or re.search("Error|Exception", error)
-    if not is_exception or OUTAGE.search(error):
-        error = ""
     cause = Cause.USAGE_ERROR if verdict.exited == USER_ERROR_STATUS else Cause.SCRIPT_FAILED
-    return Fault(cause, error, out_of_memory)
+    if error.is_a(*OUTAGE_CLASSES) or OUTAGE.search(error.line):
+        return Fault(cause, lacks_resource=True)
+    lacks_file = error.is_a("OSError", "ModuleNotFoundError") or MISSING_FILE.search(error.line) is not None
+    lacks_resource = out_of_memory or lacks_file or verdict.exited in (USER_ERROR_STATUS, NOT_STARTED_STATUS)
+    return Fault(cause, identity, out_of_memory, lacks_resource)
+
+
+def _identity(error: ErrorReport) -> str:
+    """Return what stays the same when an error recurs, whether Python raises it or a native thread aborts with it."""
+    if OUT_OF_MEMORY.search(error.line):  # the rest lists sizes and processes
+        return "out of memory"
+    text = error.message if GPU_ERROR.match(error.message) else error.line
+    return re.sub(r"0x\w+|\d+", "", text)

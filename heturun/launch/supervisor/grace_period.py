@@ -72,7 +72,7 @@ class GracePeriod:
             return
         elif event.key == SAVES and event.value:
             if not self._grace_s:
-                self._control.announce({"type": HOLD, "on": True})
+                self._control.announce({"type": HOLD, "on": True, "grace_s": float(event.value)})
             self._grace_s[event.rank] = float(event.value)
             if self.number is not None:  # it was not listening yet
                 self._control.push(event.rank, self._request(self.number, whole_job=True))

@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty
@@ -45,6 +46,7 @@ from heturun.launch.error_hints import hint_for
 from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import (
     AgentJoined,
+    Exited,
     HangReport,
     JobEvent,
     KeyRequested,
@@ -54,6 +56,8 @@ from heturun.launch.events import (
     RankOutput,
     Signalled,
 )
+from heturun.launch.journal import Journal, Topic
+from heturun.launch.journal_file import JournalFile
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
@@ -72,24 +76,25 @@ from heturun.launch.supervisor.elastic_policy import (
 )
 from heturun.launch.supervisor.grace_period import GracePeriod
 from heturun.launch.supervisor.hang_report import format_hang_report
-from heturun.launch.supervisor.job_report import JobReport, describe_exit
-from heturun.launch.supervisor.job_view import JobView, build_view
+from heturun.launch.supervisor.job_report import JobReport, describe_exit, describe_losses
+from heturun.launch.supervisor.job_view import JobView, build_view, with_journal
 from heturun.launch.supervisor.root_cause import RootCause
+from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.launch.supervisor.split_program import ProgramGracePeriod, forward_input
 from heturun.launch.supervisor.straggler_watch import StragglerWatch
 from heturun.replan.members import Members
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.launcher_client import COORDINATOR, JOURNAL_VARIABLE
+from pipeline.cluster.launcher_client import COORDINATOR, FIRST_STEP, JOURNAL_VARIABLE, SERVER_LOST
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.resume_rule import ADVICE, CHECKPOINT_DIRECTORY, KEPT_FOR_ADVICE, LAST_SAVE, Save
 
 START_S = 60.0  # for all processes to start, unless --timeout is given
 STOP_S = DEADLINES.terminate_s + 1.5  # from "stop" to "kill"; the agents' own SIGKILL comes first
 KILL_S = 1.0  # from "kill" to the launcher's exit
 LEAVE_S = 0.5  # for mpirun or ssh to exit after its agents, unless their host is unreachable
 FINISH_S = 10.0  # for mpirun to end after its processes did
-CHECKPOINT = "last checkpoint"  # key under which the workers publish the latest checkpoint's path
 EXIT_S = 5.0  # for the workers to exit by themselves after they have saved on a signal
 SIGNALS = (signal.SIGINT, signal.SIGHUP, *PREEMPTION_SIGNALS)
 End = RootCause | TooFewPipelines | Signalled | None  # why a job ends; None is success
@@ -103,6 +108,7 @@ class Job:
         folder: the job's private temporary directory.
         has_threads: whether an earlier attempt has left the launcher with other threads.
         members: under --replan, the hosts whose services start the agents.
+        saves: those of the earlier attempts, if there were any.
     """
 
     def __init__(
@@ -116,6 +122,7 @@ class Job:
         rules: FaultPolicy,
         has_threads: bool = False,
         members: Members | None = None,
+        saves: SavedProgress | None = None,
     ) -> None:
         self.plan = plan
         self.console = console
@@ -131,7 +138,7 @@ class Job:
         def start(ranks: Sequence[int], incarnation: int) -> ControlMessage:
             if members is not None:  # each host has its own command and environment
                 return {"type": "start", "processes": [{"rank": rank} for rank in ranks]}
-            message = {**base_message(ranks, incarnation), "ignored": ignored}
+            message = {**base_message(ranks, incarnation), "ignored": ignored, "may_outlive_launcher": True}
             if ranks[0] == coordinator.rank:
                 message |= {"env": {**message["env"], JOURNAL_VARIABLE: str(journal)}, "remove_at_end": str(journal)}
             return message
@@ -156,7 +163,10 @@ class Job:
         self.started_helpers: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
         self.fallback_status = 1  # exit status for a failure that has none
-        self.checkpoint: str | None = None
+        self._earlier_saves = saves
+        self.saves = saves or SavedProgress()
+        if self.saves.last is not None:
+            self.control.publish(LAST_SAVE, self.saves.last.to_json())
         self.signalled: Signalled | None = None  # the first signal, even if it came while the job was stopping
         self.monitor = CoordinatorMonitor(self.control, coordinator.rank, self.events.put)
         self._stragglers = StragglerWatch(plan.processes, self.control.poller, lambda line: console.note(line))
@@ -167,6 +177,16 @@ class Job:
     @property
     def _coordinator(self) -> HelperState:
         return next(state for state in self.job_state.helpers if state.helper.name == COORDINATOR)
+
+    @property
+    def checkpoint(self) -> str | None:
+        """The last one that the workers have reported."""
+        return None if self.saves.last is None else self.saves.last.path
+
+    @property
+    def has_progressed(self) -> bool:
+        """Whether this attempt has reported a checkpoint at a later step than all before it."""
+        return self.saves.advances > (self._earlier_saves or SavedProgress()).advances
 
     @property
     def report(self) -> JobReport:
@@ -180,6 +200,8 @@ class Job:
         elif isinstance(event, ProgressUpdate):
             self.console.progress(event)
         else:
+            if isinstance(event, Exited):
+                self.console.exited(event.rank)
             self.events.put(event)
 
     def _on_broken_pipe(self) -> None:
@@ -191,12 +213,13 @@ class Job:
 
         Call it on the main thread; for the first start before any other thread exists, as `die_with_parent` requires.
         """
+        self._restore_files()
         helpers = [helper for helper in self.plan.helpers if not helper.role.on_demand]
         for launch in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
             if self._has_threads:
-                self._spawn(launch, tied(launch.argv), None)
+                self._spawn(launch, tied(launch.argv, launch.death_signal), None)
             else:
-                self._spawn(launch, launch.argv, die_with_parent)
+                self._spawn(launch, launch.argv, partial(die_with_parent, launch.death_signal))
 
     def _register_helper(self, helper: Helper) -> LaunchCommand:
         self.started_helpers.add(helper.rank)
@@ -205,9 +228,15 @@ class Job:
 
     def _start_more(self, *more: LaunchCommand) -> None:
         """Start launch commands once the launcher has threads. Call it on the main thread, to which they are tied."""
+        self._restore_files()
         for launch in more:
-            running = self._spawn(launch, tied(launch.argv), None)
+            running = self._spawn(launch, tied(launch.argv, launch.death_signal), None)
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
+
+    def _restore_files(self) -> None:
+        if self.members is None:
+            with contextlib.suppress(OSError):  # ssh then says what is missing
+                self.launch_commands.restore_files()
 
     def _spawn(self, launch: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None) -> Launched:
         if self.members is not None:
@@ -239,7 +268,7 @@ class Job:
         """Poll the workers, and return what `heturun top` shows of a job that has run for `seconds`. Thread-safe."""
         replies = self.control.poller.poll()
         bar = self.console.bar
-        return build_view(
+        view = build_view(
             self.plan.processes,
             self.job_state,
             replies,
@@ -247,11 +276,14 @@ class Job:
             command=shlex.join(self.plan.command),
             seconds=seconds,
             progress="" if bar is None else f"{bar.text}, {bar.done} of {bar.total} batches",
-            notes=list(self.console.notes),
         )
+        return with_journal(view, self.console.journal, now=time.time())
 
     def run_to_end(self) -> End:
         """Supervise the job until all its processes have ended, and return why they have."""
+        self.console.journal.file.start()
+        hosts = ", ".join(node.host for node in self.plan.nodes)
+        self.console.journal.add(Topic.START, f"{len(self.plan.processes)} worker(s) on {hosts}")
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
             if isinstance(running, LaunchedProcess) and running.process.stdin and self._runs_program(running.launch):
@@ -281,7 +313,8 @@ class Job:
         if grace.number is None or end == Signalled(signal.SIGINT):
             return end
         if isinstance(end, RootCause | TooFewPipelines):
-            self.console.note(self.report.describe(end.first if isinstance(end, TooFewPipelines) else end))
+            verdict = end.first if isinstance(end, TooFewPipelines) else end
+            self.console.note(self.report.describe(verdict), topic=Topic.FAULT)
         elif grace.finished:
             self._until(lambda: self.job_state.closed, EXIT_S)
         elif end is not None:
@@ -307,6 +340,8 @@ class Job:
             for action in orders:
                 self._execute(action)
             self.monitor.check(self._coordinator, now)
+            if self.job_state.saves_without_server:
+                self.monitor.release_workers("a parameter server is lost, and no other has a replica of its weights")
             verdict = self.job_state.verdict(now)
             if verdict is not None:
                 return verdict
@@ -357,8 +392,8 @@ class Job:
             self.connected.update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Lost):
             self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
-        elif isinstance(event, Published) and event.key == CHECKPOINT:
-            self.checkpoint = event.value
+        elif isinstance(event, Published) and event.key == LAST_SAVE:
+            self.saves = self.saves.after(Save.from_json(event.value), is_restart=self._earlier_saves is not None)
         elif isinstance(event, HangReport) and not self.stopping:
             self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
@@ -367,7 +402,42 @@ class Job:
             wanted = [helper for helper in unstarted if helper.role in roles]
             self._start_more(*map(self._register_helper, wanted))
         self.monitor.handle(event, self._coordinator, time.monotonic())
+        before = self.job_state
         self.job_state = self.job_state.after(event, time.monotonic())
+        if isinstance(event, Published):
+            self._write_journal(event, before)
+
+    def _write_journal(self, event: Published, before: SupervisorState) -> None:
+        """Record what the workers report, which they have printed themselves."""
+        journal = self.console.journal
+        if event.key == CHECKPOINT_DIRECTORY and self._is_checkpoint_option(event.value):
+            journal.file.use_checkpoints()
+        elif event.key == LAST_SAVE:
+            save = Save.from_json(event.value)
+            journal.add(Topic.RESUME if save.is_resumed else Topic.SAVE, save.path)
+        elif event.key == ADVICE:
+            journal.advice.append(event.value)
+            journal.add_output(Topic.WARNING, event.value, where=self.plan.who(event.rank).where)
+        elif event.key == SERVER_LOST:
+            for helper in self.plan.helpers:
+                if helper.name == event.value:
+                    journal.add(Topic.FAULT, f"{helper} is lost", part=str(helper))
+        elif event.key == FIRST_STEP:
+            journal.file.settle()
+            if before.began_at is None and self.job_state.began_at is not None:
+                journal.add(Topic.TRAINING, "the first step is done")
+            for old, new in zip(before.pipelines, self.job_state.pipelines, strict=True):
+                if new.incarnation and old.began_at != new.began_at:
+                    part = self._part(new.number)
+                    journal.add(Topic.TRAINING, f"{part} trains again", part=part)
+
+    def _is_checkpoint_option(self, directory: str) -> bool:
+        given = self.plan.options.checkpoint
+        return given is not None and Path(os.path.expanduser(given)) == Path(directory)
+
+    def _part(self, pipeline: int) -> str:
+        """Return the name of one of the supervisor's pipelines."""
+        return f"pipeline {self.plan.pipelines()[pipeline][0].pipeline}"
 
     def _handle_launch_exits(self) -> None:
         """Handle the exits of launch commands whose agents have disconnected.
@@ -389,9 +459,8 @@ class Job:
             self._restart_helper(action)
             return
         if isinstance(action, DropServer):
-            self.console.note(
-                f"{self.report.describe(action.verdict)}; the job continues on the replicas of its shards"
-            )
+            line = f"{self.report.describe(action.verdict)}; the job continues on the replicas of its shards"
+            self.console.note(line, topic=Topic.FAULT, part=str(self.plan.who(action.rank)))
             return
         pipeline = self.plan.pipelines()[action.pipeline]
         number = pipeline[0].pipeline
@@ -403,7 +472,13 @@ class Job:
                 self.control.push(helper.rank, notice)
         elif isinstance(action, AbandonPipeline):
             if not action.is_repeat:
-                self.console.note(self.report.lost_pipeline(action, replans=self.members is not None))
+                is_failed_try = action.incarnation > 0 and self.job_state.record_of(action.pipeline).is_free
+                self.console.note(
+                    self.report.lost_pipeline(action, replans=self.members is not None),
+                    topic=Topic.WAIT if is_failed_try else Topic.FAULT,
+                    part=self._part(action.pipeline),
+                    cause=self.report.describe(action.verdict),
+                )
             self.control.abandon(ranks, action.incarnation)
             self._terminate(lambda launch: bool(self.job_state.unstarted(launch.ranks, launch.incarnation)), ranks)
         elif isinstance(action, CleanUpPipeline):
@@ -412,7 +487,8 @@ class Job:
             record = self.job_state.record_of(action.pipeline)
             if not record.is_free:
                 times = f"{record.restarts} of {self.rules.max_restarts} restarts"
-                self.console.note(f"pipeline {number} starts again ({times})")
+                part = self._part(action.pipeline)
+                self.console.note(f"{part} starts again ({times})", topic=Topic.RESTART, part=part)
             self.console.forget_tails(ranks)
             self._start_more(*self.launch_commands.again(pipeline, action.incarnation))
 
@@ -420,7 +496,8 @@ class Job:
         helper = next(helper for helper in self.plan.helpers if helper.rank == action.rank)
         times = f"{action.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
         remedy = "a new one takes over" if helper.role.replacements else f"it starts again ({times})"
-        self.console.note(f"{self.report.describe(action.verdict)}; {remedy}")
+        topic = Topic.TAKEOVER if helper.role.replacements else Topic.RESTART
+        self.console.note(f"{self.report.describe(action.verdict)}; {remedy}", topic=topic, part=str(helper))
         self._start_more(self.launch_commands.helper(helper, action.incarnation))
 
     def _terminate(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
@@ -516,25 +593,39 @@ class Job:
 
     def conclude(self, end: End, *, summary: Sequence[str] = (), closing: Sequence[str] = ()) -> int:
         """Print the final message, after `summary` and if it is an error before `closing`; return the exit status."""
+        journal = self.console.journal
+        summary = [*repeated_advice(journal), *summary]
         if end is None:
-            self.console.finish(*summary, *self.report.losses(), give_up=self._interrupted)
+            losses = describe_losses(journal.about_parts())
+            outcome = "the job succeeded"
+            if losses:
+                outcome += f", but lost {losses}"
+                summary.append(f"heturun: {outcome}")
+            journal.end(0, outcome)
+            self.console.finish(*summary, give_up=self._interrupted)
             return 128 + signal.SIGPIPE if self.console.broken else 0
         if isinstance(end, Signalled):
-            self.console.finish(
-                *summary,
-                f"heturun: ended by {signal.Signals(end.number).name}",
-                idle_s=LEAVE_S,
-                give_up=self._interrupted,
-            )
+            outcome = f"ended by {signal.Signals(end.number).name}"
+            journal.end(128 + end.number, outcome)
+            self.console.finish(*summary, f"heturun: {outcome}", idle_s=LEAVE_S, give_up=self._interrupted)
             return 128 + end.number
+
         verdict = end.first if isinstance(end, TooFewPipelines) else end
-        closing = closing or self.report.closing_lines(end, self._last_save())
-        self.console.finish(*summary, *self.report.failure(verdict), *closing, give_up=self._interrupted)
+        status = verdict.exited or self.fallback_status
         if isinstance(end, TooFewPipelines) and end.left:
-            return 1
+            status = 1
         if isinstance(end, RootCause) and isinstance(self.plan.who(end.rank), Helper):
-            return 1
-        return verdict.exited or self.fallback_status
+            status = 1
+        closing = closing or self.report.closing_lines(end, self._last_save())
+        journal.add(Topic.FAULT, self.report.describe(verdict))
+        journal.end(status, closing[-1].removeprefix("heturun: ") if closing else "the job has failed")
+        self.console.finish(*summary, *self.report.failure(verdict), *closing, give_up=self._interrupted)
+        return status
+
+    def give_up(self, end: RootCause | TooFewPipelines, why: str, *, summary: Sequence[str] = ()) -> int:
+        """Conclude a job that the recovery policy does not try again, for the reason `why`."""
+        verdict = end.first if isinstance(end, TooFewPipelines) else end
+        return self.conclude(end, summary=summary, closing=[self.report.giving_up(verdict, why, self._last_save())])
 
     def _interrupted(self) -> bool:
         """Return whether a signal has arrived since the job ended, discarding all other events."""
@@ -544,6 +635,24 @@ class Job:
                 if isinstance(event, Signalled) and not self.grace.absorbs(event.number, 0.0, stopping=True):
                     return True
         return False
+
+
+def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool) -> Journal:
+    """Return the journal of a job. One that is restarted or replanned has a file even without a checkpoint."""
+    options = plan.options
+    checkpoints = None
+    if options.checkpoint:
+        checkpoints = Path(plan.directory, os.path.expanduser(options.checkpoint))
+    out = None
+    if is_unattended:
+        out = Path(plan.directory, os.path.expanduser(options.outputs.get("--out", "out")))
+    return Journal(shlex.join(plan.command), JournalFile(checkpoints, log_dir, out))
+
+
+def repeated_advice(journal: Journal) -> list[str]:
+    """Return the warnings whose checkpoints are still kept: the first and the latest."""
+    later = journal.advice[1:]
+    return [f"heturun: {line}" for line in [*journal.advice[:1], *later[1 - KEPT_FOR_ADVICE :]]]
 
 
 def fault_policy(min_replicas: int | None, max_restarts: int, timeout_s: float | None) -> FaultPolicy:

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from heturun.launch.journal import Entry, Topic
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
+from heturun.launch.supervisor.crash_output import may_name_a_cause
 from heturun.launch.supervisor.elastic_policy import (
     AbandonPipeline,
     HelperState,
-    PipelineLoss,
     SupervisorState,
     TooFewPipelines,
 )
+from heturun.launch.supervisor.faults import error_of
 from heturun.launch.supervisor.root_cause import RootCause
+
+SHOWN_LINES = 30  # of the output of a rank that has reported no error
+LISTED = 10  # losses or relaunches in a closing line
+ALL_WORKERS = "all workers"  # the part that a restart of the whole job or a relaunch is about
 
 
 @dataclass(frozen=True)
@@ -30,11 +36,10 @@ class JobReport:
 
     def describe(self, verdict: RootCause) -> str:
         """Describe a failure in one line: "rank 4 (w0, stage 0, pipeline 2) exited with status 1 (KeyError: 7)"."""
-        lines = [line.strip() for line in self._error_lines(verdict) if line.strip()]
-        was_killed = verdict.exited == 128 + signal.SIGKILL and verdict.message is None  # its output explains nothing
-        if not lines or was_killed:
+        error = error_of(verdict, self.tail(verdict.rank))
+        if error is None:
             return self._headline(verdict)
-        return f"{self._headline(verdict)} ({lines[-1]})"
+        return f"{self._headline(verdict)} ({error.line})"
 
     def lost_pipeline(self, action: AbandonPipeline, *, replans: bool) -> str:
         """Say why a pipeline is lost, and what becomes of it."""
@@ -60,7 +65,13 @@ class JobReport:
         lines = self._error_lines(verdict)
         if not lines:
             return [f"heturun: {self._headline(verdict)}"]
+        if not may_name_a_cause(lines[-1]):
+            return [f"heturun: {self.describe(verdict)}:", *lines]
         return [f"heturun: {self._headline(verdict)}:", *lines]
+
+    def giving_up(self, verdict: RootCause, why: str, last_save: str) -> str:
+        """Return the closing line of a job that is not tried again."""
+        return f"heturun: gave up, since {why}: {self.describe(verdict)}; {last_save}"
 
     def closing_lines(self, end: RootCause | TooFewPipelines, last_save: str) -> list[str]:
         """Return the closing line of a job that lost too many pipelines, its coordinators or a server."""
@@ -76,37 +87,57 @@ class JobReport:
             return [f"heturun: no other server had a replica of its weights; {last_save}"]
         return []
 
-    def losses(self) -> list[str]:
-        """Return a line that lists what a successful elastic job lost on the way, if anything."""
-        losses = [loss for loss in self.state.losses if not loss.is_failed_try]
-        lost = [self._lost_pipeline(loss) for loss in losses]
-        servers = [state for state in self.state.helpers if state.helper.role.keeps_weights]
-        lost += [str(server.helper) for server in servers if server.dropped]
-        restarted = [server for server in servers if server.incarnation and not server.dropped]
-        lost += [f"{server.helper}, and started it again" for server in restarted]
-        replacements = self.coordinator.incarnation
-        if replacements:
-            how_often = f" {replacements} times" if replacements > 1 else ""
-            lost.append(f"{self.coordinator.helper}, and replaced it{how_often}")
-        if not lost:
-            return []
-        return [f"heturun: the job succeeded, but lost {'; '.join(lost)}"]
-
-    def _lost_pipeline(self, loss: PipelineLoss) -> str:
-        number = self.plan.pipelines()[loss.pipeline][0].pipeline
-        text = f"pipeline {number} ({self.describe(loss.verdict)})"
-        later = [other for other in self.state.losses if other.pipeline == loss.pipeline and other.time > loss.time]
-        if not self.state.pipelines[loss.pipeline].lost or any(not other.is_failed_try for other in later):
-            text += ", and started it again"
-        return text
-
     def _headline(self, verdict: RootCause) -> str:
         return f"{self.plan.who(verdict.rank)} {describe_exit(verdict.exited)}"
 
     def _error_lines(self, verdict: RootCause) -> list[str]:
         if verdict.message is None:
-            return self.tail(verdict.rank)
+            return self.tail(verdict.rank)[-SHOWN_LINES:]
         return verdict.message.splitlines()
+
+
+@dataclass
+class _Loss:
+    """A part that a job has lost on its way."""
+
+    part: str
+    cause: str
+    is_back: bool = False
+
+    def describe(self) -> str:
+        text = f"{self.part} ({self.cause})" if self.cause else self.part
+        if not self.is_back:
+            return text
+        return f"{text}, and started {'them' if self.part == ALL_WORKERS else 'it'} again"
+
+
+def describe_losses(entries: Sequence[Entry]) -> str:
+    """List what a job has lost since its last relaunch, by its journal's entries about parts; "" if nothing."""
+    losses: list[_Loss] = []
+    takeovers: list[str] = []
+    for entry in entries:
+        last = next((loss for loss in reversed(losses) if loss.part == entry.part), None)
+        if entry.topic is Topic.RELAUNCH:
+            losses.clear()
+            takeovers.clear()
+        elif entry.topic is Topic.TAKEOVER:
+            takeovers.append(entry.part)
+        elif entry.part == ALL_WORKERS:
+            losses.append(_Loss(entry.part, entry.cause, is_back=True))
+        elif entry.topic is Topic.FAULT:
+            is_known = last is not None and not last.is_back and not entry.cause  # a server's loss is told twice
+            if not is_known:
+                losses.append(_Loss(entry.part, entry.cause))
+        elif last is not None:
+            last.is_back = entry.topic is not Topic.WAIT
+
+    listed = [loss.describe() for loss in losses[-LISTED:]]
+    if len(losses) > LISTED:
+        listed.insert(0, f"{len(losses) - LISTED} that the journal lists")
+    if takeovers:
+        how_often = f" {len(takeovers)} times" if len(takeovers) > 1 else ""
+        listed.append(f"{takeovers[-1]}, and replaced it{how_often}")
+    return "; ".join(listed)
 
 
 def describe_exit(status: int | None) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from heturun.launch.journal import Journal
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import PipelineState, SupervisorState
 from heturun.launch.supervisor.status_poll import StatusReply
@@ -64,7 +65,8 @@ class JobView:
     """Status of a job that has run for `seconds`.
 
     Attributes:
-        notes: the latest launcher messages, as (age in s, line).
+        notes: the latest entries of the journal that are not routine, as (age in s, line).
+        checkpoint, checkpoint_age_s: the last one that was written, if any was.
         step: the updates so far, once the workers train.
         snapshot_step, snapshot_age_s: of the newest complete snapshot, if there is one.
     """
@@ -80,6 +82,8 @@ class JobView:
     hosts: tuple[HostView, ...] = ()
     snapshot_step: int | None = None
     snapshot_age_s: float = 0.0
+    checkpoint: str | None = None
+    checkpoint_age_s: float = 0.0
 
     @property
     def samples_per_s(self) -> float:
@@ -120,9 +124,8 @@ def build_view(
     command: str,
     seconds: float,
     progress: str = "",
-    notes: Sequence[tuple[float, str]] = (),
 ) -> JobView:
-    """Return the job's view at time `now`. `replies` is by rank; `notes` holds (time, line)."""
+    """Return the job's view at time `now`. `replies` is by rank."""
     rows = {rank: [row for row in reply.rows if now - reply.time < SILENT_S] for rank, reply in replies.items()}
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
     silent = {rank for rank, reply in replies.items() if now - reply.time >= SILENT_S}
@@ -139,8 +142,16 @@ def build_view(
         workers=tuple(sorted(workers, key=lambda worker: (worker.pipeline, worker.stage))),
         progress=progress,
         step=max((row["step"] for row in all_rows if row["updates"] and "step" in row), default=None),
-        notes=tuple((now - time, line) for time, line in notes),
     )
+
+
+def with_journal(view: JobView, journal: Journal, *, now: float) -> JobView:
+    """Add the journal's latest entries and its last checkpoint to a view; `now` is in seconds since the epoch."""
+    view = replace(view, notes=tuple((max(0.0, now - entry.time), entry.text) for entry in journal.recent()))
+    save = journal.last_save
+    if save is None:
+        return view
+    return replace(view, checkpoint=save.text, checkpoint_age_s=max(0.0, now - save.time))
 
 
 def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerView]:

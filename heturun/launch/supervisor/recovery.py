@@ -1,20 +1,30 @@
 """The recovery policy of --max-restarts and --replan: whether what has failed is tried again, and when. It is pure.
 
-what has failed      how                                   it is tried again              uses a restart
-a pipeline, the job  a worker was killed, or timed out     at once                        yes
-                     an error                              at once, then by `ERRORS`      yes
-                     its start has not reached a host      by `UNREACHABLE`               no
-a pipeline           its start finds a device unusable,    by `LEFT_OUT`                  no
-                     or another program than the job's
-the job              its start finds a device unusable,    by `LEFT_OUT`                  no
-                     and it has trained before
-                     a usage error, another program, or    never
-                     an error that recurs
-a joined host        alone, under --replan                 by `LEFT_OUT`                  no
-a device             under --replan                        at once, then by `DEVICES`     no
+The job is judged by what it has done. Progress is a save at a later step. The first row that matches applies:
 
-`elastic_policy.py` asks about pipelines, `restarts.py` about the job, and `heturun/replan/policy.py` about the job, its
-hosts and its devices.
+the job                                                       it is tried again                  uses a restart
+has trained, and meets an obstacle before its first step:     by `BLOCKED` or `UNREACHABLE`,     no
+  a kill, a timeout, or the lack of a host, a device, memory,   for --wait-for-hosts
+  a file or its last checkpoint
+has a diverged loss or an edited program, or a usage error    never
+  before any progress
+fails after progress                                          at once                            yes
+has ended `SAME_ERRORS` attempts with one error or native     never
+  crash, without progress
+fails in any other way                                        at once, then by `ERRORS`;         yes
+                                                                after a kill by `BLOCKED`
+
+The failures of a part cost only that part:
+
+a pipeline     meets such an obstacle                         likewise, without end              no
+               finds a device unusable, or another program    by `LEFT_OUT`                      no
+               is killed, or times out                        at once                            yes
+               has an error                                   at once, then by `ERRORS`          yes
+a host         fails alone, under --replan                    by `LEFT_OUT`                      no
+a device       fails under --replan                           at once, then by `DEVICES`         no
+
+`elastic_policy.py` asks about pipelines and about a job with a fixed layout, and `heturun/replan/policy.py` about a job
+with --replan, its hosts and its devices.
 """
 
 from __future__ import annotations
@@ -34,8 +44,8 @@ from pipeline.placement import Device
 WAIT_S = 3600.0  # the default of --wait-for-hosts
 HEALTHY_S = 600.0  # of work, after which earlier failures no longer lengthen the delay
 HEALTHY_DEVICE_S = 3600.0
-SAME_ERRORS = 3  # attempts in a row that may end with one error, and without a save
-OBSTACLES = (Cause.UNREACHABLE, Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # to a start; they may go away
+SAME_ERRORS = 3  # attempts that may end with one error, without progress between them
+UNFIT_HOST = (Cause.DEVICE_FAILED, Cause.HOST_DIFFERS)  # these keep a pipeline out until somebody mends them
 
 
 class Backoff(NamedTuple):
@@ -50,6 +60,7 @@ class Backoff(NamedTuple):
 
 
 UNREACHABLE = Backoff(1.0, 2 * DEADLINES.host_retry_s)
+BLOCKED = Backoff(5.0, 300.0)
 ERRORS = Backoff(5.0, 3600.0)
 LEFT_OUT = Backoff(DEADLINES.left_out_s, 3600.0)
 DEVICES = Backoff(10 * DEADLINES.left_out_s, 4 * 3600.0)  # each try pauses the whole job
@@ -88,11 +99,11 @@ class Record(NamedTuple):
 
     Attributes:
         restarts: how many of --max-restarts it has used, including the one that is due.
-        is_free: whether the next try repeats a restart that could not begin, and so uses none.
+        is_free: whether an obstacle has kept it from starting, so that the next try uses none.
         retry_at: inf if it is not tried again. `why_not` then has the reason, unless the failure says it all.
-        same_errors: how often in a row it has failed with this error, without a save.
-        blocked_since: since when its hosts or devices have kept it from starting.
-        has_worked: whether any of its starts has got as far as training.
+        errors: those that have ended the job's attempts since its last progress.
+        blocked_since: when each kind of obstacle was first met since it last trained. Each kind is waited for afresh,
+            as when a host returns at last, and its disk a little later.
     """
 
     fault: Fault | None = None
@@ -101,9 +112,8 @@ class Record(NamedTuple):
     delay_s: float = 0.0
     retry_at: float = -inf
     why_not: str = ""
-    same_errors: int = 0
-    blocked_since: float = inf
-    has_worked: bool = False
+    errors: tuple[str, ...] = ()
+    blocked_since: Mapping[Cause, float] = {}
 
     @property
     def is_final(self) -> bool:
@@ -112,74 +122,108 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True)
 class Recovery:
-    """Immutable history of a job's failures, over all its attempts.
+    """Immutable history of a job's progress and failures, over all its attempts.
 
     Attributes:
         max_restarts: for each pipeline, and for the job.
-        wait_s: how long a job is tried that its hosts or devices keep from starting.
+        wait_s: how long a job is tried that an obstacle keeps from starting.
+        replans: whether the job has --replan, and so waits for obstacles even without restarts.
+        has_trained: whether any attempt has made a step.
+        has_progressed: whether any has made progress.
     """
 
     max_restarts: int = 0
     wait_s: float = WAIT_S
     records: Mapping[Part, Record] = field(default_factory=dict)
+    replans: bool = False
+    has_trained: bool = False
+    has_progressed: bool = False
 
     def of(self, part: Part) -> Record:
         return self.records.get(part, Record())
+
+    def trains(self, *parts: Part) -> Recovery:
+        """Return the history once the job has made a step with these parts. What kept them from starting is gone."""
+        records = dict(self.records)
+        for part in (JOB, *parts):
+            if self.of(part).is_free:
+                records[part] = Record(restarts=self.of(part).restarts, errors=self.of(part).errors)
+        return replace(self, records=records, has_trained=True)
+
+    def progressed(self) -> Recovery:
+        """Return the history once the job has saved at a later step."""
+        records = {**self.records, JOB: self.of(JOB)._replace(errors=())}
+        return replace(self, records=records, has_progressed=True).trains()
 
     def failed(self, part: Part, fault: Fault, now: float, *, worked_s: float | None, saved: bool = False) -> Recovery:
         """Return the history after a failure. The part's record then holds the response.
 
         Args:
-            worked_s: how long the part had worked since its last start; None if it had not begun to.
-            saved: whether the job has saved new progress since then.
+            worked_s: how long the part had trained since its last start; None if it had not made its first step.
+            saved: whether the job has made progress since that start.
         """
-        before = self.of(part)
-        has_begun = worked_s is not None
-        is_blocked = not has_begun and fault.cause in OBSTACLES
-        # A job that has never trained may have been given devices that cannot work.
-        may_wait = part.kind is Kind.PIPELINE or (part.kind is Kind.JOB and before.has_worked)
-        is_free = fault.cause is Cause.UNREACHABLE or (is_blocked and may_wait)
-        recurs = bool(fault.error) and fault == before.fault and not saved
-        delay_s = _delay_s(part.kind, fault.cause, before, worked_s, is_blocked=is_blocked, is_free=is_free)
-        blocked_since = min(before.blocked_since, now) if is_blocked else inf
-        retry_at = now + delay_s
-        last_try_at = blocked_since + self.wait_s
-        if part.kind is Kind.JOB and now < last_try_at < retry_at:
-            retry_at = last_try_at
-            delay_s = last_try_at - now
-        record = Record(
-            fault=fault,
-            restarts=before.restarts if is_free else before.restarts + 1,
-            is_free=is_free,
-            delay_s=delay_s,
-            retry_at=retry_at,
-            same_errors=before.same_errors + 1 if recurs else 1,
-            blocked_since=blocked_since,
-            has_worked=before.has_worked or has_begun,
-        )
-        why_not = self._why_not(part.kind, fault, record)
-        if why_not is not None:
-            record = record._replace(restarts=before.restarts, retry_at=inf, why_not=why_not)
-        return replace(self, records={**self.records, part: record})
+        history = self
+        if saved:
+            history = history.progressed()
+        if worked_s is not None:
+            history = history.trains(part)
+        if worked_s is None and history._waits_for(part.kind, fault):
+            record = history._after_obstacle(part, fault, now)
+        else:
+            record = history._after_failure(part, fault, now, worked_s=worked_s, saved=saved)
+        return replace(history, records={**history.records, part: record})
 
-    def _why_not(self, kind: Kind, fault: Fault, record: Record) -> str | None:
-        """Return why a part is not tried again, which may be ""; None if it is."""
+    def _waits_for(self, kind: Kind, fault: Fault) -> bool:
+        """Return whether a failure before the first step is an obstacle, which is waited for."""
+        if not self.max_restarts and not self.replans:
+            return False
+        if fault.cause is Cause.UNREACHABLE or (kind is Kind.PIPELINE and fault.cause in UNFIT_HOST):
+            return True
+        if kind is Kind.DEVICE:
+            return fault.cause is Cause.DEVICE_FAILED
+        return self.has_trained and fault.is_obstacle
+
+    def _after_obstacle(self, part: Part, fault: Fault, now: float) -> Record:
+        before = self.of(part)
+        blocked_since = {fault.cause: now, **before.blocked_since}
+        delay_s = _obstacle_delay_s(part.kind, fault.cause, before)
+        record = before._replace(fault=fault, is_free=True, why_not="", blocked_since=blocked_since)
+        if part.kind is Kind.JOB:
+            last_try_at = blocked_since[fault.cause] + self.wait_s
+            if not self.wait_s or before.retry_at >= last_try_at:
+                why_not = f"it could not start again within --wait-for-hosts {self.wait_s:g}"
+                return record._replace(retry_at=inf, why_not=why_not)
+            if now + delay_s >= last_try_at:
+                return record._replace(delay_s=max(0.0, last_try_at - now), retry_at=max(now, last_try_at))
+        return record._replace(delay_s=delay_s, retry_at=now + delay_s)
+
+    def _after_failure(self, part: Part, fault: Fault, now: float, *, worked_s: float | None, saved: bool) -> Record:
+        before = self.of(part)
+        errors = before.errors
+        if part.kind is Kind.JOB and fault.error and not saved:
+            errors = (*errors, fault.error)
+        why_not = self._why_not(part.kind, fault, restarts=before.restarts, same_errors=errors.count(fault.error))
+        if why_not is not None:
+            return Record(fault=fault, restarts=before.restarts, retry_at=inf, why_not=why_not, errors=errors)
+        delay_s = _failure_delay_s(part.kind, fault.cause, before, worked_s=worked_s, saved=saved)
+        return Record(fault=fault, restarts=before.restarts + 1, delay_s=delay_s, retry_at=now + delay_s, errors=errors)
+
+    def _why_not(self, kind: Kind, fault: Fault, *, restarts: int, same_errors: int) -> str | None:
+        """Return why a part that has used `restarts` gets no other, which may be ""; None if it does."""
         if kind in (Kind.HOST, Kind.DEVICE):
             return None
         if not self.max_restarts:
             return ""
-        if kind is Kind.JOB and fault.cause in (Cause.USAGE_ERROR, Cause.HOST_DIFFERS):
+        if fault.cause is Cause.DIVERGED:
+            return "the loss has diverged"
+        if kind is Kind.JOB and fault.cause is Cause.HOST_DIFFERS:
+            return "its program is no longer the one that it started with"
+        if kind is Kind.JOB and fault.cause is Cause.USAGE_ERROR and not self.has_progressed:
             return ""
-        if record.restarts > self.max_restarts:
+        if same_errors >= SAME_ERRORS:
+            return f"{SAME_ERRORS} attempts have ended with the same error, without progress"
+        if restarts >= self.max_restarts:
             return f"--max-restarts {self.max_restarts} is used up"
-        if kind is Kind.PIPELINE:
-            return None
-        if fault.is_everywhere:
-            return "all pipelines have failed with this error"
-        if record.same_errors >= SAME_ERRORS:
-            return f"this error has ended {SAME_ERRORS} attempts in a row"
-        if record.retry_at > record.blocked_since + self.wait_s:
-            return f"its hosts and devices have not come back within --wait-for-hosts {self.wait_s:g}"
         return None
 
     def left_out(self, now: float) -> frozenset[Part]:
@@ -187,29 +231,44 @@ class Recovery:
         waiting = [part for part, record in self.records.items() if now < record.retry_at]
         return frozenset(part for part in waiting if part.kind in (Kind.HOST, Kind.DEVICE))
 
+    def blocked(self, now: float) -> frozenset[Part]:
+        """Return those of `left_out` that could not start. A job that cannot do without them keeps trying them."""
+        return frozenset(part for part in self.left_out(now) if self.of(part).is_free)
+
     def occurred_elsewhere(self, part: Part, error: str) -> bool:
         """Return whether another part of this kind has last failed with this error, which is then the script's."""
         others = [record for other, record in self.records.items() if other.kind is part.kind and other != part]
         return bool(error) and any(record.fault is not None and record.fault.error == error for record in others)
 
 
-def _delay_s(
-    kind: Kind, cause: Cause, before: Record, worked_s: float | None, *, is_blocked: bool, is_free: bool
-) -> float:
-    """Return the delay before the next try; see the module's table."""
+def _obstacle_delay_s(kind: Kind, cause: Cause, before: Record) -> float:
+    """Return the delay after a start that has met an obstacle; see the module's table."""
+    if kind is Kind.DEVICE:
+        return DEVICES.after(before.delay_s)
+    if kind is Kind.HOST:
+        return 0.0 if before.fault is None and cause is Cause.WORKER_LOST else LEFT_OUT.after(before.delay_s)
+    last_s = before.delay_s if cause in before.blocked_since else 0.0
+    if cause is Cause.UNREACHABLE:
+        return UNREACHABLE.after(last_s)
+    if kind is Kind.PIPELINE and cause in UNFIT_HOST:
+        return LEFT_OUT.after(last_s)
+    return BLOCKED.after(last_s)
+
+
+def _failure_delay_s(kind: Kind, cause: Cause, before: Record, *, worked_s: float | None, saved: bool) -> float:
+    """Return the delay after any other failure."""
     healthy_s = HEALTHY_DEVICE_S if kind is Kind.DEVICE else HEALTHY_S
     is_first = before.fault is None or (worked_s or 0.0) > healthy_s
     last_s = 0.0 if is_first else before.delay_s
-    if cause is Cause.UNREACHABLE:
-        return UNREACHABLE.after(last_s)
     if kind is Kind.HOST:
         return 0.0 if is_first and cause is Cause.WORKER_LOST else LEFT_OUT.after(last_s)
     if kind is Kind.DEVICE:
-        return 0.0 if is_first and not is_blocked else DEVICES.after(last_s)
-    if is_free:
-        return LEFT_OUT.after(last_s)
-    if is_first or cause is Cause.WORKER_LOST:
+        return 0.0 if is_first else DEVICES.after(last_s)
+    if is_first or saved:
         return 0.0
+    if cause is Cause.WORKER_LOST:
+        has_trained_in_vain = kind is Kind.JOB and worked_s is not None
+        return BLOCKED.after(last_s) if has_trained_in_vain else 0.0
     if before.is_free:  # that delay was for an obstacle which is gone
         return ERRORS.first_s
     return ERRORS.after(last_s)

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from typing_extensions import override
 
-from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import (
     Routes,
     choose,
@@ -23,10 +23,10 @@ from heturun.launch.backends.launchers import (
 from heturun.launch.backends.mpi import Mpirun
 from heturun.launch.console import Console
 from heturun.launch.events import (
-    Elastic,
     JobEvent,
     Published,
 )
+from heturun.launch.journal import Journal, Topic
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.supervisor.attempts import handling_signals, private_folder, run_attempts
 from heturun.launch.supervisor.elastic_policy import (
@@ -34,15 +34,19 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.faults import Cause, Fault
-from heturun.launch.supervisor.job import CHECKPOINT, End, Job, fault_policy
+from heturun.launch.supervisor.job import End, Job, fault_policy, open_journal
+from heturun.launch.supervisor.job_report import ALL_WORKERS
+from heturun.launch.supervisor.job_view import JobView
+from heturun.launch.supervisor.login_check import warn_if_logins_need_agent
 from heturun.launch.supervisor.recovery import JOB, Record
 from heturun.launch.supervisor.root_cause import RootCause
+from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.launch.supervisor.standbys import with_standbys
 from heturun.launch.supervisor.status_server import StatusServer, serve_status
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import FIRST_START
 from pipeline.core.extra_arguments import COMPARES
-from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, RESTART_VARIABLE
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, RESTART_VARIABLE, SHARED_DIRECTORY, Save
 from pipeline.errors import UserError
 
 
@@ -80,15 +84,32 @@ def _with_comparisons(plan: ProcessPlan) -> ProcessPlan:
     return replace(plan, processes=tuple(processes))
 
 
+def _continues(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> bool:
+    """Return whether the first attempt counts as a restart, as when the launcher's host has booted again."""
+    return bool(rules.max_restarts) and plan.options.resumes and journal.continues
+
+
+def _earlier_saves(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> SavedProgress | None:
+    """Return the last checkpoint of a job that continues, unless somebody has removed it."""
+    if not _continues(plan, rules, journal) or journal.last_save is None:
+        return None
+    path = journal.last_save.text
+    step = re.match(r"step-(\d+)", Path(path).name)
+    if step is None or not Path(plan.directory, path).is_dir():
+        return None
+    return SavedProgress().after(Save(path, int(step[1]), is_resumed=True), is_restart=False)
+
+
 class RestartableJob(Job):
     """An attempt that keeps track of what the next one needs.
 
     Args:
         previous: the failed attempt that this one repeats.
+        on_start: is called once the first processes are started, and so may start threads.
 
     Attributes:
         directories: those that the workers of this attempt or of an earlier one have made the job's own.
-        first_starts: what those workers have published about their programs, by key.
+        findings: what those workers have published for later starts, by key.
     """
 
     def __init__(
@@ -101,50 +122,52 @@ class RestartableJob(Job):
         folder: Path,
         rules: FaultPolicy,
         previous: RestartableJob | None,
+        on_start: Callable[[], None],
     ) -> None:
-        is_restart = previous is not None
-        super().__init__(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules, has_threads=is_restart)
-        self._folder = folder
+        super().__init__(
+            plan,
+            routes,
+            console,
+            mpirun=mpirun,
+            folder=folder,
+            rules=rules,
+            has_threads=previous is not None,
+            saves=_earlier_saves(plan, rules, console.journal) if previous is None else previous.saves,
+        )
+        self._on_start = on_start
         self.directories: set[str] = set()
-        self.first_starts: dict[str, str] = {}
-        self._began_at: float | None = None  # to train
-        self._has_saved = False
-        self._status: StatusServer | None = None
+        self.findings: dict[str, str] = {}
         if previous is not None:
             self.job_state = self.job_state.following(previous.job_state, time.monotonic())
-            self.checkpoint = previous.checkpoint
             self.directories = set(previous.directories)
-            self.first_starts = dict(previous.first_starts)
-        for key, value in self.first_starts.items():
+            self.findings = dict(previous.findings)
+        elif _continues(plan, rules, console.journal):
+            self.job_state = self.job_state.continuing(time.monotonic())
+            if self.checkpoint is not None:  # every host must see it, also one whose disk is mounted late
+                self.findings[SHARED_DIRECTORY] = str(plan.options.checkpoint)
+        for key, value in self.findings.items():
             self.control.publish(key, value)
 
     @override
     def start(self) -> None:
         super().start()
-        self._status = serve_status(self._folder, self.plan.command, self.view)  # only now, since it starts a thread
+        self._on_start()
 
     @override
     def _handle_event(self, event: JobEvent) -> None:
-        if isinstance(event, Published) and event.key == CHECKPOINT and event.value != self.checkpoint:
-            self._has_saved = True
         super()._handle_event(event)
         if isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
             self.directories.add(event.value)
-        elif isinstance(event, Published) and event.key.startswith(FIRST_START):
-            self.first_starts[event.key] = event.value
-        if self._began_at is None and (isinstance(event, Elastic) or self.grace.saves or self._has_saved):
-            self._began_at = time.monotonic()
+        elif isinstance(event, Published) and event.key.startswith((FIRST_START, SHARED_DIRECTORY)):
+            self.findings[event.key] = event.value
 
     def count_failure(self, end: RootCause | TooFewPipelines) -> Record:
         """Tell the recovery policy how this attempt has ended, and return its response."""
-        now = time.monotonic()
         fault = self.job_state.fault(end, self.console.tail)
         if self.fallback_status == USER_STATUS:
             fault = Fault(Cause.USAGE_ERROR)
-        worked_s = None if self._began_at is None else now - self._began_at
-        recovery = self.job_state.recovery.failed(JOB, fault, now, worked_s=worked_s, saved=self._has_saved)
-        self.job_state = replace(self.job_state, recovery=recovery)
-        return recovery.of(JOB)
+        self.job_state = self.job_state.ended_by(fault, time.monotonic(), saved=self.has_progressed)
+        return self.job_state.recovery.of(JOB)
 
     def pause(self, seconds: float) -> None:
         """Wait after the attempt's end, unless a signal comes."""
@@ -152,8 +175,6 @@ class RestartableJob(Job):
 
     def close(self) -> None:
         """Release the sockets and pipes of an attempt that has ended; thousands may wait for one host."""
-        if self._status is not None:
-            self._status.close()
         for running in self.running:
             running.close()
 
@@ -176,6 +197,8 @@ class Restarter:
         self._identity = identity
         self._log_dir = log_dir
         self._failed: RestartableJob | None = None  # the last attempt
+        self._job: RestartableJob | None = None  # the running one
+        self._status: StatusServer | None = None
 
     @contextlib.contextmanager
     def prepare(self) -> Iterator[RestartableJob]:
@@ -183,17 +206,47 @@ class Restarter:
         with private_folder() as folder:
             routes = self._routes(folder)
             if self._failed is None:
-                console = Console(plan.processes, self._log_dir)
+                journal = open_journal(plan, log_dir=self._log_dir, is_unattended=self._rules.max_restarts > 0)
+                console = Console(plan.processes, self._log_dir, journal)
+                if _continues(plan, self._rules, journal):
+                    plan = replace(plan, env={**plan.env, RESTART_VARIABLE: "[]"})
             else:
                 console = self._failed.console
                 console.forget_tails()
                 plan = replace(plan, env={**plan.env, RESTART_VARIABLE: json.dumps(sorted(self._failed.directories))})
-            job = RestartableJob(
-                plan, routes, console, mpirun=self._mpirun, folder=folder, rules=self._rules, previous=self._failed
+            self._job = RestartableJob(
+                plan,
+                routes,
+                console,
+                mpirun=self._mpirun,
+                folder=folder,
+                rules=self._rules,
+                previous=self._failed,
+                on_start=lambda: self._after_start(folder),
             )
             if self._failed is None:
                 console.note(*plan.notes)
-            yield job
+            yield self._job
+
+    def _after_start(self, folder: Path) -> None:
+        assert self._job is not None
+        self._serve_status(folder)
+        if self._failed is None and self._rules.max_restarts:
+            routes = self._job.launch_commands.routes
+            remote = [node for node in self._plan.all_nodes if node.host not in routes.here]
+            warn_if_logins_need_agent(routes.ssh_config, remote, self._job.console.note)
+
+    def _serve_status(self, folder: Path) -> None:
+        """Answer `heturun top` with one server, so that it stays attached and its clock runs on through a restart."""
+        if self._status is None:
+            self._status = serve_status(folder, self._plan.command, self._view)
+            return
+        with contextlib.suppress(OSError):  # the job also runs without
+            self._status.announce(folder)
+
+    def _view(self, seconds: float) -> JobView:
+        assert self._job is not None
+        return self._job.view(seconds)
 
     def _routes(self, folder: Path) -> Routes:
         """Resolve the hosts. One that is down may have lost its name or route, so a restart then keeps the old ones."""
@@ -205,27 +258,26 @@ class Restarter:
         routes = self._failed.launch_commands.routes
         if routes.ssh_config is None:
             return routes
-        config = folder / routes.ssh_config.name
-        remote = [node for node in self._plan.all_nodes if node.host not in routes.here]
-        ssh.write_config(config, remote, identity=self._identity, lost_s=self._plan.lost_s)
-        return replace(routes, ssh_config=config)
+        return replace(routes, ssh_config=folder / routes.ssh_config.name)  # `Job.start` writes it
 
     def follow_up(self, job: RestartableJob, end: End) -> int | None:
         has_trained = any(pipeline.trained for pipeline in job.job_state.pipelines)
         if not isinstance(end, RootCause | TooFewPipelines) or has_trained:
             return job.conclude(end)
-        was_waiting = job.job_state.recovery.of(JOB).is_free
+        before = job.job_state.recovery.of(JOB)
         record = job.count_failure(end)
         if record.is_final:
-            if record.why_not:
-                job.console.note(f"the job is not restarted, since {record.why_not}")
-            return job.conclude(end)
+            return job.give_up(end, record.why_not) if record.why_not else job.conclude(end)
         if not job.directories and self._plan.options.checkpoint is None:
-            job.console.note("--max-restarts: the job is not restarted, since it has no --checkpoint to resume from")
-            return job.conclude(end)
-        if job.signalled is None and not (was_waiting and record.is_free):
-            cause = end.first if isinstance(end, TooFewPipelines) else end
-            job.console.note(f"{job.report.describe(cause)}; {self._describe(record, job)}")
+            return job.give_up(end, "--max-restarts has no --checkpoint to resume from")
+        is_repeat = before.is_free and record.is_free and before.fault == record.fault
+        if job.signalled is None and not is_repeat:
+            cause = job.report.describe(end.first if isinstance(end, TooFewPipelines) else end)
+            line = f"{cause}; {self._describe(record, job)}"
+            if record.is_free:
+                job.console.note(line, topic=Topic.WAIT)
+            else:
+                job.console.note(line, topic=Topic.RESTART, part=ALL_WORKERS, cause=cause)
         job.pause(record.delay_s)
         if job.signalled is not None:
             return job.conclude(job.signalled)
@@ -237,8 +289,9 @@ class Restarter:
         if record.is_free:
             return f"the job is tried again for up to {self._rules.wait_s:g} s (--wait-for-hosts), using no restart"
         times = f"{record.restarts} of {self._rules.max_restarts} restarts"
-        # The workers report a checkpoint only some time after it is complete.
-        origin = job.checkpoint or ("its newest checkpoint, if any" if job.directories else "the beginning")
+        origin = "its newest checkpoint, if any" if job.directories else "the beginning"
+        if job.checkpoint is not None:  # the workers report a checkpoint only some time after it is complete
+            origin = f"{job.checkpoint} or a later checkpoint"
         text = f"the job starts again from {origin} ({times})"
         if record.delay_s:
             text += f" in {record.delay_s:g} s"

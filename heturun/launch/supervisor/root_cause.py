@@ -26,6 +26,7 @@ from heturun.launch.events import (
     Started,
 )
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.error_report import ErrorReport
 
 SETTLE_S = DEADLINES.root_cause_s
 USER_ERROR_STATUS = 2
@@ -34,11 +35,12 @@ EXIT_S = 2.0  # time for a rank that reported a failure to exit with its own sta
 
 
 class RootCause(NamedTuple):
-    """The failure to report: the rank, its exit status if known, and its error message if any."""
+    """The failure to report: the rank, its exit status if known, and its message and exception if it has any."""
 
     rank: int
     exited: int | None
     message: str | None
+    error: ErrorReport | None = None
 
 
 class FailureRecord(NamedTuple):
@@ -58,6 +60,7 @@ class FailureRecord(NamedTuple):
     status: int | None = None
     reported: bool = False
     explained: bool = True
+    error: ErrorReport | None = None
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,7 @@ class RankStates:
             return replace(self, closed=self.closed | {event.rank})
         if isinstance(event, Failed):
             failure = FailureRecord(now, event.rank, event.message, event.secondary, event.status, reported=True)
-            return self._with_failure(failure)
+            return self._with_failure(failure._replace(error=event.error))
         if isinstance(event, Exited):
             return self._exited(event, now)
         return self
@@ -130,7 +133,7 @@ class RankStates:
             rank = failure.rank
             status = self.exits[rank] if failure.message is None else failure.status
             if not failure.secondary and status == USER_ERROR_STATUS:
-                return RootCause(rank, USER_ERROR_STATUS, self._message(rank, None))
+                return self._root_cause(rank, USER_ERROR_STATUS)
         return None
 
     def verdict(self, now: float) -> RootCause | None:
@@ -141,7 +144,7 @@ class RankStates:
         rank = chosen.rank
         if self._may_exit(rank) and chosen.message is not None and now < chosen.time + EXIT_S:
             return None
-        return RootCause(rank, self._status(rank), self._message(rank, chosen.message))
+        return self._root_cause(rank, self._status(rank))
 
     def next_deadline(self, now: float) -> float | None:
         """Return when the recorded failures turn into a verdict even without a new event."""
@@ -198,7 +201,10 @@ class RankStates:
         """Return whether the rank's exit status may still arrive."""
         return rank not in self.exits and rank not in self.closed
 
-    def _message(self, rank: int, message: str | None) -> str | None:
-        """Return the rank's own error message, preferring a primary one, else `message`."""
-        messages = sorted((c.secondary, c.message) for c in self.failures if c.rank == rank and c.message is not None)
-        return messages[0][1] if messages else message
+    def _root_cause(self, rank: int, status: int | None) -> RootCause:
+        """Return a rank's failure with its own message, preferring a primary one."""
+        told = [failure for failure in self.failures if failure.rank == rank and failure.message is not None]
+        if not told:
+            return RootCause(rank, status, None)
+        best = min(told, key=lambda failure: (failure.secondary, failure.message or ""))
+        return RootCause(rank, status, best.message, best.error)

@@ -45,10 +45,14 @@ class StatusServer:
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
         threading.Thread(target=self._accept, name="status-server", daemon=True).start()
-        text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": PROTOCOL_NAME})
+        self._endpoint = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": PROTOCOL_NAME})
+        self.announce(directory)
+
+    def announce(self, directory: Path) -> None:
+        """Write the endpoint file into a private directory; each attempt may have its own."""
         file = os.open(directory / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
-            opened.write(text)
+            opened.write(self._endpoint)
 
     def close(self) -> None:
         """Stop accepting clients."""

@@ -22,7 +22,7 @@ import socket
 import stat
 import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -41,6 +41,7 @@ from heturun.replan.host.stored_job import (
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.store import WAS_SAFE, SnapshotStore
 from pipeline.core.io.atomic_write import describe_write_error
+from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.errors import UserError
 
 SNAPSHOTS = "snapshots"
@@ -162,6 +163,8 @@ class StateDirectory:
         self._warn = warn
         self._write_has_failed = False
         self.path, self._lock = self._lock_saved(root, run) or self._lock_empty(root)
+        self._spared = ExitStack()
+        self._spared.enter_context(spared_by_cleaners(self.path))
         with suppress(OSError):  # the disk is full
             self._lock.truncate(0)
             os.write(self._lock.fileno(), f"process {os.getpid()} on {socket.gethostname()}".encode())
@@ -243,6 +246,7 @@ class StateDirectory:
 
     def close(self, *, finished: bool) -> None:
         """Unlock the directory; delete it if the job has finished, or if it holds no snapshot."""
+        self._spared.close()
         if not finished and newest_snapshot(self.path) is not None:
             self.retry_write()
             self._lock.close()

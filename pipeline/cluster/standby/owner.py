@@ -9,11 +9,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from pipeline.cluster.standby.recorder import RECORDING
 from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
+from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 
 PREFIX = "heturun.standby."  # of its directory
 SOCKET = "socket"
@@ -23,6 +24,7 @@ LOG = "log"
 DELAY_S = 10.0  # of training; a shorter job pays for no imports
 READY_S = 300.0
 EXIT_S = 2.0
+SAVING_S = 600.0  # for forks that have lost their launcher; their agents end them after the grace period
 POLL_S = 0.2
 
 
@@ -64,6 +66,7 @@ class Standby:
     ) -> None:
         self.variables: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
+        self._locks = ExitStack()
         if not is_switched_on(environment, NO_STANDBY) and standby_directory(environment) is None:
             with suppress(OSError):  # such as a full disk, or an old kernel
                 self._start(delay_s, directory)
@@ -77,6 +80,7 @@ class Standby:
         else:
             directory.mkdir(mode=0o700)
         self._directory = directory.absolute()
+        self._locks.enter_context(spared_by_cleaners(directory))
         with (self._directory / LOG).open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, *standby_arguments(self._directory, delay_s)],
@@ -105,13 +109,14 @@ class Standby:
                 time.sleep(POLL_S / 4)
             (self._directory / HURRY).unlink()
 
-    def close(self) -> None:
-        """End the standby, and with it any worker that was forked from it."""
+    def close(self, within_s: float = EXIT_S) -> None:
+        """End the standby, and with it any worker that was forked from it and still runs after `within_s`."""
+        self._locks.close()
         if self._process is None or self._process.stdin is None:
             return
         self._process.stdin.close()
         with suppress(subprocess.TimeoutExpired):
-            self._process.wait(EXIT_S)
+            self._process.wait(within_s)
         self._process.kill()
         self._process.wait()
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -119,5 +124,8 @@ class Standby:
 
 def main() -> None:
     """Own a standby for a launcher on another host, in the directory of the command line, until the input closes."""
-    with closing(Standby(os.environ, directory=Path(sys.argv[1]))):
+    standby = Standby(os.environ, directory=Path(sys.argv[1]))
+    try:
         sys.stdin.buffer.read()
+    finally:
+        standby.close(SAVING_S)

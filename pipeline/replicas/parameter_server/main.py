@@ -12,6 +12,7 @@ import os
 import re
 import sys
 import threading
+from functools import partial
 from types import FrameType
 
 import torch
@@ -58,6 +59,7 @@ def main() -> None:
     ended = threading.Event()
     control = LauncherClient.from_environment(on_push=_end_on_signals(p2p, ended).on_push)
     if control is not None:
+        control.on_lost = partial(_end_with_workers, p2p, ended)
         control.publish(name, p2p.address)
     else:
         print(f"{name} {p2p.address}", flush=True)
@@ -71,6 +73,12 @@ def main() -> None:
         event_log.note("ledger", rows=store.ledger())
     if control is not None:
         control.close()
+
+
+def _end_with_workers(p2p: TcpCommunicator, ended: threading.Event) -> None:
+    """Serve workers that have lost their launcher until they have saved."""
+    p2p.wait_until_unused()
+    ended.set()
 
 
 def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> HelperSignals:

@@ -17,6 +17,7 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from typing_extensions import override
 
+from pipeline.checkpointing.last_save import check_visible, last_save_before_start, report_first_step, report_resume
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.agreement import Fold
 from pipeline.core.host_data import is_host_data
@@ -305,6 +306,7 @@ class SteppedWorker(Worker):
                 random masks.
         """
         self._check_may_train()
+        self._check_has_resumed()
         started = perf_counter()
         self.live_stats.begin(self.samples)
         self.replicas.share_buffers()  # as late as in DDP, so that the caller has seen this replica's own
@@ -321,7 +323,15 @@ class SteppedWorker(Worker):
         self.samples += sum(len(sample_weights) for sample_weights in weights)
         self.live_stats.updated(self.samples)
         self._stop_clocks(started)
+        report_first_step(self.world)
         return means
+
+    def _check_has_resumed(self) -> None:
+        """Refuse a restart whose loop has not loaded the job's last checkpoint because it cannot see that."""
+        if self.settings.attempt is None:  # under --replan, a snapshot may stand in for it
+            last_save = last_save_before_start(self.world)
+            if last_save is not None and self.steps < last_save.step:
+                check_visible(last_save, self.world.host)
 
     def _supply_step(self, inputs: Sequence[Tensors], weights: Tensors) -> range:
         """Number a step's micro-batches, and hand them to the executor."""
@@ -454,6 +464,8 @@ class SteppedWorker(Worker):
     def load(self, resume: ResumeState | None) -> None:
         """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""
         checkpoints = self.make_checkpoints(replace(self.plan, resume=resume), self.states)
+        if resume is not None and self.world.rank == 0 and self.settings.attempt is None:
+            report_resume(self.world, resume.folder)
         checkpoints.load()
         self.collectives.barrier()
         self.replica_state.load_replica_checkpoint = checkpoints.load_replica_checkpoint

@@ -418,12 +418,7 @@ class CheckpointManager:
         Raises:
             UserError: the write has failed, and --checkpoint-errors is stop.
         """
-        self._announce(self._store.collect())
-
-    def _announce(self, saved: Path | None) -> None:
-        control = self._world.control
-        if saved is not None and control is not None and self._world.stage == 0:
-            control.publish("last checkpoint", str(saved))
+        self._store.collect()
 
     def find(self, batches: int) -> Path | None:
         """Return the checkpoint after `batches` batches, unless it is missing or its disk hangs; on any rank alone."""
@@ -522,7 +517,7 @@ class CheckpointManager:
     def _write_shared(self, batches: int, log_state: dict[str, Any] | None, background: bool) -> None:
         contents = self._contents(batches, log_state)
         with self._deferring_failure(batches):
-            saved = self._store.save(
+            self._store.save(
                 contents.step,
                 tensors=contents.tensors,
                 values=contents.values,
@@ -532,7 +527,6 @@ class CheckpointManager:
                 best=self.best_steps(),
                 finite=contents.finite,
             )
-            self._announce(saved)
 
     # --- at the end of a run
 

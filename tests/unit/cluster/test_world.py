@@ -292,7 +292,7 @@ class Launcher:
     def progress(self, done: int, total: int, text: str) -> None:
         self.shown.append((done, total, text))
 
-    def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None:
+    def failed(self, message: str, *, secondary: bool, status: int | None = None, error: object = None) -> None:
         self.failures.append((message, secondary))
         self.statuses.append(status)
 
@@ -365,7 +365,7 @@ FILES = """
                 time.sleep(0.01)
             return Path(key).read_text()
         def progress(self, done, total, text): pass
-        def failed(self, message, *, secondary, status): Path(f"failed-{secondary}").write_text(message)
+        def failed(self, message, *, secondary, status, error): Path(f"failed-{secondary}").write_text(message)
 
     control = Files()
     with report_failures(control):

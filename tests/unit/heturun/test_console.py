@@ -142,7 +142,7 @@ def test_unwritable_stdout_does_not_end_the_job(how: str, tmp_path: Path) -> Non
     said = "heturun: stdout cannot be written (No space left on device); the job continues without it"
     expected = [f"[localhost/0/{rank}] err {rank}" for rank in range(2)]
     assert sorted(done.stderr.splitlines()) == [*expected, *([said] if how == "full" else [])]
-    logs = sorted(line for path in tmp_path.iterdir() for line in path.read_text().splitlines())
+    logs = sorted(line for path in tmp_path.glob("*.log") for line in path.read_text().splitlines())
     assert logs == ["err 0", "err 1", "out 0", "out 1"]
 
 

@@ -91,7 +91,7 @@ class Site:
         assert self.has_handed_over
         del self.members[host]
 
-    def note(self, line):
+    def note(self, line, **_):
         self.notes.append(line)
         self.when_waiting()
 

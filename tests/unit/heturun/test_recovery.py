@@ -64,7 +64,8 @@ from pipeline.cluster.launcher_client import LauncherClient
 control = LauncherClient.from_environment()
 print('STARTED', os.environ.get('HETURUN_RESTART'), flush=True)
 if 'saves' in sys.argv:
-    control.publish('checkpoint directory', 'ck'); control.publish('last checkpoint', 'ck/7'); control.host_clock()
+    control.publish('checkpoint directory', 'ck'); control.publish('last save', '["ck/7", 7, "", false]')
+    control.host_clock()
 sys.exit(int(sys.argv[1]))
 """
 
@@ -74,13 +75,13 @@ sys.exit(int(sys.argv[1]))
 @pytest.mark.parametrize(
     ("words", "restarts", "text"),
     [
-        (["3", "saves"], ['["ck"]'] * 2, "the job starts again from ck/7 (2 of 2 restarts)"),
+        (["3", "saves"], ['["ck"]'] * 2, "the job starts again from ck/7 or a later checkpoint (2 of 2 restarts)"),
         (["3", "--checkpoint", "ck"], ["[]"] * 2, "the job starts again from the beginning (1 of 2 restarts)"),
-        (["3"], [], "not restarted, since it has no --checkpoint"),
-        (["2", "saves"], [], "exited with status 2"),
+        (["3"], [], "gave up, since --max-restarts has no --checkpoint"),
+        (["2", "--checkpoint", "ck"], [], "exited with status 2"),
     ],
 )
-def test_a_job_with_checkpoints_starts_again_as_often_as_allowed_but_not_after_a_usage_error(
+def test_a_job_with_checkpoints_starts_again_as_often_as_allowed_but_not_after_a_usage_error_at_its_start(
     tmp_path: Path, words: list[str], restarts: list[str], text: str
 ) -> None:
     options = ["-w", "1", "--launcher", "local", "--max-restarts", "2", "--log-dir", str(tmp_path)]

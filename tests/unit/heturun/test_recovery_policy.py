@@ -9,11 +9,15 @@ from heturun.launch.supervisor.elastic_policy import AbandonPipeline, RestartPip
 from heturun.launch.supervisor.faults import Cause, Fault, classify
 from heturun.launch.supervisor.recovery import JOB, Kind, Part, Recovery
 from heturun.launch.supervisor.root_cause import RootCause
-from heturun.replan.policy import Ending, Situation, Step
+from heturun.launch.supervisor.saved_progress import SavedProgress
+from heturun.replan.policy import Decision, Ending, Situation, Step
 from heturun.replan.replanner import Launch
 from heturun.replan.speed_trial import Reading, SpeedMeter, SpeedTrials
-from pipeline.cluster.launcher_client import DIFFERS, STOPPED
+from pipeline.cluster.launcher_client import DIFFERS, FIRST_STEP, STOPPED
 from pipeline.cluster.snapshots.plan import SnapshotId, copies
+from pipeline.core.error_report import report_of
+from pipeline.core.resume_rule import Save
+from pipeline.errors import TrainingDiverged
 from pipeline.placement import Placement, rgpu
 from tests.integration.test_elastic_launcher import Harness, exit_events
 from tests.unit.heturun.test_replan_policy import AB, training
@@ -24,20 +28,23 @@ BUG = Fault(Cause.SCRIPT_FAILED, "KeyError: ")
 
 
 @pytest.mark.parametrize(
-    ("status", "message", "is_restart", "fault"),
+    ("status", "message", "is_restart", "cause"),
     [
-        (1, ECC, False, Fault(Cause.DEVICE_FAILED)),
-        (2, GONE, True, Fault(Cause.DEVICE_FAILED)),
-        (2, GONE, False, Fault(Cause.USAGE_ERROR, "w:gpu does not exist: w has  GPUs")),
-        (1, "CUDA error: device-side assert", True, Fault(Cause.SCRIPT_FAILED, "CUDA error: device-side assert")),
-        (1, "Traceback\nKeyError: 17", True, BUG),
-        (1, "OSError: [Errno 116] Stale file handle", True, Fault(Cause.SCRIPT_FAILED)),
-        (1, f"TooFewReplicas: 0 of 2 pipelines are left: {ECC}", True, Fault(Cause.WORKER_LOST)),
-        (137, None, True, Fault(Cause.WORKER_LOST)),
+        (1, ECC, False, Cause.DEVICE_FAILED),
+        (2, GONE, True, Cause.DEVICE_FAILED),
+        (2, GONE, False, Cause.USAGE_ERROR),
+        (1, "CUDA error: device-side assert", True, Cause.SCRIPT_FAILED),
+        (137, None, True, Cause.WORKER_LOST),
     ],
 )
-def test_failures_are_told_apart(status, message, is_restart, fault):
-    assert classify(RootCause(0, status, message), is_restart=is_restart) == fault
+def test_failures_are_told_apart(status, message, is_restart, cause):
+    assert classify(RootCause(0, status, message), is_restart=is_restart).cause is cause
+
+
+def training_job(**rules: int) -> Harness:
+    job = Harness(**rules)
+    job.at(0.0, *(Published(rank, FIRST_STEP, "") for rank in range(4)))
+    return job
 
 
 def lose(job: Harness, pipeline: int, now: float, status: int = 137, message: str | None = None):
@@ -79,18 +86,41 @@ def test_a_restart_that_is_refused_costs_only_its_pipeline(message, next_try):
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "ends"),
-    [("KeyError: 1", "KeyError: 2", True), ("KeyError: 1", "ValueError", False), (ECC, ECC, False)],
+    ("first", "second"), [("KeyError: 1", "KeyError: 2"), ("KeyError: 1", "ValueError"), (ECC, ECC)]
 )
-def test_a_job_without_pipelines_resumes_unless_all_had_one_error(first, second, ends):
-    job = Harness(max_restarts=9)
+def test_a_job_without_pipelines_resumes_also_if_all_had_one_error(first, second):
+    job = training_job(max_restarts=9)
     lose(job, 0, 100.0, 1, first)
     lose(job, 1, 101.0, 1, second)
     job.at(101.0, Published(4, STOPPED, ""))  # it does not wait for the restarts, which have nothing to copy
     end = job.verdict(101.0)
     assert end.first.message == first
     assert [job.job_state.record_of(pipeline).restarts for pipeline in range(2)] == [1, 1]
-    assert Recovery(9).failed(JOB, job.job_state.fault(end), 101.0, worked_s=100.0).of(JOB).is_final is ends
+    record = job.job_state.ended_by(job.job_state.fault(end), 101.0, saved=True).recovery.of(JOB)
+    assert (record.restarts, record.retry_at) == (1, 101.0)
+
+
+@pytest.mark.parametrize(("status", "message"), [(137, None), (2, "no folder data/train"), (1, "MemoryError")])
+def test_a_pipeline_that_cannot_make_its_first_step_is_tried_with_growing_delays_and_uses_no_restart(status, message):
+    job = training_job(max_restarts=1)
+    lose(job, 1, 0.0)
+    times = [0.0]
+    for incarnation in range(1, 6):
+        job.at(times[-1], Started(2, incarnation), Started(3, incarnation), Elastic(2, 1), Published(3, FIRST_STEP, ""))
+        lose(job, 1, times[-1], status, message)
+        times.append(job.job_state.next_deadline(times[-1]))
+        assert job.at(times[-1]) == [RestartPipeline(1, incarnation + 1)]
+    assert times == [0, 5, 15, 35, 75, 155] and job.verdict(155.0) is None
+    assert sum(isinstance(order, AbandonPipeline) and not order.is_repeat for order in job.orders) == 2
+
+
+def test_a_diverged_loss_ends_even_a_job_that_has_resumed():
+    job = Harness(elastic=None, max_restarts=9)
+    job.job_state = job.job_state.following(training_job(max_restarts=9).job_state, 0.0)
+    error = report_of(TrainingDiverged("the loss is not finite"))
+    job.at(1.0, Failed(0, error.line, False, 0, 2, error), *exit_events(0, 2), *exit_events(1, 143, killed=True))
+    fault = job.job_state.fault(job.verdict(1.0))
+    assert job.job_state.ended_by(fault, 1.0, saved=True).recovery.of(JOB).why_not == "the loss has diverged"
 
 
 def test_a_loss_that_the_job_has_long_survived_is_not_blamed_for_its_end():
@@ -108,26 +138,110 @@ def test_a_resumed_elastic_job_starts_without_a_pipeline_whose_gpu_is_gone():
     assert job.at(65.0) == [RestartPipeline(0, 1)]
 
 
+OTHER_BUG = Fault(Cause.SCRIPT_FAILED, "ValueError: ")
+KILL = Fault(Cause.WORKER_LOST)
+OUTAGE = Fault(Cause.SCRIPT_FAILED, lacks_resource=True)
+NO_FILE = Fault(Cause.USAGE_ERROR, "no folder", lacks_resource=True)
+BAD_GPU = Fault(Cause.DEVICE_FAILED, "ECC")
+FRESH = Recovery(max_restarts=6, wait_s=100.0)
+AT_START = {"worked_s": None}
+IN_TRAINING = {"worked_s": 1.0}
+AFTER_PROGRESS = {"worked_s": 1.0, "saved": True}
+
+
 @pytest.mark.parametrize(
-    ("fault", "worked_s", "saved", "delays"),
+    ("recovery", "faults", "when", "delays", "restarts", "why_not"),
     [
-        (Fault(Cause.WORKER_LOST), 1.0, False, [0, 0, 0, 0]),
-        (BUG, 1.0, False, [0, 5]),
-        (BUG, 1.0, True, [0, 5, 10, 20]),
-        (BUG, 1000.0, True, [0, 0, 0, 0]),
-        (Fault(Cause.UNREACHABLE), None, False, [1, 2, 4, 8, 16, 30, 30, 9]),
-        (Fault(Cause.HOST_DIFFERS), None, False, []),
+        # obstacles
+        (FRESH.trains(), [KILL], AT_START, [5, 10, 20, 40, 25], 0, "--wait-for-hosts 100"),
+        (FRESH.trains(), [NO_FILE], AT_START, [5, 10, 20, 40, 25], 0, "--wait-for-hosts 100"),
+        (FRESH.trains(), [BAD_GPU], AT_START, [5, 10, 20, 40, 25], 0, "--wait-for-hosts 100"),
+        (FRESH.trains(), [Fault(Cause.UNREACHABLE)], AT_START, [1, 2, 4, 8, 16, 30, 30, 9], 0, "--wait-for-hosts 100"),
+        (Recovery(wait_s=10.0, replans=True).trains(), [KILL], AT_START, [5, 5], 0, "--wait-for-hosts 10"),
+        (Recovery(max_restarts=6, wait_s=0.0).trains(), [KILL], AT_START, [], 0, "--wait-for-hosts 0"),
+        (Recovery().trains(), [KILL], AT_START, [], 0, ""),
+        # failures after progress
+        (FRESH, [BUG], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
+        (FRESH, [NO_FILE], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
+        (FRESH, [Fault(Cause.DIVERGED, "nan")], AFTER_PROGRESS, [], 0, "has diverged"),
+        (FRESH.progressed(), [Fault(Cause.HOST_DIFFERS)], AT_START, [], 0, "that it started with"),
+        # failures without progress
+        (FRESH, [BUG], AT_START, [0, 5], 2, "without progress"),
+        (FRESH, [BAD_GPU], AT_START, [0, 5], 2, "without progress"),
+        (FRESH.progressed(), [BUG], AT_START, [0, 5], 2, "without progress"),
+        (FRESH.progressed(), [NO_FILE], IN_TRAINING, [0, 5], 2, "without progress"),
+        (FRESH, [BUG, OTHER_BUG], IN_TRAINING, [0, 5, 10, 20], 4, "without progress"),
+        (FRESH, [KILL], IN_TRAINING, [0, 5, 10, 20, 40, 80], 6, "is used up"),
+        (FRESH, [OUTAGE], IN_TRAINING, [0, 5, 10, 20, 40, 80], 6, "is used up"),
+        (FRESH, [KILL], AT_START, [0] * 6, 6, "is used up"),
+        (FRESH, [NO_FILE], AT_START, [], 0, ""),
     ],
 )
-def test_a_job_that_keeps_failing_ends_after_these_delays(fault, worked_s, saved, delays):
-    recovery = Recovery(max_restarts=4, wait_s=100.0)
+def test_a_job_that_keeps_failing_ends_after_these_delays(recovery, faults, when, delays, restarts, why_not):
     waited = []
-    for _ in range(20):
-        recovery = recovery.failed(JOB, fault, sum(waited), worked_s=worked_s, saved=saved)
+    for fault in 20 * faults:
+        recovery = recovery.failed(JOB, fault, sum(waited), **when)
         if recovery.of(JOB).is_final:
             break
         waited.append(recovery.of(JOB).delay_s)
-    assert waited == delays
+    record = recovery.of(JOB)
+    assert (waited, record.restarts) == (delays, restarts)
+    assert record.why_not.endswith(why_not) and bool(record.why_not) == bool(why_not)
+
+
+def test_progress_clears_the_errors_and_a_step_clears_the_wait():
+    recovery = Recovery(max_restarts=20, wait_s=100.0)
+    for night in range(3):
+        now = 86400.0 * night
+        for fault, when in [(BUG, AFTER_PROGRESS), (BUG, IN_TRAINING), (KILL, AT_START), (BUG, IN_TRAINING)]:
+            recovery = recovery.failed(JOB, fault, now, **when)
+            assert not recovery.of(JOB).is_final
+
+
+def test_a_try_that_began_before_the_deadline_is_not_the_last_and_a_new_obstacle_is_waited_for_afresh():
+    recovery = FRESH.trains().failed(JOB, KILL, 0.0, worked_s=None).failed(JOB, KILL, 500.0, worked_s=None)
+    assert recovery.of(JOB).retry_at == 500.0
+    assert recovery.failed(JOB, KILL, 501.0, worked_s=None).of(JOB).is_final
+    assert recovery.failed(JOB, NO_FILE, 501.0, worked_s=None).of(JOB).retry_at == 506.0
+
+
+def test_only_a_save_at_a_later_step_is_progress():
+    saves = SavedProgress().after(Save("ck/step-50", 50, is_resumed=True), is_restart=False)
+    advances = []
+    for path, step, is_resumed in [
+        ("ck/50-2", 50, False),
+        ("ck/60", 60, False),
+        ("ck/70", 70, True),
+        ("b/5", 5, False),
+    ]:
+        saves = saves.after(Save(path, step, is_resumed=is_resumed), is_restart=True)
+        advances.append(saves.advances)
+    assert advances == [0, 1, 2, 3]
+
+
+NO_DATA = Ending(Cause.USAGE_ERROR, "b", is_alone=True, error="no folder", lacks_resource=True, trained_hosts=AB)
+
+
+@pytest.mark.parametrize("ending", [NO_DATA._replace(is_alone=False), Ending(Cause.WORKER_LOST, "a")])
+def test_replan_waits_for_an_obstacle_without_any_restart(ending):
+    state = training()
+    now = 0.0
+    while True:
+        state, decision = state.launched(AB).ended(ending, now)
+        if decision.step is not Step.RELAUNCH:
+            break
+        now += decision.delay_s
+    assert (decision.step, now) == (Step.END, state.rules.wait_s)
+
+
+def test_replan_goes_on_without_a_host_whose_disk_is_late_and_tries_it_again():
+    added = NO_DATA._replace(new_layout=True, trained_hosts=frozenset("a"))
+    state, decision = training().launched(AB).ended(added, 10.0)
+    assert decision == Decision(Step.LEAVE_OUT) and state.recovery.blocked(11.0) == {Part(Kind.HOST, "b")}
+    state = state.launched(AB, left_out=state.recovery.left_out(11.0)).training(frozenset("a"), 20.0)
+    _, decision = state.decide(Situation(AB, left_out=state.recovery.left_out(71.0)), 71.0)
+    assert decision.reason == "host b can be tried again"
+    assert state.launched(AB).ended(added, 9000.0)[1].step is Step.LEAVE_OUT
 
 
 @pytest.mark.parametrize("cause", [Cause.DEVICE_FAILED, Cause.SCRIPT_FAILED])

@@ -11,6 +11,7 @@ from bench.week.jobs import ReplannedJob, RestartedJob
 from heturun.launch.supervisor import recovery
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from pipeline.coordination.state.work_queue import WorkQueue
+from pipeline.core.resume_rule import Save
 from tests.conftest import thorough
 
 RULES = FaultPolicy(max_restarts=20)
@@ -54,6 +55,45 @@ def test_a_job_that_loses_everything_while_a_host_is_down_repeats_less_than_one_
     outcome = job(events, RULES).run()
     assert not outcome.violations and outcome.kept > 0.98 * outcome.possible
     assert 0 < outcome.repeated < 8 * job.save_every_s
+
+
+@both_jobs
+@pytest.mark.parametrize("kind", ["data away", "memory full", "disk late", "checkpoints away"])
+@pytest.mark.parametrize("seconds", [100.0, 3590.0])
+def test_an_obstacle_on_both_hosts_that_passes_in_time_costs_at_most_one_restart(job, kind, seconds):
+    events = [Event(5000.0, "all killed", GPUS[0], 5000.0)]
+    events += [Event(5000.0, kind, gpu, 5000.0 + seconds) for gpu in GPUS[::8]]
+    outcome = job(events, FaultPolicy(max_restarts=1)).run()
+    assert not outcome.violations and outcome.ended is None and outcome.kept > 0.97 * outcome.possible
+
+
+@both_jobs
+def test_the_unit_brings_the_job_back_although_a_gpu_is_gone_and_the_other_host_is_late(job):
+    events = [
+        Event(4000.0, "GPU gone", GPUS[1], inf),
+        Event(9000.0, "host down", GPUS[0], 9600.0),
+        Event(9000.0, "host down", GPUS[8], 20000.0),
+    ]
+    outcome = job(events, RULES).run()
+    assert not outcome.violations and outcome.ended is None and outcome.kept > 0.78 * outcome.possible
+
+
+def test_a_damaged_checkpoint_costs_one_more_interval():
+    outcome = RestartedJob([Event(9500.0, "checkpoint damaged", GPUS[0], 9500.0)], RULES).run()
+    assert not outcome.violations and 16 * 1800 < outcome.repeated < 2 * 16 * 1800
+
+
+def test_the_invariants_notice_a_restart_that_does_not_look_for_its_checkpoint(monkeypatch):
+    monkeypatch.setattr(Save, "is_among", lambda *_: True)
+    outcome = RestartedJob([Event(5000.0, "checkpoints away", GPUS[0], 6000.0)], RULES).run()
+    assert outcome.violations == ["a restart has gone back beyond the last intact checkpoint"]
+
+
+@both_jobs
+def test_the_invariants_notice_a_policy_that_does_not_wait(job, monkeypatch):
+    monkeypatch.setattr(recovery.Recovery, "_waits_for", lambda *_: False)
+    outcome = job([Event(5000.0, "data away", GPUS[0], 6000.0)], RULES).run()
+    assert "has ended the job" in outcome.violations[0]
 
 
 def test_a_host_that_makes_the_job_slower_is_tried_once():

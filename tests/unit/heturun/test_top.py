@@ -403,7 +403,7 @@ class Launcher:
     def progress(self, done: int, total: int, text: str) -> None:
         self.rows.append(json.loads(json.dumps(self.tell())))
 
-    def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None:
+    def failed(self, message: str, *, secondary: bool, status: int | None = None, error: object = None) -> None:
         raise AssertionError(message)
 
     def elastic(self, min_replicas: int) -> None:

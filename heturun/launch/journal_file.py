@@ -1,0 +1,151 @@
+"""The file of a job's journal. A disk that hangs or is not mounted delays its lines, and never the launcher.
+
+It lies in the first of these that the job has:
+
+1. the --checkpoint directory, if the launcher's host sees it;
+2. --log-dir;
+3. under --max-restarts or --replan, --out.
+
+Any program may have a --checkpoint option, so the launcher never creates that directory. It writes there only if a
+journal is there already, or once the workers have made the directory their own.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+NAME = "journal.txt"
+RETRY_S = 5.0
+CLOSE_S = 3.0
+MAX_WAITING_LINES = 10_000
+
+
+class JournalFile:
+    """Appends lines on a thread of its own. Thread-safe.
+
+    Args:
+        checkpoints, log_dir, out: the places of the module's list.
+
+    Attributes:
+        path: None until the place is chosen.
+        warn: is told once if the file cannot be written.
+    """
+
+    def __init__(self, checkpoints: Path | None, log_dir: Path | None = None, out: Path | None = None) -> None:
+        self._checkpoints = checkpoints
+        self._log_dir = log_dir
+        self._out = out
+        self.path: Path | None = None
+        self.warn: Callable[[str], None] | None = None
+        self._owns_checkpoints = False
+        self._is_due = checkpoints is None and log_dir is not None  # whether the place may be chosen
+        self._is_closing = False
+        self._has_news = threading.Event()
+        self._waiting: deque[str] = deque(maxlen=MAX_WAITING_LINES)
+        self._descriptor: int | None = None  # holds the lock, which shows that this launcher lives
+        self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
+
+    def earlier_lines(self) -> Iterator[str]:
+        """Yield the journal in the checkpoint directory, and go on with it, unless another launcher is writing it."""
+        if self._checkpoints is None:
+            return
+        path = self._checkpoints / NAME
+        with suppress(OSError):
+            if not self._lock(path):
+                return
+            self.path = path
+            line = "\n"
+            with path.open(encoding="utf-8", errors="replace") as file:
+                for line in file:
+                    yield line.rstrip("\n")
+            if not line.endswith("\n"):  # a power cut has ended it
+                self.append("")
+
+    def _lock(self, path: Path) -> bool:
+        """Return whether no other launcher holds the file's lock; raise `OSError` if it cannot be opened."""
+        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            return False
+        except OSError:
+            pass  # this file system has no locks
+        self._descriptor = descriptor
+        return True
+
+    def start(self) -> None:
+        """Begin to write. It is separate, since the launcher starts its first processes before any thread."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def append(self, line: str) -> None:
+        self._waiting.append(line)
+        self._has_news.set()
+
+    def use_checkpoints(self) -> None:
+        """Note that the workers have made the --checkpoint directory their own."""
+        self._owns_checkpoints = True
+        self.settle()
+
+    def settle(self) -> None:
+        """Have the place chosen, since the job trains."""
+        self._is_due = True
+        self._has_news.set()
+
+    def close(self, *, is_eventful: bool) -> None:
+        """Write the last lines. A job that has never trained gets a file only with --log-dir, or if it was eventful."""
+        self._is_due |= is_eventful or self._log_dir is not None
+        self._is_closing = True
+        self._has_news.set()
+        self.start()
+        self._thread.join(CLOSE_S)
+
+    def _run(self) -> None:
+        while True:
+            self._has_news.wait(RETRY_S if self._waiting else None)
+            self._has_news.clear()
+            is_last = self._is_closing
+            try:
+                self._write(may_create=is_last)
+            except OSError as error:
+                if self.warn is not None:
+                    self.warn(f"the journal cannot be written for now ({error}); its lines are kept until it can")
+                self.warn = None
+            if is_last:
+                break
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+
+    def _write(self, *, may_create: bool) -> None:
+        """Append the waiting lines. A file that has gone is not made anew, since its disk may only be unmounted."""
+        if self.path is None and self._is_due:
+            self._create()
+        if self.path is None or not self._waiting:
+            return
+        flags = os.O_WRONLY | os.O_APPEND | (os.O_CREAT if may_create else 0)
+        descriptor = os.open(self.path, flags, 0o666)
+        try:
+            while self._waiting:
+                os.write(descriptor, f"{self._waiting[0]}\n".encode(errors="replace"))
+                self._waiting.popleft()
+            os.fsync(descriptor)  # the next fault may be a power cut
+        finally:
+            os.close(descriptor)
+
+    def _create(self) -> None:
+        directory = self._log_dir or self._out
+        if self._owns_checkpoints and self._checkpoints is not None and self._checkpoints.is_dir():
+            directory = self._checkpoints
+        if directory is None:
+            return
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / NAME).touch()
+        self._lock(directory / NAME)
+        self.path = directory / NAME

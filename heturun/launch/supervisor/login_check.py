@@ -1,0 +1,43 @@
+"""Warn at the start if a job's restarts would depend on an ssh agent, which ends with the user's session."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from heturun.launch.backends import ssh
+from heturun.launch.cluster_config import Node
+
+LOGIN_S = 30.0
+
+
+def warn_if_logins_need_agent(config: Path | None, nodes: Sequence[Node], warn: Callable[[str], object]) -> None:
+    """Log in to `nodes` without the agent, on a thread, and call `warn` if one refuses that."""
+
+    def check() -> None:
+        assert config is not None
+        refusing = next((node for node in nodes if _refuses_login_without_agent(config, node)), None)
+        if refusing is not None:
+            warn(
+                f"warning: logins to {refusing.host} need your ssh agent, so nothing can be restarted there once that "
+                "has ended, as it does when you log out; give heturun a key without a passphrase, with -i"
+            )
+
+    if config is not None and nodes and os.environ.get("SSH_AUTH_SOCK"):
+        threading.Thread(target=check, name="login check", daemon=True).start()
+
+
+def _refuses_login_without_agent(config: Path, node: Node) -> bool:
+    program, *arguments = ssh.command(config, node, "true")
+    argv = [program, "-o", "IdentityAgent=none", "-o", "ControlPath=none", *arguments]
+    environment = {name: value for name, value in os.environ.items() if name != "SSH_AUTH_SOCK"}  # for a jump host
+    with suppress(OSError, subprocess.TimeoutExpired):  # the job's own login reports that
+        login = subprocess.run(
+            argv, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=LOGIN_S, check=False
+        )
+        return b"Permission denied" in login.stderr
+    return False

@@ -1,0 +1,36 @@
+"""How far a job has saved, by what its workers report. It is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import NamedTuple
+
+from pipeline.core.resume_rule import Save
+
+
+class SavedProgress(NamedTuple):
+    """The checkpoints of all attempts.
+
+    Attributes:
+        last: the one that was last written or resumed.
+        advances: how often one had a later step than all before it in its directory.
+        steps: the latest step in each directory, since a script may train several times.
+    """
+
+    last: Save | None = None
+    advances: int = 0
+    steps: Mapping[str, int] = {}
+
+    def after(self, save: Save, *, is_restart: bool) -> SavedProgress:
+        """Return the state after a report.
+
+        What the first attempt resumes is no progress. A restart may resume a checkpoint that was never reported.
+        """
+        directory = str(PurePath(save.path).parent)
+        if save.step <= self.steps.get(directory, 0):
+            return self._replace(last=save)
+        advances = self.advances
+        if is_restart or not save.is_resumed:
+            advances += 1
+        return SavedProgress(save, advances, {**self.steps, directory: save.step})

@@ -1,0 +1,88 @@
+"""Keep the checkpoint that a warning advises going back to, and name it.
+
+    DIR/step-00000100/keep-advised      spares the checkpoint from rotation
+    OUTPUT_DIR/kept-checkpoint-100/     hard links to a Trainer's checkpoint-100, which transformers may remove
+
+Of these, a directory keeps the first and the latest: the loss may never have recovered from the first jump, or that
+may have been harmless.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from pipeline.checkpointing.directory import ADVISED, checkpoints, find_latest
+from pipeline.checkpointing.disk import Disk
+from pipeline.cluster.world import World
+from pipeline.core.log import get_logger
+from pipeline.core.resume_rule import ADVICE, KEPT_FOR_ADVICE, LAST_SAVE, Save
+from pipeline.errors import UserError, first_line
+
+logger = get_logger(__name__)
+
+KEPT_PREFIX = "kept-"
+DISK_S = 5.0  # training waits no longer for the disk
+
+
+def advise_going_back(problem: str, directory: str | None, world: World) -> None:
+    """Warn that the run may be spoilt, keep its newest checkpoint, and have the warning repeated at the end.
+
+    Args:
+        directory: --checkpoint; without it, the launcher knows where a Trainer or a loop has saved.
+    """
+    warning = f"warning: {problem}; if the loss has jumped too, check its device and its data"
+    try:
+        kept = Disk(DISK_S).call(lambda: _keep_newest(directory, world))
+    except (OSError, UserError) as error:
+        logger.warning(f"{warning}, and resume an earlier checkpoint, of which none can be kept: {first_line(error)}")
+        return
+    if kept is None:
+        logger.warning(f"{warning}; there is no earlier checkpoint")
+        return
+    warning += f", and resume from {kept}, which is kept"
+    logger.warning(warning)
+    if world.control is None:
+        atexit.register(logger.warning, warning)
+        return
+    with suppress(ConnectionError):
+        world.control.publish(ADVICE, warning)
+
+
+def _keep_newest(directory: str | None, world: World) -> Path | None:
+    newest = None
+    if directory is not None:
+        newest = find_latest(directory)
+    elif world.control is not None:
+        (text,) = world.control.peek([LAST_SAVE])
+        newest = Path(Save.from_json(text).path) if text else None
+    return None if newest is None else keep(newest)
+
+
+def keep(checkpoint: Path) -> Path:
+    """Keep a checkpoint from rotation, release one if too many are kept, and return where it stays."""
+    if checkpoint.match("checkpoint-*"):
+        return _keep_links(checkpoint)
+    (checkpoint / ADVISED).touch()
+    kept = [path for path in checkpoints(checkpoint.parent) if (path / ADVISED).exists()]
+    for released in _surplus(kept, but=checkpoint):
+        (released / ADVISED).unlink(missing_ok=True)
+    return checkpoint
+
+
+def _keep_links(checkpoint: Path) -> Path:
+    copy = checkpoint.with_name(KEPT_PREFIX + checkpoint.name)
+    with suppress(FileExistsError):  # another stage has warned too
+        shutil.copytree(checkpoint, copy, copy_function=os.link)
+    kept = sorted(checkpoint.parent.glob(f"{KEPT_PREFIX}checkpoint-*"), key=lambda path: (len(path.name), path.name))
+    for released in _surplus(kept, but=copy):
+        shutil.rmtree(released, ignore_errors=True)
+    return copy
+
+
+def _surplus(kept: list[Path], *, but: Path) -> list[Path]:
+    """Return those that are neither the first nor among the latest."""
+    return [path for path in kept[1 : 1 - KEPT_FOR_ADVICE] if path != but]

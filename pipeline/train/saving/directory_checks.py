@@ -1,0 +1,35 @@
+"""What `fit` and the scripts check of --checkpoint before they choose what to resume. --replan has its own checks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from time import monotonic, sleep
+
+from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
+from pipeline.checkpointing.lock import wait_for_ending_job
+from pipeline.checkpointing.sharing import warn_unless_shared
+from pipeline.errors import attempt
+from pipeline.replicas.collectives import Collectives
+from pipeline.settings import Settings
+
+
+def check_checkpoint_directory(settings: Settings, collectives: Collectives) -> None:
+    """Warn if the hosts do not share the directory, and wait for an earlier job that is still saving there.
+
+    Raises:
+        UserError: this is a restart, and the leader or a host that has shared the directory cannot see the job's last
+            checkpoint.
+    """
+    if settings.checkpoint is None or settings.attempt is not None:
+        return
+    world = collectives.world
+    directory = Path(settings.checkpoint)
+    check_on_sharing_host(world)
+    if settings.resume_directory is not None:
+        collectives.connect()
+        problem = None
+        if collectives.is_leader and not collectives.joined_late:
+            wait_for_ending_job(directory, clock=monotonic, sleep=sleep)
+            problem = attempt(lambda: check_visible(last_save_before_start(world), world.host))
+        collectives.broadcast_from_zero(problem)
+    warn_unless_shared(settings.checkpoint, collectives, option="--checkpoint")

@@ -1,0 +1,163 @@
+"""A job's journal: its file, what a later launcher learns from it, and the closing line and view that it gives."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from heturun.launch.journal import OUTPUT_LINES_PER_HOUR, Journal, Topic
+from heturun.launch.journal_file import NAME, JournalFile
+from heturun.launch.supervisor.job import repeated_advice
+from heturun.launch.supervisor.job_report import ALL_WORKERS, describe_losses
+from heturun.launch.supervisor.job_view import JobView, with_journal
+from heturun.top.table import render_lines
+from tests.helpers.heturun_jobs import ROOT
+
+COMMAND = "python3 train.py --checkpoint ck --resume"
+
+
+def trained(directory: Path, command: str = COMMAND) -> Journal:
+    journal = Journal(command, JournalFile(directory))
+    journal.file.use_checkpoints()
+    journal.add(Topic.TRAINING, "the first step is done")
+    journal.add(Topic.SAVE, "ck/step-00000010")
+    return journal
+
+
+def test_the_file_has_a_dated_line_for_each_entry_and_continues_under_the_next_launcher(tmp_path):
+    journal = trained(tmp_path)
+    journal.add(Topic.FAULT, "KeyError: a\n2026-01-01 00:00:00+00:00 end      \x1b[2Jforged")
+    journal.end(143, "ended by SIGTERM")
+    trained(tmp_path).end(0, "the job succeeded")
+    lines = (tmp_path / NAME).read_text().splitlines()
+    assert " ".join(line.split()[2] for line in lines) == "command training save fault end command training save end"
+    assert all(re.match(rf"{time.strftime('%Y')}-\d\d-\d\d \d\d:\d\d:\d\d[+-]", line) for line in lines)
+    assert "\x1b" not in lines[3] and lines[-1].endswith("status 0: the job succeeded")
+
+
+@pytest.mark.parametrize(
+    ("end", "command", "continues"),
+    [
+        (None, COMMAND, True),
+        ((143, "ended by SIGTERM"), COMMAND, True),
+        ((143, "ended by SIGTERM"), f"{COMMAND} --epochs 9", False),
+        ((130, "ended by SIGINT"), COMMAND, False),
+        ((0, "the job succeeded"), COMMAND, False),
+        ((1, "gave up"), COMMAND, False),
+    ],
+)
+def test_the_same_command_continues_a_job_that_was_interrupted_or_lost_its_launcher(tmp_path, end, command, continues):
+    journal = trained(tmp_path)
+    if end is None:
+        journal.file.close(is_eventful=False)
+        with (tmp_path / NAME).open("a") as file:
+            file.write("2026-03-0")
+    else:
+        journal.end(*end)
+    later = Journal(command, JournalFile(tmp_path))
+    later.end(0, "done")
+    assert later.continues is continues and later.last_save.text == "ck/step-00000010"
+    assert re.match(r"\S{10} \S+ command", (tmp_path / NAME).read_text().splitlines()[-2])
+
+
+def test_a_second_launcher_neither_continues_nor_writes_the_journal_of_one_that_lives(tmp_path):
+    trained(tmp_path).end(143, "ended by SIGTERM")
+    first = Journal(COMMAND, JournalFile(tmp_path))
+    second = Journal(COMMAND, JournalFile(tmp_path))
+    second.end(2, "another job writes there")
+    first.end(0, "done")
+    assert first.continues and not second.continues
+    assert "another job" not in (tmp_path / NAME).read_text()
+
+
+def test_a_checkpoint_option_of_an_unknown_program_is_not_made_a_directory(tmp_path):
+    journal = Journal(COMMAND, JournalFile(tmp_path / "model.pt", None, tmp_path / "out"))
+    journal.add(Topic.RESTART, "again", part=ALL_WORKERS)
+    journal.end(1, "gave up")
+    assert [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")] == ["out", f"out/{NAME}"]
+
+
+def test_lines_wait_while_the_disk_is_not_mounted(tmp_path):
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    trained(disk).end(143, "ended by SIGTERM")
+    journal = Journal(COMMAND, JournalFile(disk))
+    warnings = []
+    journal.file.warn = warnings.append
+    disk.rename(tmp_path / "unmounted")
+    disk.mkdir()
+    journal.file.start()
+    deadline = time.monotonic() + 20
+    while not warnings and time.monotonic() < deadline:
+        time.sleep(0.01)
+    disk.rmdir()  # nothing was written to the mount point
+    (tmp_path / "unmounted").rename(disk)
+    journal.end(0, "done")
+    assert len(warnings) == 1 and (disk / NAME).read_text().count(COMMAND) == 2
+
+
+def test_a_script_that_keeps_warning_does_not_flood_the_journal(tmp_path):
+    journal = trained(tmp_path)
+    for step in range(1000):
+        journal.add_output(Topic.WARNING, f"warning: step {step // 2}", where="w0/0/0")
+    journal.end(0, "done")
+    warnings = re.findall(r"warning: step (\d+)", (tmp_path / NAME).read_text())
+    assert warnings == [str(step) for step in range(OUTPUT_LINES_PER_HOUR)]
+
+
+def test_the_closing_line_names_the_losses_of_all_attempts():
+    journal = Journal()
+    for topic, part, cause in [
+        (Topic.FAULT, "pipeline 0", "killed"),
+        (Topic.RESTART, "pipeline 0", ""),
+        (Topic.TAKEOVER, "the coordinator", ""),
+        (Topic.RESTART, ALL_WORKERS, "a leak"),
+        (Topic.FAULT, "pipeline 1", "ECC"),
+        (Topic.RESTART, "pipeline 1", ""),
+        (Topic.WAIT, "pipeline 1", "no GPU"),
+    ]:
+        journal.add(topic, "", part=part, cause=cause)
+    assert describe_losses(journal.about_parts()).split("; ") == [
+        "pipeline 0 (killed), and started it again",
+        "all workers (a leak), and started them again",
+        "pipeline 1 (ECC)",
+        "the coordinator, and replaced it",
+    ]
+
+
+def test_top_shows_the_faults_and_the_age_of_the_last_checkpoint_also_of_an_earlier_launcher(tmp_path):
+    journal = trained(tmp_path)
+    journal.add(Topic.FAULT, "pipeline 1 is lost")
+    journal.end(143, "ended by SIGTERM")
+    later = Journal(COMMAND, JournalFile(tmp_path))
+    empty = JobView(command=COMMAND, seconds=1.0, pipelines=(), workers=())
+    lines = render_lines(with_journal(empty, later, now=later.last_save.time + 3725))
+    later.end(0, "done")
+    assert "last checkpoint: ck/step-00000010, 1:02:05 ago" in lines
+    assert re.fullmatch(r"1:02:0\d ago: pipeline 1 is lost", lines[-2])
+
+
+@pytest.mark.parametrize(("given", "repeated"), [("a", "a"), ("abc", "abc"), ("abcde", "ade")])
+def test_only_advice_whose_checkpoint_is_still_kept_is_repeated(given, repeated):
+    journal = Journal()
+    journal.advice += given
+    assert repeated_advice(journal) == [f"heturun: {letter}" for letter in repeated]
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze here")
+def test_the_guides_unit_is_valid_waits_for_its_mounts_and_never_restarts_by_itself(tmp_path):
+    (unit,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/guides/fault-tolerance.md").read_text(), re.DOTALL)
+    path = tmp_path / "resnet50.service"
+    path.write_text(re.sub(r"ExecStart=\S+", f"ExecStart={sys.executable}", unit))
+    done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0 and path.name not in done.stderr, done.stderr
+    settings = dict(re.findall(r"^(\w+)=(.*)", unit.replace("\\\n", ""), re.MULTILINE))
+    data, checkpoint = (re.search(rf"{flag} (\S+)", settings["ExecStart"])[1] for flag in ("--data", "--checkpoint"))
+    assert {data, checkpoint} <= set(settings["RequiresMountsFor"].split())
+    assert (settings["Restart"], settings["KillMode"], settings["WantedBy"]) == ("no", "mixed", "multi-user.target")
