@@ -10,6 +10,7 @@ part before it travels, and looks for a jump at its end.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from math import isfinite
 from typing import NamedTuple
@@ -50,12 +51,16 @@ class ReplicaHealth:
         client: None turns all checks off.
         weights: the number of leading elements of a vector that are weights; buffers may be infinite by design.
         name: names the stage in warnings.
+
+    Attributes:
+        on_jump: is told if the weights have jumped, perhaps on a background thread.
     """
 
     def __init__(self, client: ClientApi | None = None, *, weights: int = 0, name: str = "") -> None:
         self._client = client
         self._weights = weights
         self._name = name
+        self.on_jump: Callable[[str], None] = lambda problem: logger.warning(f"warning: {problem}")
         self._stride = max(1, weights // COORDINATES) | 1  # odd, so that it does not stay in one column of a matrix
         self._last: Tensor | None = None  # sampled weights after the last round
         self._step = 0  # of that round
@@ -137,10 +142,9 @@ class ReplicaHealth:
         if self._last is not None and self._client is not None and not self._client.fenced:
             usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
             if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
-                logger.warning(
-                    f"warning: after update {step}, {self._name} is {distance / usual:.3g} times as far from the other "
-                    "replicas as usual, and they average with it; if the loss has jumped too, check its device and "
-                    "its data, and resume from an earlier checkpoint"
+                self.on_jump(
+                    f"after update {step}, {self._name} is {distance / usual:.3g} times as far from the other replicas "
+                    "as usual, and they average with it"
                 )
             self._speeds.append(distance / updates)
 

@@ -200,7 +200,12 @@ def test_a_loss_from_which_a_pipeline_has_rejoined_does_not_explain_the_jobs_end
 
 def test_root_cause_is_the_primary_failure_when_all_pipelines_are_lost() -> None:
     told = Harness()
-    waited = Failed(0, "Traceback (most recent call last):\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)
+    waited = Failed(
+        0,
+        "Traceback (most recent call last):\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n",
+        secondary=True,
+        status=1,
+    )
     assert told.at(1.0, waited)[0] == NotifyHelpers(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
     told.at(1.0 + SETTLE_S, *exit_events(0, 1), *exit_events(1, 143, killed=True))
     assert told.verdict(3.0) is None

@@ -100,4 +100,5 @@ def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_p
         status = job.finish(within_s=60)
         assert status != 0 and "the server (localhost) was ended by signal 9" in job.text(), job.text()
         assert f"no other server had a replica of its weights; last checkpoint: {tmp_path / 'ck'}" in job.text()
+        assert "no other has a replica of its weights" in job.text()  # the workers were told, and so had time to save
         assert not job.processes(), job.text()

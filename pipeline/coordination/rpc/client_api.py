@@ -77,6 +77,11 @@ class ClientApi(ABC):
         return self._session.lost_servers
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the session is over, as when the coordinator is lost for good."""
+        return self._session.ended
+
+    @property
     def returned_servers(self) -> Mapping[int, str]:
         """The addresses of the parameter servers that came back after a loss, by number."""
         return self._session.returned_servers

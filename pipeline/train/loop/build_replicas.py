@@ -11,6 +11,7 @@ from math import inf
 from time import perf_counter, sleep
 from typing import Any, cast
 
+from pipeline.checkpointing.going_back import advise_going_back
 from pipeline.core.attempt import current_attempt
 from pipeline.errors import UserError
 from pipeline.loading.epochs import OpenSegments, Segments
@@ -144,6 +145,9 @@ def make_sync_components(
                 _agree_on_loss_scale(stage.scaler, collectives)
             on_rejoin()
 
+        for health in builder.healths:
+            if health is not NO_CHECKS:
+                health.on_jump = partial(advise_going_back, directory=plan.settings.checkpoint, world=collectives.world)
         replicas = builder.build(
             segments, sampler, late=collectives.joined_late, on_distance=on_consensus_distance, on_rejoin=rejoined
         )

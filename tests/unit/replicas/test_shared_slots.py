@@ -62,7 +62,9 @@ class Worker:
         self.p2p = stack.enter_context(closing(TcpCommunicator(pipeline, KEY, timeout_s=WAIT_S)))
         self.fallbacks = []
         self.local = LocalServers(self.p2p, [server(number) for number in local], report=self.fallbacks.append)
-        self.groups = SimpleNamespace(live=(pipeline,), fenced=False, generations={}, lost_servers=frozenset())
+        self.groups = SimpleNamespace(
+            live=(pipeline,), fenced=False, generations={}, lost_servers=frozenset(), has_ended=False
+        )
         shares = (1 / len(servers),) * len(servers)
         self._context = CommContext(
             self.groups, self.p2p, MixStats(), 0, pipeline, shares=shares, copies=copies, local_servers=self.local
