@@ -22,9 +22,9 @@ from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
 
 Curve = Sequence[tuple[float, float]]
 
-SPEED = re.compile(r"Batch \[\d+\]\s+Speed: ([\d.]+) samples/sec")
+SPEED = re.compile(r"(?:Batch \[\d+\]\s+Speed:|step [\d,]+/.*, lr .*,) ([\d.,]+) samples/s")
 EPOCH = re.compile(r"TRAIN\s+loss (\S+).* time ([\d.]+)")
-VALIDATION = re.compile(r"EVAL\s+loss (\S+)")
+VALIDATION = re.compile(r"(?:EVAL\s+|step [\d,]+/.*: eval_)loss ([^\s,]+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
 WARNING = re.compile(r"\b(?:warning|[A-Z]\w*Warning): (.*\S)")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
@@ -325,8 +325,8 @@ def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _from_log(log: str) -> dict[str, Any]:
-    """Read throughput and per-epoch losses from printed lines in SDPipe's format, which heturun shares."""
-    speeds = [float(found) for found in SPEED.findall(log)]
+    """Read the throughput and the losses from printed lines; only SDPipe's have the times that a curve needs."""
+    speeds = [float(found.replace(",", "")) for found in SPEED.findall(log)]
     elapsed_s = 0.0
     curve = []
     for loss, seconds in EPOCH.findall(log):

@@ -36,6 +36,7 @@ from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
+from pipeline.path_options import with_expanded_paths
 from pipeline.placement import AvailableDevice, Place, Placement
 from pipeline.planning.device_types import costs_by_rank, kinds_of
 from pipeline.planning.links import link_between
@@ -226,6 +227,7 @@ def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, pro
     parser = GivenOptionsParser()
     call = as_training_script(script).api_call()
     options = vars(parser.parse_known_args(argv)[0]) if call.has_own_flags else parser.given(argv)
+    options = with_expanded_paths(options, os.environ)
     path = profile or options.get("profile")
     if path and "batch_size" not in options and {"batch_size", "**"} & set(call.unknown):
         measured = read_profile_file(Path(path))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import time
@@ -38,6 +39,9 @@ def test_killed_stage_drops_its_pipeline_and_the_others_finish(tmp_path: Path) -
         batch_indices |= {e.values["ticket"] for e in job.entries("update", pipeline=0, stage=1) if e.time < killed}
         assert batch_indices == set(range(2 * 125)), "every batch was done by somebody"
         assert [entry.values["members"] for entry in check_final_average(job, 0)[0]] == [[1]]
+        assert job.text().count("the global batch is now") == 1, "the logging rank is lost, and the next one says so"
+        (counted,) = re.findall(r"the 125 steps took about (\d+) updates", job.text())
+        assert int(counted) == pytest.approx(len(job.entries("update", pipeline=1, stage=1)), rel=0.1)
         assert job.text().count("] Summary") == 1, "rank 0 is lost, and the next one prints the table"
         ranks = json.loads((tmp_path / "out" / "summary.json").read_text())["ranks"]
         assert [rank["rank"] for rank in ranks] == [2, 3]
@@ -204,6 +208,7 @@ def test_frozen_worker_is_dropped_and_rejoins_when_resumed(tmp_path: Path) -> No
         job.wait_for("joined", 2, pipeline=0, after=thawed)
         job.wait_for_updates(10, after=thawed)
         assert check_state_transfers(job) >= copies + 2  # more if the pipeline is dropped again
+        job.wait_until(lambda: re.search(r"(?s)batch is now .*batch is \d+ again", job.text()), what="both lines")
 
 
 @thorough

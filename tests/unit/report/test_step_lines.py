@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 from pathlib import Path
+from statistics import harmonic_mean
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from safetensors.torch import load_file
 
 import heturun
 from heturun.commands import export
+from heturun.compare.metrics import extract_metrics
 from pipeline.checkpointing.changed_options import changed_options
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core import startup
@@ -56,6 +58,11 @@ def test_a_run_counts_steps_and_epochs_from_one_and_validates_in_one_line(tmp_pa
     assert [float(loss) for _, _, loss, _ in progress] == pytest.approx(recorded, rel=1e-3)
     validations = re.findall(r"step (\d)/6, epoch \d/2: eval_loss \S+, eval_acc \S+$", text, re.MULTILINE)
     assert validations == ["3", "6"]
+
+    read = extract_metrics(log=text, warmup=0)
+    speeds = [window["samples_per_s"] for window in events("metrics.jsonl", "window")]
+    assert read.samples_per_s == pytest.approx(harmonic_mean(speeds[1:]), rel=0.01)
+    assert read.validation == pytest.approx(events("metrics.jsonl", "validation")[-1]["loss"], rel=1e-4)
 
 
 def test_the_time_left_follows_the_recent_speed_and_counts_pauses():
