@@ -22,6 +22,7 @@ NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; a
 MEAN_BESIDE_A_BATCH = Footprint(1, 0, 0)  # under 2BW, the next batch runs during a blocking round
 IN_PARTS = Footprint(1.5, 1.5, 1.2)  # under --overlap-sync: the corrections, and the parts that travel
 IN_PARTS_ON_GPU = Footprint(0, 0, 1.2, staged=1)  # those lie in host memory
+AVERAGED_MOMENT = Footprint(3, 3, 3)  # sent, received, mixed
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 ROUND_VECTORS = 4  # copies of a fragment while its round runs
 OUTCOME_VECTORS = 3  # and from then until it is applied
@@ -45,8 +46,10 @@ def sync_footprint(
         return IN_PLACE if on_gpu else _streaming_on_host(settings, pipelines, stages)
     entry = SYNCHRONISERS.get(name)
     footprint = AVERAGING if entry is None else entry.footprint
+    per_moment = AVERAGED_MOMENT
     if name == "preduce" and settings.overlap_sync:
         footprint = IN_PARTS_ON_GPU if on_gpu else IN_PARTS
+        per_moment = footprint._replace(stop=0)
     elif name == "preduce" and on_gpu:
         footprint = IN_PLACE
     if name == "local_sgd" and settings.team > 1:
@@ -64,7 +67,7 @@ def sync_footprint(
         footprint = footprint.plus(OUTER, 1)
     if settings.sync_momentum == "quasi-global":
         footprint = footprint.plus(QUASI_GLOBAL, 1)
-    return footprint.plus(Footprint(3, 3, 3), averaged_moments)  # sent, received, mixed
+    return footprint.plus(per_moment, averaged_moments)
 
 
 def _streaming_on_host(settings: SyncConfig, pipelines: int, stages: int) -> Footprint:
