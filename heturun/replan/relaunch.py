@@ -485,7 +485,7 @@ class Relauncher:
                 return Pause(f"the new layout does not start: {reason}", self._trained)
             if cause is Cause.USAGE_ERROR and self._members.may_grow:
                 return Pause(reason, rejected=True)
-        if decision.step is Step.RELAUNCH:
+        if decision.step in (Step.RELAUNCH, Step.LEAVE_OUT):  # the host to leave out may have gone
             return Pause(reason, review.proposal if cause is Cause.DRAINED else None)
         if failure is None:
             raise JobEnds(1, f"gave up, since {decision.reason}: {reason}")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
+from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import SHARED_DIRECTORY
@@ -17,6 +18,11 @@ logger = get_logger(__name__)
 
 class _Hosts(NamedTuple):
     names: Annotated[frozenset[str], Fold.UNION]
+
+
+def spans_hosts(world: World) -> bool:
+    """Return whether the job has ranks on other hosts."""
+    return not world.identity.threads and world.local_size < world.size
 
 
 def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
@@ -48,7 +54,7 @@ def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
 def warn_unless_shared(directory: str, collectives: Collectives, *, option: str) -> None:
     """Warn if the job has several hosts, and they do not share the directory of `option`. All ranks call it."""
     world = collectives.world
-    if world.identity.threads or world.local_size == world.size:
+    if not spans_hosts(world):
         return
     hosts = hosts_without(directory, collectives)
     if not collectives.is_leader or collectives.joined_late or world.host in hosts:

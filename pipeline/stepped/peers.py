@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple
 
 import torch.distributed as dist
 
-from pipeline.checkpointing.sharing import warn_unless_shared
+from pipeline.checkpointing.sharing import spans_hosts, warn_unless_shared
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
@@ -148,6 +148,8 @@ class Peers:
 
     def warn_unless_shared(self, directory: str, *, option: str) -> None:
         """Warn if a host does not see the main rank's `directory`."""
+        if not spans_hosts(self._world):
+            return
         main_directory = self.of_main(directory)
         with self._failing_if_cut_off():
             warn_unless_shared(main_directory, self._collectives, option=option)

@@ -74,6 +74,8 @@ class Night:
         time.sleep(0.05)
         with open("steps", "a") as file:
             print(state.global_step, file=file)
+        while state.global_step == 22 and not os.path.exists("disk/ck/step-00000020"):
+            time.sleep(0.05)
         if state.global_step == 25 and not os.path.exists("crashed"):
             open("crashed", "w").close()
             os.rename("disk", "unmounted")

@@ -433,7 +433,7 @@ class Job:
 
     def _is_checkpoint_option(self, directory: str) -> bool:
         given = self.plan.options.checkpoint
-        return given is not None and Path(os.path.expanduser(given)) == Path(directory)
+        return given is not None and Path(given) == Path(directory)
 
     def _part(self, pipeline: int) -> str:
         """Return the name of one of the supervisor's pipelines."""
@@ -642,10 +642,10 @@ def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool
     options = plan.options
     checkpoints = None
     if options.checkpoint:
-        checkpoints = Path(plan.directory, os.path.expanduser(options.checkpoint))
+        checkpoints = Path(plan.directory, options.checkpoint)
     out = None
     if is_unattended:
-        out = Path(plan.directory, os.path.expanduser(options.outputs.get("--out", "out")))
+        out = Path(plan.directory, options.outputs.get("--out", "out"))
     return Journal(shlex.join(plan.command), JournalFile(checkpoints, log_dir, out))
 
 

@@ -97,7 +97,7 @@ def _earlier_saves(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> S
     step = re.match(r"step-(\d+)", Path(path).name)
     if step is None or not Path(plan.directory, path).is_dir():
         return None
-    return SavedProgress().after(Save(path, int(step[1]), is_resumed=True), is_restart=False)
+    return SavedProgress(last=Save(path, int(step[1])))
 
 
 class RestartableJob(Job):

@@ -16,7 +16,7 @@ import torch
 from torch import Size, Tensor
 
 from pipeline.core.stateless_rng import draw
-from pipeline.errors import UserError
+from pipeline.errors import TrainingDiverged
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.joined import JOINED
 from pipeline.sync.compression.protocol import Compressor
@@ -97,7 +97,7 @@ class PerParameterCodec:
         """Return the payload of x.
 
         Raises:
-            UserError: x has a non-finite element.
+            TrainingDiverged: x has a non-finite element.
         """
         sums = []
         encoded = []
@@ -237,13 +237,13 @@ def _concatenate(payloads: Sequence[Payload]) -> Payload:
 
 
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
-    """Raise a `UserError` that names the first parameter with non-finite elements, if there is one."""
+    """Raise a `TrainingDiverged` that names the first parameter with non-finite elements, if there is one."""
     for part in parts:
         if isinstance(part, ParameterBucket):
             check_finite(x, part.members)
         count = int((~part_view(x, part).isfinite()).sum())
         if count:
-            raise UserError(
+            raise TrainingDiverged(
                 f"{count} of {part.shape.numel()} elements of {part.name}'s gradient are not finite, and cannot be "
                 "compressed: the training has diverged; give a lower --learning-rate or a longer warm-up"
             )
