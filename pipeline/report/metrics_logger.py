@@ -245,7 +245,9 @@ class MetricsLogger:
         }
         self._write("sent", {"epoch": epoch, **self.sent._asdict(), **per_update})
 
-    def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
+    def validation(
+        self, *, epoch: int, update: int, sums: Sums, trained_epochs: float | None = None, **extra: Any
+    ) -> None:
         """Log a validation; `sums` covers the whole validation set, and `extra` is all its metrics, if it has more."""
         means = self._criterion.means(sums)
         line_format = self._criterion.log_format.validation
@@ -260,9 +262,10 @@ class MetricsLogger:
         self.validations.append((update, means["loss"]))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))
-        self._write(
-            "validation", {"epoch": epoch, "update": update, **means, "samples": sums.get("samples", 0.0), **extra}
-        )
+        values = {"epoch": epoch, "update": update, **means, "samples": sums.get("samples", 0.0), **extra}
+        if trained_epochs is not None:
+            values["trained_epochs"] = trained_epochs
+        self._write("validation", values)
 
     def metrics_line(self, update: int, metrics: Mapping[str, object]) -> str:
         """Return a line of metrics in this log's style."""

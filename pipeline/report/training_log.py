@@ -511,7 +511,8 @@ class TrainingLog:
         """Log a validation: the `sums` of the whole first set, and further `metrics` under their `eval_` names."""
         epoch = max(0, batches - 1) // self._step_schedule.batches_per_epoch  # --evaluate may come before any batch
         update = self._step_schedule.updates_after(batches)
-        self.log.validation(epoch=epoch, update=update, sums=sums, **metrics)
+        trained_epochs = batches / self._step_schedule.batches_per_epoch
+        self.log.validation(epoch=epoch, update=update, sums=sums, trained_epochs=trained_epochs, **metrics)
 
     def _show_progress(self, batches: int) -> None:
         if self._is_logging_rank():

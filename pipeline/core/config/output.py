@@ -99,7 +99,7 @@ class LoggingConfig(Config):
     name: str = flag("", "run name in TensorBoard (default: the start time)", group="logging and reports")
     runs: str = flag("runs", "directory of the TensorBoard runs", metavar="DIR")
     metrics: str | None = flag(
-        None, "write metrics as JSON lines: one per logging window, epoch and validation", metavar="FILE"
+        None, "the JSON lines of each window, epoch and validation (default: metrics.jsonl in --out)", metavar="FILE"
     )
     report_to: tuple[str, ...] | None = flag(
         None, "also send metrics to wandb, mlflow or both", convert=parse_trackers, metavar="NAME,NAME"
