@@ -49,8 +49,8 @@ def paces_over_nccl(
     """Yield lower bounds of the time per batch in the order of `schedules/launch_order.py`.
 
     Without an extra batch in flight across a boundary, both stages wait for every exchange, unless under --nccl-duplex.
-    With one, the gradient travels beside a forward and the activation beside a backward. With more, they cross
-    beside both.
+    With one, the gradient travels beside a forward, and then the activation beside a backward. More hide only the
+    activation for longer; under --nccl-duplex, both.
 
     Args:
         messages_s: of the boundary behind each stage but the last.
@@ -65,10 +65,11 @@ def paces_over_nccl(
         if strategy.waits_for_transfers or (extra <= 0 and not strategy.nccl_duplex):
             with_waits_s[first] = with_waits_s[first] + message_s
             with_waits_s[second] = with_waits_s[second] + message_s
-        elif extra == 1:
+        elif extra == 1 or (extra > 1 and not strategy.nccl_duplex):
             yield None, 2 * message_s
             yield None, message_s + with_waits_s[first] - forwards_s[first]
-            yield None, message_s + forwards_s[second]
+            if extra == 1:
+                yield None, message_s + forwards_s[second]
     yield from enumerate(with_waits_s)
 
 

@@ -42,23 +42,21 @@ _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, 
 def nominal_delay(spec: PipelineSpec, source: int, to: int) -> int:
     """Return the nominal time from the exchange of an activation or its gradient to its use.
 
-    Each extra batch in flight across a boundary adds a forward and a backward to its round trip. A single one is
-    divided, so that each direction travels beside one pass. Otherwise the delays are whole batches, and both directions
-    cross in one exchange, which is also fastest if no pass can run beside it.
+    Each extra batch in flight across a boundary adds a forward and a backward to its round trip. The gradient gets one
+    forward of that, and the activation the rest. With more, the earlier stage would get further ahead, and its kernels
+    would hold SMs all the time. If no pass can run beside a transfer, it gets nothing, so that both directions cross.
 
     >>> spec = PipelineSpec(stages=3, in_flight=6)
     >>> [nominal_delay(spec, *ends) for ends in ((0, 1), (1, 0), (1, 2), (2, 1))]
-    [3, 3, 2, 1]
+    [5, 1, 2, 1]
     """
     if spec.depth == spec.stages:
         return 0
     first = min(source, to)
     extra = pipedream_window(first, spec) - pipedream_window(first + 1, spec) - 1
-    is_activation = source < to
-    if extra == 1 and not spec.waits_for_transfers:
-        return NOMINAL_COST[Op.BACKWARD if is_activation else Op.FORWARD]
-    batches = (extra + is_activation) // 2
-    return batches * (NOMINAL_COST[Op.FORWARD] + NOMINAL_COST[Op.BACKWARD])
+    spare = extra * (NOMINAL_COST[Op.FORWARD] + NOMINAL_COST[Op.BACKWARD])
+    gradient_delay = 0 if spec.waits_for_transfers else min(spare, NOMINAL_COST[Op.FORWARD])
+    return spare - gradient_delay if source < to else gradient_delay
 
 
 @dataclass

@@ -84,6 +84,45 @@ def test_crossing_transfers_are_one_batch_and_nothing_else_changes():
         assert [action for action in ordered if not action.op.traits.is_exchange] == list(unordered)
 
 
+def passes_and_exchanges(**more):
+    programs_of_two = programs(SCHEDULES["pipedream"], PipelineSpec(stages=2, ordered=True, **more), range(12))
+    kept = {Op.FORWARD, Op.BACKWARD}
+    return [
+        " ".join(
+            str(action) if action.op in kept else action.op.value
+            for action in written
+            if action.op in kept or action.op.traits.is_exchange
+        )
+        for written in programs_of_two
+    ]
+
+
+def test_with_an_extra_batch_each_message_travels_beside_one_pass():
+    first, second = passes_and_exchanges(extra_in_flight=1)
+    assert "F5 XS B3 XR F6 XS B4 XR" in first and "F4 XR B4 XS F5 XR B5 XS" in second
+
+
+@pytest.mark.parametrize("in_flight", [4, 7])
+def test_with_more_batches_a_gradient_is_still_received_only_one_forward_before_its_use(in_flight):
+    first, _ = passes_and_exchanges(in_flight=in_flight)
+    assert f"XR F{in_flight + 3} XS B4 XR" in first
+
+
+@pytest.mark.parametrize("in_flight", [3, 4, 5])
+def test_both_directions_cross_if_nothing_can_run_beside_them(in_flight):
+    for text in passes_and_exchanges(in_flight=in_flight, waits_for_transfers=True):
+        assert text.count("XB") >= 11 - in_flight
+
+
+@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize(("workers", "in_flight"), [(2, 3), (3, 4), (4, 6), (4, 9), (4, 13), (7, 12)])
+def test_delayed_messages_neither_deadlock_nor_cost_time_when_sends_block(workers, in_flight, waits):
+    more = {"in_flight": in_flight, "waits_for_transfers": waits, "accumulate": 4, "norm": True, "lagged_norm": True}
+    shape = shape_of("pipedream", workers, "ends", **more)
+    validate(SCHEDULES["pipedream"], shape, 40)
+    assert duration("pipedream", shape, 80) - duration("pipedream", shape, 40) == 40 * 3
+
+
 @pytest.mark.parametrize(
     ("first", "second"),
     [

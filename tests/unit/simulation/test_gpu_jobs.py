@@ -49,11 +49,12 @@ def settings_on(tmp_path):
         ("--extra-in-flight 1", {"transfer_s": 0.08}, 0.3),
         ("--extra-in-flight 1", {"transfer_s": 0.14}, 0.34),  # a gradient travels only beside a forward
         ("--extra-in-flight 1", {"transfer_s": 0.25}, 0.5),  # the two directions take turns
-        ("--in-flight 4 --max-steps 300", {"transfer_s": 0.25}, 0.3),
-        ("--in-flight 4 --channels-last --amp fp16", {"transfer_s": 0.12}, 0.42),  # cuDNN's BatchNorm waits
-        ("--in-flight 4 --channels-last --amp bf16", {"transfer_s": 0.12}, 0.3),
+        ("--in-flight 4 --max-steps 300", {"transfer_s": 0.25}, 0.5),
+        ("--in-flight 4 --max-steps 300 --nccl-duplex", {"transfer_s": 0.25}, 0.3),
+        ("--in-flight 4 --channels-last --amp off", {"transfer_s": 0.08}, 0.38),  # cuDNN's BatchNorm waits
+        ("--in-flight 4 --channels-last --amp bf16", {"transfer_s": 0.08}, 0.3),
         ("--pipeline 1f1b --microbatches 1", {"transfer_s": 0.12}, 0.84),
-        ("--in-flight 6 --max-steps 300", {"transfer_s": 0.4}, 0.4),  # one transfer at a time in each direction
+        ("--in-flight 6 --max-steps 300 --nccl-duplex", {"transfer_s": 0.4}, 0.4),  # one at a time in each direction
         ("--extra-in-flight 1", {"launch_s": 0.2}, 0.3),
         ("--extra-in-flight 1", {"launch_s": 0.9}, 0.9),
     ],
@@ -63,6 +64,39 @@ def test_two_gpus_run_at_the_pace_of_their_round_trip_their_link_or_their_host(s
     settings = settings_on(profile, flags)
     assert BATCH / predict(settings, grid(2, 1), profile=None).samples_per_s == pytest.approx(batch_s, rel=0.04)
     assert layout_costs(settings, grid(2, 1), profile, ()).batch_s((1, 1)) == pytest.approx(batch_s, rel=0.01)
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "gpipe", "zb-h1"])
+def test_the_planner_times_a_flushed_batch_with_the_waits_of_its_exchanges(settings_on, schedule):
+    profile = gpus(3, transfer_s=0.12)
+    settings = settings_on(profile, f"--pipeline {schedule} --microbatches 8 --batch-size {8 * BATCH} --max-steps 4")
+    simulated_s = 8 * BATCH / predict(settings, grid(3, 1), profile=None).samples_per_s
+    assert layout_costs(settings, grid(3, 1), profile, ()).batch_s((1, 1, 1)) == pytest.approx(simulated_s, rel=0.04)
+
+
+@pytest.mark.parametrize(("flags", "sms"), [("", 16), ("--nccl-duplex", 4)])
+def test_over_nvlink_a_transfer_slows_the_computation_beside_it_by_its_sms(settings_on, flags, sms):
+    output_bytes = 10**10
+    transfer_s = output_bytes / 2e11 * 16 / sms
+    costs = (BlockCost("b0", 1.0, 1.0, output_bytes, 4096), BlockCost("b1", 1.0, 1.0, 4, 4096))
+    link = LinkCost("localhost", "localhost", (1, 1 << 24), (1e-9, (1 << 24) / 2e11))
+    profile = replace(gpus(2), costs=costs, links=(link,))
+    settings = settings_on(profile, f"--extra-in-flight 1 --max-steps 400 {flags}")
+    lost_s = BATCH / predict(settings, grid(2, 1), profile=None).samples_per_s - 2
+    # The option's receives run from the start of the previous transfer, one pass earlier.
+    running_s = 2 * transfer_s + (1.0 if flags else 0.0)
+    assert lost_s == pytest.approx(running_s * sms / 108 + 2 / 400, rel=0.15)
+
+
+def test_the_environment_switches_the_option_off_in_a_prediction_too(settings_on, monkeypatch):
+    def speed(flags):
+        return predict(
+            settings_on(gpus(2, transfer_s=0.25), f"--extra-in-flight 1 {flags}"), grid(2, 1), profile=None
+        ).samples_per_s
+
+    assert speed("--nccl-duplex") > 1.2 * speed("")
+    monkeypatch.setenv("HETURUN_NO_NCCL_DUPLEX", "1")
+    assert speed("--nccl-duplex") == speed("")
 
 
 def test_a_host_that_limits_its_gpu_is_named_and_a_larger_batch_helps(settings_on):
