@@ -70,8 +70,12 @@ class Experiment(ABC):
         """Return a line on speed for the report, or "". All ranks call it after `run`, and that of rank 0 counts."""
         return ""
 
+    def batch_s(self) -> float | None:
+        """Return the seconds per batch of `run`, if it is timed. Only rank 0 calls it."""
+        return None
 
-def fit_with_sgd(model: nn.Module, rows: Sequence[Any], **options: Any) -> Result:
+
+def fit_with_sgd(model: nn.Module, rows: Sequence[Any], *, argv: Sequence[str] = (), **options: Any) -> Result:
     """Train with plain SGD for one epoch, on the rows in their order."""
     return fit(
         model,
@@ -84,7 +88,7 @@ def fit_with_sgd(model: nn.Module, rows: Sequence[Any], **options: Any) -> Resul
         lr_schedule="constant",
         momentum=0,
         weight_decay=0,
-        argv=[],
+        argv=list(argv),
         **options,
     )
 

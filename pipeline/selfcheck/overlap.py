@@ -88,10 +88,11 @@ class Overlap(PipeDream):
         """Return this stage's seconds from one forward to the next, once the pipeline is full."""
         widths = [width] * (self.num_stages - 1) + [CLASSES]
         model = nn.Sequential(*(BusyLayer(width=outputs, products=products, side=side) for outputs in widths))
-        in_flight = min(3 * self.num_stages - 2, MAX_IN_FLIGHT)  # a whole batch lies between an exchange and its use
+        in_flight = min(3 * self.num_stages - 2, MAX_IN_FLIGHT)  # both directions then travel beside a forward
         steps = in_flight + 4 + TIMED_STEPS
         rows = [(torch.zeros(1), torch.zeros(1))] * (steps * self.global_batch_size)
-        fit_with_sgd(model, rows, loss=_loss, partition=[1] * self.num_stages, in_flight=in_flight, check=False)
+        argv = ["--in-flight", str(in_flight)]  # unlike a keyword, it replaces that of `flags`
+        fit_with_sgd(model, rows, argv=argv, loss=_loss, partition=[1] * self.num_stages, check=False)
         return seconds_per_forward()
 
 

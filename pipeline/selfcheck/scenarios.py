@@ -12,6 +12,7 @@ from pipeline.placement import Device, Placement
 
 RESULT_MARK = "heturun-check "  # precedes the JSON in a line of output that is meant for the launcher
 MICROBATCHES = 2
+DUPLEX_SCENARIO = "channels-last"  # runs once more at the end, with --nccl-duplex
 # Library -> its oldest release that the scenarios work with, as in the extras of pyproject.toml.
 OLDEST_VERSIONS = {
     "transformers": (5, 15),
@@ -70,6 +71,12 @@ SCENARIOS = {
     "pipedream": Scenario(entry_point="pipeline.selfcheck.asynchronous:PipeDream", help="PipeDream's stale weights"),
     "overlap": Scenario(entry_point="pipeline.selfcheck.overlap:Overlap", help="PipeDream with --extra-in-flight"),
     "resnet": Scenario(entry_point="pipeline.selfcheck.images:ResNet", help="fit: ResNet, loader processes"),
+    DUPLEX_SCENARIO: Scenario(
+        entry_point="pipeline.selfcheck.images:ChannelsLastResNet",
+        help="fit: channels-last ResNet in float16",
+        tolerance=0.03,
+        needs_gpus=True,
+    ),
     "1f1b": Scenario(entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: 1F1B"),
     "allreduce": Scenario(
         entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: all-reduce", spreads_over="replicas"

@@ -39,12 +39,16 @@ class CheckWorker:
 
     Args:
         backend: --backend of the scenarios in which no device is shared.
+        duplex: whether all scenarios get --nccl-duplex.
     """
 
-    def __init__(self, control: LauncherConnection, host_directory: Path, backend: str) -> None:
+    def __init__(
+        self, control: LauncherConnection, host_directory: Path, backend: str, *, duplex: bool = False
+    ) -> None:
         self._control = control
         self._host_directory = host_directory
         self._backend = backend
+        self._duplex = duplex
         self._rank = int(os.environ["RANK"])
         workers = Placement.from_json(os.environ["HETURUN_PLACEMENT"]).workers()
         self._devices = list(dict.fromkeys(worker.device for worker in workers))
@@ -102,7 +106,13 @@ class CheckWorker:
         self._wait_for_all(f"{name} ends", layout.size)  # so that no rank's error is charged to the next scenario
         if expected is not None:
             difference, tensor_name = largest_difference(actual, expected)
-            _report(scenario=name, difference=difference, tensor=tensor_name, measurement=measurement)
+            _report(
+                scenario=name,
+                difference=difference,
+                tensor=tensor_name,
+                measurement=measurement,
+                batch_s=experiment.batch_s(),
+            )
         self._wait_for_all(f"{name} is reported", layout.size)
 
     def _set_job(self, layout: Placement, flags: str) -> None:
@@ -112,6 +122,8 @@ class CheckWorker:
         os.environ["WORLD_SIZE"] = str(layout.size)
         os.environ["LOCAL_WORLD_SIZE"] = str(local_size)
         os.environ["HETURUN_PLACEMENT"] = layout.to_json()
+        if self._duplex:
+            flags += " --nccl-duplex"
         os.environ[USER_ARGS] = f"--tf32 off --timeout {PEER_TIMEOUT_S} --backend {backend} {flags}"
 
     def _reference(self, name: str, experiment: Experiment) -> Outcome | None:
@@ -155,6 +167,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path, help="an empty one on the launcher's host")
     parser.add_argument("backend")
     parser.add_argument("scenarios", nargs="+", choices=SCENARIOS)
+    parser.add_argument("--duplex", action="store_true")
     options = parser.parse_args()
     control = control_channel()
     if control is None:
@@ -164,7 +177,7 @@ def main() -> None:
     parent = options.directory if options.directory.is_dir() else None
     with report_failures(control), tempfile.TemporaryDirectory(prefix="heturun-", dir=parent) as rank_directory:
         os.chdir(rank_directory)
-        CheckWorker(control, options.directory, options.backend).run(options.scenarios)
+        CheckWorker(control, options.directory, options.backend, duplex=options.duplex).run(options.scenarios)
         os.chdir("/")  # exit handlers may ask for the working directory
 
 

@@ -13,7 +13,7 @@ from tests.helpers.heturun_jobs import ROOT, clean_environment
 
 LIMIT_S = 1800  # simulated GPUs are slow, and a worker gets a tenth of a core beside other tests
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
-ON_CPUS = {**dict.fromkeys(SCENARIOS, "passed"), "fp16": "not tried"}
+ON_CPUS = {**dict.fromkeys(SCENARIOS, "passed"), "fp16": "not tried", "channels-last": "not tried"}
 
 
 def check_command(*only: str) -> list[str]:
@@ -61,6 +61,7 @@ def simulate_gpus(count: int) -> None:
     Machine(gpus=count, serial_nccl=True).install()
     atexit.register(fail_after_faults)
     when_imported("pipeline.selfcheck.overlap", lambda module: setattr(module, "GPU_MESSAGE_BYTES", 8 << 20))
+    when_imported("pipeline.selfcheck.images", lambda module: vars(module).update(LARGE_SIDE=16, LARGE_CHANNELS=8))
     when_imported("trl.kernels.chunked_logprob", lambda module: setattr(module, "_use_triton", lambda device: False))
     when_imported("bitsandbytes.optim.optimizer", lambda module: setattr(module, "_PAGED_DEVICE_TYPES", ()))
 

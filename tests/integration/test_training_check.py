@@ -21,7 +21,7 @@ HELPERS = "from tests.helpers import training_check; training_check"
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout
-    assert "14 passed, 0 failed, 2 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert "14 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
     assert "of the transfers" in done.stdout
     assert done.returncode == ("WRONG" in done.stdout)  # such as a container's small /dev/shm
     assert not list(tmp_path.iterdir())
@@ -35,6 +35,7 @@ def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
     assert verdicts(done.stdout) == dict.fromkeys(SCENARIOS, "passed"), done.stdout
     assert " 0 failed" in done.stdout and f"{gpus} GPU(s) trained" in done.stdout, done.stdout
     assert ("not tried  training over NCCL" in done.stdout) == (gpus == 1)
+    assert ("ms per batch of the float16 ResNet, against" in done.stdout) == (gpus == 2), done.stdout
 
 
 @thorough

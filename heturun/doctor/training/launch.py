@@ -1,12 +1,17 @@
-"""Run the training check: one launch for all scenarios, and another for the rest if one of them ends the workers."""
+"""Run the training check: one launch for all scenarios, and another for the rest if one of them ends the workers.
+
+The trial of --nccl-duplex comes last, in processes of its own, since it may hang.
+"""
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -17,11 +22,13 @@ from heturun.doctor.checks import shared
 from heturun.doctor.host_info import Inventory
 from heturun.doctor.runner import HostReport
 from heturun.doctor.training.devices import choose_devices, why_no_nccl, why_not_tried
+from heturun.doctor.training.duplex import LIMIT_S, SUBJECT, DuplexTrial, TrialOverdue
 from heturun.doctor.training.report import FAILED, NOT_TRIED, Report
 from heturun.launch.cluster_config import Cluster
 from pipeline.core.extra_arguments import USER_ARGS
+from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.placement import Device, Placement
-from pipeline.selfcheck.scenarios import MICROBATCHES, SCENARIOS
+from pipeline.selfcheck.scenarios import DUPLEX_SCENARIO, MICROBATCHES, SCENARIOS
 
 MAX_LAUNCHES = 3  # a fault that hangs every scenario would otherwise cost a timeout for each
 # No progress bars in the output that a failure shows. The Hub stays reachable, for the kernels of `QuantisedSft`.
@@ -58,7 +65,10 @@ def check_training(cluster: Cluster, hosts: Sequence[HostReport], *, identity: P
             backend = "auto"
         for _ in range(MAX_LAUNCHES):
             if report.pending:
-                _launch(cluster, devices, report, backend=backend, identity=identity)
+                _run_pending(cluster, devices, report, backend=backend, identity=identity)
+        allows_duplex = backend == "nccl" and uses_duplex(True, {**os.environ, **cluster.env})
+        if allows_duplex and DUPLEX_SCENARIO in report.batch_s:
+            report.measurements.append(_try_duplex(cluster, devices, report.batch_s[DUPLEX_SCENARIO], identity))
         why_left = f"{MAX_LAUNCHES} launches have failed"
     for name in list(report.pending):
         report.add_scenario(NOT_TRIED, name, why_left)
@@ -85,11 +95,36 @@ def _print_devices(devices: Sequence[Device], inventories: Mapping[str, Inventor
     print(f"layouts are stages x pipelines; fit and Trainer use {MICROBATCHES} micro-batches\n", flush=True)
 
 
-def _launch(
+def _run_pending(
     cluster: Cluster, devices: Sequence[Device], report: Report, *, backend: str, identity: Path | None
 ) -> None:
     """Run the pending scenarios until all have a verdict, or the workers have ended."""
     layout = SCENARIOS[report.pending[0]].layout(devices)  # no later scenario has more workers
+    status = _launch(cluster, layout, [backend, *report.pending], identity=identity, printed=report.read)
+    if status or report.pending:
+        report.add_crash(status)
+
+
+def _try_duplex(cluster: Cluster, devices: Sequence[Device], default_s: float, identity: Path | None) -> str:
+    """Run the trial, and return its line for the report."""
+    print(f"trying {SUBJECT}, for at most {LIMIT_S} s", flush=True)
+    trial = DuplexTrial(default_s, time.monotonic)
+    layout = SCENARIOS[DUPLEX_SCENARIO].layout(devices)
+    status = None
+    with suppress(TrialOverdue):
+        status = _launch(cluster, layout, ["nccl", DUPLEX_SCENARIO, "--duplex"], identity=identity, printed=trial.read)
+    return trial.describe(status)
+
+
+def _launch(
+    cluster: Cluster,
+    layout: Placement,
+    arguments: Sequence[str],
+    *,
+    identity: Path | None,
+    printed: Callable[[str], None],
+) -> int:
+    """Run the workers with these arguments, and return the exit status."""
     with exit_on_signal(), tempfile.TemporaryDirectory(prefix="heturun-") as directory:
         cluster_file = Path(directory, "cluster.yml")
         cluster_file.write_text(_cluster_text(cluster, layout), encoding="utf-8")
@@ -106,10 +141,8 @@ def _launch(
             argv += ["--env", variable]
         if identity is not None:
             argv += ["-i", str(identity)]
-        argv += [*WORKER, directory, backend, *report.pending]
-        status = run_heturun(argv, Path(directory, "log.txt"), printed=report.read)
-    if status or report.pending:
-        report.add_crash(status)
+        argv += [*WORKER, directory, *arguments]
+        return run_heturun(argv, Path(directory, "log.txt"), printed=printed)
 
 
 def _cluster_text(cluster: Cluster, layout: Placement) -> str:

@@ -24,15 +24,18 @@ class Report:
 
     Attributes:
         pending: the scenarios that have no verdict yet, in their order.
+        batch_s: the seconds per batch of the timed scenarios that have passed.
+        measurements: the lines on speed.
     """
 
     def __init__(self, devices: Sequence[Device]) -> None:
         self.pending = list(SCENARIOS)
+        self.batch_s: dict[str, float] = {}
         self._devices = devices
         self._counts = Counter[str]()
         self._peak_bytes = Counter[str]()  # by GPU
         self._other_contexts: dict[str, list[int] | None] = {}  # by GPU
-        self._measurements: list[str] = []
+        self.measurements: list[str] = []
         self._warnings: list[str] = []
         self._output: list[str] = []  # of the workers, since the last verdict
         self._excerpts: list[str] = []
@@ -90,12 +93,14 @@ class Report:
             self.add_scenario(FAILED, name, f"it fails without heturun too: {missing_compiler(error) or error}")
             return
         if message.get("measurement"):
-            self._measurements.append(message["measurement"])
+            self.measurements.append(message["measurement"])
         layout = scenario.layout(self._devices)
         difference = message["difference"]
         detail = f"{layout.num_stages}x{layout.num_pipelines}, off by {difference:.1e} (limit {scenario.tolerance:g})"
         if difference <= scenario.tolerance:
             self.add_scenario(PASSED, name, detail)
+            if message.get("batch_s"):
+                self.batch_s[name] = message["batch_s"]
         else:
             self.add_scenario(FAILED, name, f"{detail} in {message['tensor']}")
 
@@ -104,7 +109,7 @@ class Report:
 
     def finish(self, seconds: float) -> None:
         """Print what follows the verdicts."""
-        lines = list(self._measurements)
+        lines = list(self.measurements)
         for gpu, peak_bytes in sorted(self._peak_bytes.items()):
             contexts = self._other_contexts[gpu]
             others = "unknown" if contexts is None else ", ".join(map(str, contexts))

@@ -9,7 +9,7 @@ import torch
 
 from heturun.doctor.host_info import Inventory
 from heturun.doctor.runner import HostReport
-from heturun.doctor.training import launch
+from heturun.doctor.training import duplex, launch
 from heturun.doctor.training.devices import choose_devices, why_no_nccl
 from heturun.launch.cluster_config import parse_cluster, this_machine
 from pipeline.placement import gpu
@@ -68,17 +68,20 @@ def test_a_weight_is_judged_by_its_update_however_small(updates, loss, expected)
 def check(monkeypatch, capsys):
     """Run the check on imitated workers; return whether it has passed, its report and the number of launches."""
 
-    def run(inventory=TWO_GPUS, *, crashes=(), wrong=(), last_status=0):
+    def run(inventory=TWO_GPUS, *, crashes=(), wrong=(), last_status=0, trial=None):
         launches = []
 
         def run_heturun(argv, log, *, printed):
             launches.append(argv)
+            if "--duplex" in argv:
+                return trial(printed)
             for name in argv[argv.index(launch.WORKER[-1]) + 3 :]:
                 if name in crashes:
                     printed("the stack\nKeyError: 7\n")
                     return 1
                 printed(f"[w0/0/0] warning: too slow\n[w0/0/0] {RESULT_MARK}")
-                printed(json.dumps({"scenario": name, "difference": float(name in wrong), "tensor": "bias"}) + "\n")
+                result = {"scenario": name, "difference": float(name in wrong), "tensor": "bias"}
+                printed(json.dumps(result | {"batch_s": 0.02 if trial else None}) + "\n")
             return last_status
 
         monkeypatch.setattr(launch, "run_heturun", run_heturun)
@@ -102,6 +105,51 @@ def test_the_scenarios_after_a_crash_get_another_launch(check):
     assert not has_passed and launches == 2
     assert verdicts(report) == {**dict.fromkeys(SCENARIOS, "passed"), "v": "FAILED", "resume": "FAILED"}
     assert "status 1: KeyError: 7" in report and "the stack" in report
+
+
+def finishing(batch_s, difference=0.0):
+    def trial(printed):
+        printed("[w0/0/0] warning: stage 0 has cuDNN's BatchNorm, under --nccl-duplex\n")
+        printed(RESULT_MARK + json.dumps({"difference": difference, "batch_s": batch_s}) + "\n")
+        return 0
+
+    return trial
+
+
+def failing(error):
+    def trial(printed):
+        printed(f"{error}\n")
+        return 1
+
+    return trial
+
+
+@pytest.mark.parametrize(
+    ("trial", "line"),
+    [
+        (finishing(0.015), "--nccl-duplex was faster: 15.0 ms per batch of the float16 ResNet, against 20.0"),
+        (finishing(0.0198), "was no faster than the default: 19.8 ms"),
+        (finishing(0.01, difference=1.0), "gave other weights"),
+        (failing("stage 0 waited 60 s; if NCCL hangs, leave out --nccl-duplex"), "hung, and was ended"),
+        (failing("KeyError: 7"), "ended with status 1: KeyError: 7"),
+    ],
+)
+def test_the_option_is_tried_last_never_fails_the_check_and_is_named_only_if_faster(check, trial, line):
+    has_passed, report, launches = check(trial=trial)
+    assert has_passed and launches == 2 and line in report
+    assert ("--nccl-duplex" in report) == ("was faster" in line)
+
+
+def test_a_silent_trial_is_ended_at_its_time_limit(check, monkeypatch):
+    monkeypatch.setattr(duplex, "LIMIT_S", -1)
+    has_passed, report, _ = check(trial=finishing(0.01))
+    assert has_passed and "hung, and was ended" in report and "--nccl-duplex" not in report
+
+
+def test_the_option_is_not_tried_where_it_is_switched_off_or_the_default_has_failed(check, monkeypatch):
+    assert check(trial=finishing(0.01), wrong=["channels-last"])[2] == 1
+    monkeypatch.setenv("HETURUN_NO_NCCL_DUPLEX", "1")
+    assert check(trial=finishing(0.01))[2] == 1
 
 
 def test_the_check_gives_up_after_three_launches(check):
