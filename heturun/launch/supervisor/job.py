@@ -275,7 +275,7 @@ class Job:
             now=time.monotonic(),
             command=shlex.join(self.plan.command),
             seconds=seconds,
-            progress="" if bar is None else f"{bar.text}, {bar.done} of {bar.total} batches",
+            progress="" if bar is None else f"{bar.text}, {bar.done}/{bar.total}",
         )
         return with_journal(view, self.console.journal, now=time.time())
 
