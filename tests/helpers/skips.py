@@ -6,6 +6,7 @@ g++, and what `make host` and `.ci/install-slurm` install.
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -29,7 +30,11 @@ LISTED_SKIPS = {
     "with-data": _EVERYWHERE,
     "without-data": [*_EVERYWHERE, "no real data at *"],  # such as GitHub's
 }
-DEFAULT_MACHINE = "with-data"
+
+
+def default_machine() -> str:
+    """Return the kind of this machine: real data are expected only where the user has said where they are."""
+    return "with-data" if os.environ.get("HETURUN_TEST_DATA") else "without-data"
 
 
 def is_listed(reason: str, machine: str) -> bool:
@@ -40,7 +45,7 @@ class UnlistedSkips:
     """Collects the tests and modules that have skipped for a reason that is not listed."""
 
     def __init__(self, machine: str | None) -> None:
-        self._machine = machine or DEFAULT_MACHINE
+        self._machine = machine or default_machine()
         self._fails = machine is not None
         self._tests: dict[str, set[str]] = defaultdict(set)  # by reason
 

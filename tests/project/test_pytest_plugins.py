@@ -235,7 +235,7 @@ def test_tool(): pass
     options = [f"--machine={machine}"] if machine else []
     done = run_pytest(tmp_path, tests, "-p", "xdist.plugin", "-n", "1", *options)
     expected = {"no library", "no tool"}
-    if machine != "without-data":
+    if machine == "with-data":  # the run has no HETURUN_TEST_DATA
         expected.add("no real data at /data")
     assert set(re.findall(r"(?m)^ +1  (.*); such as", done.stdout)) == expected
     assert done.returncode == status
