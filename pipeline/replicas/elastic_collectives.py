@@ -85,6 +85,15 @@ def share_bytes(workers: int) -> int:
 MAX_WRITERS = 3  # pipelines that may write checkpoints: the lowest does, the others stand by
 
 
+def _has_fixed_shares(settings: Settings) -> bool:
+    return settings.synchroniser in GOSSIPING or settings.partition_data != "random" or settings.unequal_batches
+
+
+def skips_lost_shares(settings: Settings) -> bool:
+    """Return whether the batches of a lost pipeline are skipped, rather than trained by the others."""
+    return _has_fixed_shares(settings) and make_synchroniser(settings).equal_batches
+
+
 def make_job_rules(
     settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int, depths: tuple[int, ...] = ()
 ) -> JobRules:
@@ -102,7 +111,7 @@ def make_job_rules(
         wait="hidden" if sync.timing == "background" and settings.wait == "adaptive" else settings.wait,
         seed=settings.seed,
         even=sync.equal_batches,
-        fixed=settings.synchroniser in GOSSIPING or settings.partition_data != "random" or settings.unequal_batches,
+        fixed=_has_fixed_shares(settings),
         team=settings.team,
         min_replicas=settings.min_replicas,
         heartbeat_timeout_s=settings.heartbeat_timeout,

@@ -1,7 +1,7 @@
 """The global batch of the pipelines that are live, and the updates that a smaller one adds.
 
-A step of the schedule always stands for the planned global batch, since it is counted from the samples trained. With
-half of the pipelines, it takes two updates:
+A step of the schedule always stands for the planned global batch. If half of the pipelines take over the batches of the
+others, it takes two updates:
 
     step            1     2     3     4
     pipeline 0      u     u     u u   u u
@@ -21,12 +21,14 @@ class LiveBatch:
     Args:
         sizes: the batch size of each pipeline.
         planned: the samples of one step of the schedule.
+        skips: whether a lost pipeline's batches are skipped, so that a step remains one update.
 
     Attributes:
         extra_updates: how many more updates than steps the job has made.
     """
 
-    def __init__(self, schedule: StepSchedule, sizes: Sequence[int], planned: int) -> None:
+    def __init__(self, schedule: StepSchedule, sizes: Sequence[int], planned: int, *, skips: bool = False) -> None:
+        self._skips = skips
         self._schedule = schedule
         self._sizes = sizes
         self._planned = planned
@@ -40,7 +42,7 @@ class LiveBatch:
 
     def reach(self, step: int) -> None:
         """Count the updates until `step`, at the global batch that was last seen."""
-        if self._samples is not None and step > self._step:
+        if self._samples is not None and step > self._step and not self._skips:
             self.extra_updates += (step - self._step) * (self._planned / self._samples - 1)
         self._step = max(self._step, step)
 
@@ -55,11 +57,14 @@ class LiveBatch:
         pipelines = f"{len(live)} of {len(self._sizes)} pipelines"
         if samples == self._planned:
             return f"the global batch is {samples:,} again, with {pipelines}"
+        change = f"the global batch is now {samples:,}, with {pipelines}, at the same learning rate"
+        if self._skips:
+            return f"{change}; the samples of the other pipelines are skipped"
         steps_left = self._schedule.total_updates - step
         updates_left = round(steps_left * self._planned / samples)
         return (
-            f"the global batch is now {samples:,}, with {pipelines}, at the same learning rate; a step still counts "
-            f"{self._planned:,} samples, so the {steps_left:,} steps left take about {updates_left:,} updates"
+            f"{change}; a step still counts {self._planned:,} samples, so the {steps_left:,} steps left take about "
+            f"{updates_left:,} updates"
         )
 
     def closing_line(self) -> str:

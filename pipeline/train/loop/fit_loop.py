@@ -35,6 +35,7 @@ from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchFeed, Micr
 from pipeline.loading.sampler import TrainSampler
 from pipeline.models.criterion import NO_LOG_LINES
 from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_collectives import skips_lost_shares
 from pipeline.replicas.static import StaticReplicas
 from pipeline.report.duration import DurationForecast
 from pipeline.report.live_batch import LiveBatch
@@ -639,7 +640,8 @@ class FitLoop(Worker):
         live_batch = None
         if collectives.is_elastic:
             batch = self.plan.batch
-            live_batch = LiveBatch(self.step_schedule, batch.sizes, batch.global_size * self.step_schedule.accumulate)
+            planned = batch.global_size * self.step_schedule.accumulate
+            live_batch = LiveBatch(self.step_schedule, batch.sizes, planned, skips=skips_lost_shares(self.settings))
         return TrainingLog(
             self.settings,
             self.step_schedule,

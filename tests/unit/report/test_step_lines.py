@@ -17,6 +17,7 @@ from pipeline.checkpointing.changed_options import changed_options
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core import startup
 from pipeline.loading.epochs import StepSchedule
+from pipeline.replicas.elastic_collectives import skips_lost_shares
 from pipeline.report.live_batch import LiveBatch
 from pipeline.report.step_lines import TimeLeft
 from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
@@ -90,6 +91,15 @@ def test_a_lost_and_a_returning_pipeline_each_get_a_line_and_the_updates_are_cou
 
     batch.joined()  # it may now be the one that logs
     assert batch.see(50, (0, 1)) == lines[30]
+
+
+@pytest.mark.parametrize(("flags", "updates"), [("--preduce", 90), ("--local-sgd", 90), ("--sync d_psgd", 50)])
+def test_steps_take_no_more_updates_where_a_lost_pipelines_samples_are_skipped(flags, updates):
+    skips = skips_lost_shares(parse_resnet(flags.split()))
+    batch = LiveBatch(StepSchedule(batches_per_epoch=50, epochs=1), (8, 8), 16, skips=skips)
+    assert ("are skipped" in batch.see(10, (0,))) == (updates == 50)
+    batch.reach(50)
+    assert 50 + batch.extra_updates == updates
 
 
 def schedule_of(flags, parse=parse_resnet):
