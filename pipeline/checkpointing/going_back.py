@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import secrets
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -75,8 +76,14 @@ def keep(checkpoint: Path) -> Path:
 
 def _keep_links(checkpoint: Path) -> Path:
     copy = checkpoint.with_name(KEPT_PREFIX + checkpoint.name)
-    with suppress(FileExistsError):  # another stage has warned too
-        shutil.copytree(checkpoint, copy, copy_function=os.link)
+    unfinished = checkpoint.with_name(f".{copy.name}.tmp-{secrets.token_hex(8)}")
+    try:
+        shutil.copytree(checkpoint, unfinished, copy_function=os.link)
+        unfinished.rename(copy)
+    except OSError:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        if not copy.is_dir():  # otherwise another stage has warned too
+            raise
     kept = sorted(checkpoint.parent.glob(f"{KEPT_PREFIX}checkpoint-*"), key=lambda path: (len(path.name), path.name))
     for released in _surplus(kept, but=copy):
         shutil.rmtree(released, ignore_errors=True)

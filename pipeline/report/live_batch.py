@@ -28,7 +28,7 @@ class LiveBatch:
     """
 
     def __init__(self, schedule: StepSchedule, sizes: Sequence[int], planned: int, *, skips: bool = False) -> None:
-        self._skips = skips
+        self.skips = skips
         self._schedule = schedule
         self._sizes = sizes
         self._planned = planned
@@ -42,7 +42,7 @@ class LiveBatch:
 
     def reach(self, step: int) -> None:
         """Count the updates until `step`, at the global batch that was last seen."""
-        if self._samples is not None and step > self._step and not self._skips:
+        if self._samples is not None and step > self._step and not self.skips:
             self.extra_updates += (step - self._step) * (self._planned / self._samples - 1)
         self._step = max(self._step, step)
 
@@ -58,7 +58,7 @@ class LiveBatch:
         if samples == self._planned:
             return f"the global batch is {samples:,} again, with {pipelines}"
         change = f"the global batch is now {samples:,}, with {pipelines}, at the same learning rate"
-        if self._skips:
+        if self.skips:
             return f"{change}; the samples of the other pipelines are skipped"
         steps_left = self._schedule.total_updates - step
         updates_left = round(steps_left * self._planned / samples)

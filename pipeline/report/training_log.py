@@ -486,7 +486,8 @@ class TrainingLog:
         sums = self._listeners.total(self._epoch_sums)
         update = self._step_schedule.updates_after(batches)
         samples = all_samples(sums)
-        if not self._listeners.in_step:  # a pipeline that was lost has taken its sums with it
+        skips_lost_shares = self._live_batch is not None and self._live_batch.skips
+        if not self._listeners.in_step and not skips_lost_shares:  # a lost pipeline has taken its sums with it
             samples = max(samples, float(self.totals.of_epoch().trained_samples))
         self.log.epoch(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,

@@ -67,10 +67,24 @@ def test_a_trainers_checkpoint_outlives_its_removal_by_transformers(tmp_path):
         checkpoint = tmp_path / f"checkpoint-{step}"
         checkpoint.mkdir()
         (checkpoint / "weights").write_text(str(step))
-        going_back.keep(checkpoint)
+        assert going_back.keep(checkpoint) == going_back.keep(checkpoint)
         shutil.rmtree(checkpoint)
     kept = {path.name: (path / "weights").read_text() for path in tmp_path.iterdir()}
     assert kept == {"kept-checkpoint-5": "5", "kept-checkpoint-15": "15", "kept-checkpoint-20": "20"}
+
+
+def test_a_trainers_checkpoint_is_not_called_kept_on_a_disk_without_hard_links(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise PermissionError("no hard links here")
+
+    checkpoint = tmp_path / "checkpoint-5"
+    checkpoint.mkdir()
+    (checkpoint / "weights").touch()
+    monkeypatch.setattr(os, "link", refuse)
+    for _ in range(2):
+        with pytest.raises(OSError, match="no hard links"):
+            going_back.keep(checkpoint)
+    assert list(tmp_path.iterdir()) == [checkpoint]
 
 
 @pytest.mark.parametrize(("ends_at", "is_killed"), [(20.0, False), (20.0, True), (0.0, True)])
