@@ -218,9 +218,9 @@ def test_a_criterion_of_the_first_release_trains_like_the_built_in_one(tmp_path)
 
 def test_local_steps_4_without_local_sgd_warns_and_trains_as_without_it(tmp_path, capsys):
     assert parse_resnet(["--local-steps", "4"]).synchroniser == "allreduce"
-    train_here(tmp_path / "without", pipelines=2, task={}, epochs=1)
+    train_here(tmp_path / "without", pipelines=2, task={}, epochs=2)
     assert "warning" not in capsys.readouterr().out
-    train_here(tmp_path / "with", pipelines=2, task={}, epochs=1, local_steps=4)
+    train_here(tmp_path / "with", pipelines=2, task={}, epochs=2, local_steps=4)
     assert capsys.readouterr().out.count("warning: --local-steps 4 has no effect with --sync allreduce") == 1
     assert losses(tmp_path / "with") == losses(tmp_path / "without")
 
