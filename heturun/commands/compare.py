@@ -19,6 +19,7 @@ from heturun.launch.script_options import flag_values
 from heturun.replan.host.stored_job import record_beside
 from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.options.argparser import Parser
+from pipeline.core.options.paths import expand_path
 from pipeline.core.registry import did_you_mean
 from pipeline.core.target import Target
 from pipeline.errors import UserError
@@ -90,9 +91,14 @@ def parser() -> Parser:
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
     add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
-    add("--out", type=Path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
+    add("--out", type=_path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
     add("--dry-run", action="store_true", help="print the commands; start nothing")
     return result_parser
+
+
+def _path(text: str) -> Path:
+    """Expand a path as the trials' workers do, which must write into the same directory."""
+    return Path(expand_path(text, os.environ))
 
 
 def main(argv: Sequence[str]) -> int:

@@ -282,3 +282,11 @@ def test_a_usage_error_of_the_common_command_ends_the_comparison(error, trials, 
         else:
             assert run(*flags) == 1
         assert len(launches) == trials
+
+
+def test_out_is_expanded_as_the_workers_expand_it(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    compare.main(["-w", "1", "--run", "preduce", "--out=~/results", "--dry-run", "--", sys.executable, "train.py"])
+    assert f"--out {tmp_path}/results/trials/N" in capsys.readouterr().out
