@@ -87,6 +87,16 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
             return self.preset is not None
         return self.log_style == "steps"
 
+    @property
+    def waits_for_transfers(self) -> bool:
+        """Whether torch gives BatchNorm a cooperative kernel of cuDNN, which starts only once no NCCL transfer runs.
+
+        In bfloat16 it does not, and a prediction takes --amp auto for that.
+        """
+        if self.emulate is not None and self.amp == "off":  # what auto becomes on the CPUs that emulate
+            return False
+        return self.channels_last and self.amp in ("off", "fp16")
+
     def to_values(self) -> dict[str, Any]:
         """Return the settings as JSON values, for a checkpoint or a report; `flags.from_values` is the inverse."""
         return to_values(self)

@@ -26,7 +26,7 @@ from pipeline.core.config.training import PlacementConfig
 from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
-from pipeline.core.nccl_kernels import uses_duplex, waits_for_transfers
+from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.core.plugins import is_plugin
 from pipeline.core.sections import Sections, are_unequal
 from pipeline.core.startup import resume_gc
@@ -373,7 +373,7 @@ def build_job(
         early_backwards=costs.early_backwards,
         launch_costs=MEASURED_LAUNCH_COSTS if costs.over_nccl else None,
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
-        waits_for_transfers=waits_for_transfers(settings.amp, channels_last=settings.channels_last),
+        waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),
         recompute=costs.recompute,
         cores=costs.cores,

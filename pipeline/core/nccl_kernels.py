@@ -32,14 +32,6 @@ def uses_duplex(is_asked: bool, environ: Mapping[str, str]) -> bool:
     return is_asked and not is_switched_on(environ, NO_NCCL_DUPLEX)
 
 
-def waits_for_transfers(amp: str, *, channels_last: bool) -> bool:
-    """Return whether torch gives BatchNorm a cooperative kernel of cuDNN, which starts only once no transfer runs.
-
-    Start-up replaces `auto`. A prediction takes it for bfloat16, in which torch uses a kernel of its own.
-    """
-    return channels_last and amp in ("off", "fp16")
-
-
 def order_communicators(environ: MutableMapping[str, str]) -> None:
     """Have NCCL start all kernels in the order of their launch, as its guide asks for concurrent communicators.
 

@@ -66,7 +66,7 @@ class PipelineSpec:
         ties: the links that carry tied parameters; `tie` is shorthand for a single one.
         ties_sent_before: whether the caller sends the tied weights before the program, which then sends none.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
-        waits_for_transfers: whether no computation can start beside those transfers (`core/nccl_kernels.py`).
+        waits_for_transfers: whether no computation can start beside those transfers, as with cuDNN's BatchNorm.
         by_section: whether the replicas have other partitions, so that a reduction may depend on any of their workers.
     """
 

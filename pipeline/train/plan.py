@@ -20,7 +20,6 @@ from pipeline.checkpointing.resume import Batching, ResumeState
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.core.nccl_kernels import waits_for_transfers
 from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedHost
@@ -697,7 +696,7 @@ def _pipeline_spec(
         norm=norm,
         lagged_norm=norm and settings.lags_norm(workers),
         ties=links_of(ties),
-        waits_for_transfers=waits_for_transfers(settings.amp, channels_last=settings.channels_last),
+        waits_for_transfers=settings.waits_for_transfers,
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
 
-from pipeline.core.nccl_kernels import uses_duplex, waits_for_transfers
+from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.core.sections import Partitions
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
 from pipeline.placement import Placement
@@ -62,7 +62,7 @@ def strategy_of(settings: Settings) -> Strategy:
         in_flight=settings.in_flight or 0,
         predicts_weights=settings.predict_weights,
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
-        waits_for_transfers=waits_for_transfers(settings.amp, channels_last=settings.channels_last),
+        waits_for_transfers=settings.waits_for_transfers,
         allows_early_backwards=allows_early_backwards(settings),
         shares_counts=shares_counts(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",

@@ -51,7 +51,8 @@ def settings_on(tmp_path):
         ("--extra-in-flight 1", {"transfer_s": 0.25}, 0.5),  # the two directions take turns
         ("--in-flight 4 --max-steps 300", {"transfer_s": 0.25}, 0.5),
         ("--in-flight 4 --max-steps 300 --nccl-duplex", {"transfer_s": 0.25}, 0.3),
-        ("--in-flight 4 --channels-last --amp off", {"transfer_s": 0.08}, 0.38),  # cuDNN's BatchNorm waits
+        ("--in-flight 4 --channels-last --amp fp16 --accumulate 4", {"transfer_s": 0.08}, 0.38),  # BatchNorm waits
+        ("--in-flight 4 --channels-last --amp off", {"transfer_s": 0.08}, 0.3),  # as an emulated run of --amp auto
         ("--in-flight 4 --channels-last --amp bf16", {"transfer_s": 0.08}, 0.3),
         ("--pipeline 1f1b --microbatches 1", {"transfer_s": 0.12}, 0.84),
         ("--in-flight 6 --max-steps 300 --nccl-duplex", {"transfer_s": 0.4}, 0.4),  # one at a time in each direction
