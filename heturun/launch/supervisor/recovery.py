@@ -232,8 +232,12 @@ class Recovery:
         return frozenset(part for part in waiting if part.kind in (Kind.HOST, Kind.DEVICE))
 
     def blocked(self, now: float) -> frozenset[Part]:
-        """Return those of `left_out` that could not start. A job that cannot do without them keeps trying them."""
-        return frozenset(part for part in self.left_out(now) if self.of(part).is_free)
+        """Return those of `left_out` that could not start. A job that cannot do without them keeps trying them.
+
+        A host counts only while the job itself waits, whose delays then pace the tries.
+        """
+        parts = [part for part in self.left_out(now) if self.of(part).is_free]
+        return frozenset(part for part in parts if part.kind is Kind.DEVICE or self.of(JOB).is_free)
 
     def occurred_elsewhere(self, part: Part, error: str) -> bool:
         """Return whether another part of this kind has last failed with this error, which is then the script's."""

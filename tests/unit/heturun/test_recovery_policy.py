@@ -234,6 +234,12 @@ def test_replan_waits_for_an_obstacle_without_any_restart(ending):
     assert (decision.step, now) == (Step.END, state.rules.wait_s)
 
 
+def test_a_newcomer_that_lacks_memory_is_not_tried_again_at_once():
+    full = NO_DATA._replace(host="c", is_borrowed=True, out_of_memory=True)
+    state, decision = training().launched(frozenset("abc")).ended(full, 10.0)
+    assert decision.step is Step.LEAVE_OUT and not state.recovery.blocked(11.0)
+
+
 def test_replan_goes_on_without_a_host_whose_disk_is_late_and_tries_it_again():
     added = NO_DATA._replace(new_layout=True, trained_hosts=frozenset("a"))
     state, decision = training().launched(AB).ended(added, 10.0)
