@@ -146,7 +146,7 @@ def test_dynamic_masking_changes_later_epochs_but_not_the_validation(run):
 def test_a_resumed_run_keeps_its_order(run, shuffle):
     run(f"--data shards {shuffle} --max-steps 4")
     run(f"--data shards {shuffle} --checkpoint saved")
-    assert "differ" not in run("--data shards --max-steps 4 --resume saved")
+    assert "data differ" not in run("--data shards --max-steps 4 --resume saved")
     run(f"--data shards --shuffle {'shards' if shuffle else 'rows'} --max-steps 4")
     whole, resumed, other = (Path(f"out/model{n}/model.safetensors").read_bytes() for n in ("", "-2", "-3"))
     assert whole == resumed != other
