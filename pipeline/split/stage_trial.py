@@ -111,9 +111,8 @@ def _run(
     trial.reseed(0)
     generator = generator_state(device)
     forward = StageForward(shell, division.plan, division.ranges[stage], sends_all=sends_all)
-    inputs = trial.on_device(inputs)
     with trial.forward(), torch.set_grad_enabled(has_graph):
-        tape, *tensors = graph.run(partial(forward.run, division.batches, inputs))
+        tape, *tensors = graph.run(partial(forward.run, division.batches, trial.on_device(inputs)))
         tensors = [_as_leaf(tensor.clone()) for tensor in tensors]  # one may be a weight
     if forward.error is not None:
         raise forward.error
