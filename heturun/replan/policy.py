@@ -384,6 +384,7 @@ class ReplanState:
         newly_left_out = state.recovery.left_out(now) - left_out
         if not newly_left_out:
             return state, Decision(Step.RELAUNCH, delay_s=record.delay_s)
+        state = replace(state, history=state.recovery.tried_early(now))
         return state, Decision(Step.RELAUNCH if ending.cause is Cause.DEVICE_FAILED else Step.LEAVE_OUT)
 
     def pipeline_lost(self, ending: Ending, now: float) -> ReplanState:

@@ -155,6 +155,10 @@ class Recovery:
         records = {**self.records, JOB: self.of(JOB)._replace(errors=())}
         return replace(self, records=records, has_progressed=True).trains()
 
+    def tried_early(self, now: float) -> Recovery:
+        """Return the history if the job is tried at once, on other hosts or devices. That try is not its last."""
+        return replace(self, records={**self.records, JOB: self.of(JOB)._replace(retry_at=now)})
+
     def failed(self, part: Part, fault: Fault, now: float, *, worked_s: float | None, saved: bool = False) -> Recovery:
         """Return the history after a failure. The part's record then holds the response.
 

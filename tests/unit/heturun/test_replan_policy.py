@@ -139,6 +139,7 @@ def test_the_last_relaunch_s_transfer_is_not_charged_to_the_next() -> None:
 
 def steps_after(state: ReplanState, endings: list[Ending]) -> list[Step]:
     found = []
+    state = state.waited(0.0)  # an attempt begins only in a pause
     for ending in endings:
         state, decision = state.launched(AB).training(AB, 1.0).ended(ending, 2.0)
         found.append(decision.step)
@@ -173,6 +174,7 @@ KILLED = BUG._replace(cause=Cause.WORKER_LOST, error="")
 
 def steps_after_training(state: ReplanState, *endings: Ending) -> list[str]:
     steps = []
+    state = state.waited(0.0)
     for ending in endings:
         state, decision = state.launched(AB).training(frozenset("abc"), 0.0).ended(ending, 1.0)
         steps.append(decision.step.name)

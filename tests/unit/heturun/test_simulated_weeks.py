@@ -49,7 +49,7 @@ def test_a_job_without_a_whole_pipeline_waits_for_all_of_its_hour_on_one_restart
 def test_a_job_that_loses_everything_while_a_host_is_down_repeats_less_than_one_interval(job):
     events = [
         Event(1000.0, "all silent", GPUS[0], 1290.0),
-        Event(5000.0, "host down", GPUS[0], 15000.0),
+        Event(5000.0, "host down", GPUS[8], 15000.0),
         Event(9000.0, "all killed", GPUS[0], 9000.0),
     ]
     outcome = job(events, RULES).run()
