@@ -173,10 +173,7 @@ class FitLoop(Worker):
         first_batch_index = None
         if segments.has(0) and not self.collectives.joined_late:
             first_batch_index = segments.batch_indices(0)[0]
-        self.log.begin(self.batches, first_batch_index, describe_setup(self.plan, self.task, self.collectives))
-        self.log.pause()
-        if isinstance(replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
-            replicas.log = self.log
+        self._begin_log(first_batch_index)
         if first_batch_index is not None:
             log_changed_options(self.log, self.plan)
             log_schedule(self.log, self.plan, self.lr_scheduler, warns=not self._imitates_other_system)
@@ -206,6 +203,13 @@ class FitLoop(Worker):
         finally:
             self._close_feeds()
         replicas.close()
+
+    def _begin_log(self, first_batch_index: int | None) -> None:
+        """Record the run's setup; training time counts from the first segment. All ranks call it."""
+        self.log.begin(self.batches, first_batch_index, describe_setup(self.plan, self.task, self.collectives))
+        self.log.pause()
+        if isinstance(self.replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
+            self.replicas.log = self.log
 
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""

@@ -102,16 +102,17 @@ def test_a_team_counts_the_samples_of_all_its_members(tmp_path):
 
 
 def test_a_trial_stops_at_its_target_with_the_rates_of_the_whole_run(tmp_path, monkeypatch):
-    def windows(out):
-        records = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
-        return [(record["lr"], record["loss"]) for record in records if record["event"] == "window"]
+    def epochs(out):
+        records = list(map(json.loads, (out / "metrics.jsonl").read_text().splitlines()))
+        rates = [record["lr"] for record in records if record["event"] == "train"]
+        losses = [record["loss"] for record in records if record["event"] == "validation"]
+        return list(zip(rates, losses, strict=True))
 
-    whole = train(tmp_path / "whole", epochs=5)
-    losses = [validation.metrics["loss"] for validation in read_run(whole, warmup=1).validations]
-    sign = "<=" if losses[1] < losses[0] else ">="
-    monkeypatch.setenv("HETURUN_TRIAL_TARGET", f"loss {sign} {losses[1]}")
-    stopped = train(tmp_path / "stopped", epochs=5)
-    assert windows(stopped) == windows(whole)[:10]
+    whole = epochs(train(tmp_path / "whole", epochs=5))
+    (_, first_loss), (_, second_loss), *_ = whole
+    sign = "<=" if second_loss < first_loss else ">="
+    monkeypatch.setenv("HETURUN_TRIAL_TARGET", f"loss {sign} {second_loss}")
+    assert epochs(train(tmp_path / "stopped", epochs=5)) == whole[:2]
 
 
 def test_trials_of_one_model_batch_and_precision_share_one_measurement(tmp_path, monkeypatch):
