@@ -56,12 +56,12 @@ class CheckedCommunicator(VirtualCommunicator):
         timeout_s: float,
     ) -> None:
         super().__init__(links, machine, pipeline, address, timeout_s=timeout_s)
-        self._averages = averages
+        self.averages = averages
         self.has_sent_nan = False
 
     def watch(self, weights: FakeWeights) -> None:
         """Name the weights whose parts it averages."""
-        self._weights = weights
+        self.weights = weights
         self.owed = torch.zeros_like(weights.x)
         self.times_averaged = torch.zeros_like(weights.x)
 
@@ -78,10 +78,10 @@ class CheckedCommunicator(VirtualCommunicator):
         incarnations = tuple(generations.get(member, 0) for member in members) if generations else ()
         key = (round, part, tuple(members), incarnations)
         if isinstance(vector, LiveParts):
-            self._check_parts(vector, key, members, round)
-            super().average_slices(vector, members, round, part=part, generations=generations)
+            checked = _CheckedParts(vector, self, key, members, round)
+            super().average_slices(checked, members, round, part=part, generations=generations)
             return
-        observed = self._averages.setdefault(key, ObservedAverage())
+        observed = self.averages.setdefault(key, ObservedAverage())
         before = vector.x.clone()
         observed.inputs[self.pipeline] = before
         try:
@@ -93,30 +93,44 @@ class CheckedCommunicator(VirtualCommunicator):
             return
         observed.check(vector.result, members, round)
 
-    def _check_parts(self, vector: LiveParts, key: Hashable, members: Sequence[int], round: int) -> None:
-        """Make a round in the background check each part when it leaves, and when it returns."""
-        read = vector.read
-        write = vector.write
-        weights = self._weights
 
-        def checked_read(number: int) -> Tensor:
-            sent = read(number)
-            live = (weights.x + self.owed - weights.corrected)[vector.spans[number]]
-            assert torch.allclose(sent, live, atol=1e-9, equal_nan=True), f"round {round} sent an outdated part"
-            self.has_sent_nan |= not sent.isfinite().all()
-            self._averages.setdefault((key, number), ObservedAverage()).inputs[self.pipeline] = sent.clone()
-            return sent
+class _CheckedParts(SlicedVector):
+    """The vector of a round in the background, which checks each part when it leaves and when it returns."""
 
-        def checked_write(number: int, mean: Tensor) -> None:
-            observed = self._averages[key, number]
-            observed.check(mean, members, round)
-            span = vector.spans[number]
-            self.owed[span] += (mean - observed.inputs[self.pipeline]).nan_to_num()
-            self.times_averaged[span] += 1
-            write(number, mean)
+    def __init__(
+        self, parts: LiveParts, p2p: CheckedCommunicator, key: Hashable, members: Sequence[int], round: int
+    ) -> None:
+        super().__init__(parts.x, p2p.memory, count=len(parts))
+        self.inputs = parts.inputs
+        self._parts = parts
+        self._p2p = p2p
+        self._key = key
+        self._members = members
+        self._round = round
 
-        vector.read = checked_read  # type: ignore[method-assign]
-        vector.write = checked_write  # type: ignore[method-assign]
+    @override
+    def read(self, number: int) -> Tensor:
+        p2p = self._p2p
+        sent = self._parts.read(number)
+        live = (p2p.weights.x + p2p.owed - p2p.weights.corrected)[self._parts.spans[number]]
+        assert torch.allclose(sent, live, atol=1e-9, equal_nan=True), f"round {self._round} sent an outdated part"
+        p2p.has_sent_nan |= not sent.isfinite().all()
+        p2p.averages.setdefault((self._key, number), ObservedAverage()).inputs[p2p.pipeline] = sent.clone()
+        return sent
+
+    @override
+    def buffer(self, number: int) -> Tensor:
+        return self._parts.buffer(number)
+
+    @override
+    def write(self, number: int, mean: Tensor) -> None:
+        p2p = self._p2p
+        observed = p2p.averages[self._key, number]
+        observed.check(mean, self._members, self._round)
+        span = self._parts.spans[number]
+        p2p.owed[span] += (mean - observed.inputs[p2p.pipeline]).nan_to_num()
+        p2p.times_averaged[span] += 1
+        self._parts.write(number, mean)
 
 
 def _same_bits(one: Tensor, other: Tensor) -> bool:

@@ -284,7 +284,8 @@ def test_server_optimiser_state_resumes_on_a_different_number_of_servers(name: s
 
 def test_declared_optimiser_state_keys_match_the_optimisers() -> None:
     leaf = torch.nn.Parameter(torch.ones(2))
-    for name, (_, keys) in OPTIMIZERS.items():
+    for name, entry in OPTIMIZERS.items():
+        keys = entry.server_state
         assert keys is None or state_keys(make_optimizer(name, learning_rate=0.1)([leaf])) == set(keys)
 
 

@@ -291,7 +291,8 @@ class Weightless(FakeWeights):
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
         if stage == 1:
-            self.x, self.moved = self.x[:0], self.moved[:0]
+            self.size = 0
+            self.x = self.initial = self.moved = self.corrected = self.x[:0]
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         return super().joined(parts)[: self.x.numel()]
