@@ -38,7 +38,6 @@ NO_PATCHES = {
     "models/replay/released.py": "* _location _own_class _stage_device",
     "placement.py": "cpu gpu rcpu rgpu",
     "replicas/parameter_server/main.py": "on_lost",
-    "simulation/events/checked_averages.py": "read write",
     "split/modes.py": "*",
     "split/remote.py": "* _handle",
     "split/updates.py": "*",
