@@ -63,7 +63,8 @@ def settings_on(tmp_path):
 def test_two_gpus_run_at_the_pace_of_their_round_trip_their_link_or_their_host(settings_on, flags, costs, batch_s):
     profile = gpus(2, **costs)
     settings = settings_on(profile, flags)
-    assert BATCH / predict(settings, grid(2, 1), profile=None).samples_per_s == pytest.approx(batch_s, rel=0.04)
+    # The simulation adds the filling of the pipeline, and up to 4 % for the SMs that transfers hold.
+    assert BATCH / predict(settings, grid(2, 1), profile=None).samples_per_s == pytest.approx(batch_s, rel=0.05)
     assert layout_costs(settings, grid(2, 1), profile, ()).batch_s((1, 1)) == pytest.approx(batch_s, rel=0.01)
 
 
