@@ -1,0 +1,116 @@
+"""The README's cluster commands train the full-size models on real data, stop, resume and export.
+
+They run on CPUs as 2 stages x 2 pipelines, with small batches and a rate that suits these.
+"""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from pipeline.checkpointing import dcp
+from tests.conftest import ROOT, large_model, shared_data, thorough
+from tests.helpers.heturun_jobs import HETURUN, clean_environment, end, heturun
+
+pytestmark = [pytest.mark.integration, pytest.mark.forkable(transformers=True), large_model]
+SMALL = "--placement 2x2 --workers 0 --disp-batches 1 --no-plots --metrics metrics.jsonl --heartbeat-timeout 60"
+
+
+def readme_command(script, data, flags):
+    """Return the words behind `heturun`, for this host and these data."""
+    readme = (ROOT / "README.md").read_text().replace("\\\n", " ")
+    (line,) = re.findall(rf"(?m)^ *heturun (--max-restarts .* {script} --preset .*)$", readme)
+    replaced = {
+        "config/w0_w1.yml": ROOT / "config/local.yml",
+        "python3": sys.executable,
+        script: ROOT / script,
+        "DIR": data,
+    }
+    words = [str(replaced.get(word, word)) for word in line.split()]
+    return ["--grace", "120", *words, *SMALL.split(), *flags.split()]
+
+
+def stop_and_resume(command, folder, *, steps):
+    """Stop the job by SIGTERM once it trains, and run the same command to its end. Return its events and checkpoint."""
+    checkpoints = folder / command[command.index("--checkpoint") + 1]
+    metrics = folder / "metrics.jsonl"
+    log = folder / "first.log"
+    with log.open("w") as file:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        first = subprocess.Popen([*HETURUN, *command], cwd=folder, env=clean_environment(), **streams)
+    try:
+        while first.poll() is None and not (metrics.exists() and '"window"' in metrics.read_text()):
+            time.sleep(0.05)
+        first.terminate()
+        assert first.wait(150) == 128 + signal.SIGTERM, log.read_text()
+    finally:
+        end(first, str(folder))
+    stopped_at = dcp.read_values(dcp.latest(checkpoints))["updates"]
+    assert 0 < stopped_at < steps, log.read_text()
+
+    second = heturun(*command, cwd=folder)
+    output = second.stdout + second.stderr
+    assert second.returncode == 0 and f"after {stopped_at} updates, with weights, the optimizer's" in output, output
+    assert "training data differ" not in output and "left out" not in output, output
+    last = dcp.latest(checkpoints)
+    assert dcp.read_values(last)["updates"] == steps
+    return [json.loads(line) for line in metrics.read_text().splitlines()], last
+
+
+def of_kind(events, kind):
+    return [event for event in events if event["event"] == kind]
+
+
+@thorough
+@pytest.mark.timeout(900)
+def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path):
+    from torchvision import datasets, models, transforms
+
+    data = shared_data("imagenet")
+    flags = "--global-batch 8 --batch-size 2 --learning-rate 0.008 --epochs 1 --max-steps 10"
+    events, last = stop_and_resume(readme_command("train_resnet.py", data, flags), tmp_path, steps=10)
+    assert all(settings["fast_decode"] for settings in of_kind(events, "settings"))
+    assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
+
+    weights = load_file(tmp_path / "weights.safetensors")
+    model = models.resnet50(num_classes=len(weights["fc.bias"])).eval()
+    model.load_state_dict(weights)
+    normalise = transforms.Normalize((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+    crop = transforms.Compose([transforms.Resize(256), transforms.CenterCrop(224), transforms.ToTensor(), normalise])
+    images, labels = zip(*datasets.ImageFolder(data / "val", crop), strict=True)
+    with torch.no_grad():
+        loss = torch.nn.functional.cross_entropy(model(torch.stack(images)), torch.tensor(labels), label_smoothing=0.1)
+    assert of_kind(events, "validation")[-1]["loss"] == pytest.approx(float(loss), rel=1e-3)
+
+
+@thorough
+@pytest.mark.timeout(900)
+def test_bert_base_exports_a_model_that_has_learnt_from_the_text(tmp_path):
+    from transformers import AutoModelForMaskedLM, AutoTokenizer
+
+    text = shared_data("wiki") / "wiki.test.raw"
+    sizes = "--train-vocab 30522 --dup-factor 1 --shards 2 --test-shards 0"
+    prepared = heturun("prepare-wiki", "--input", str(text), "--output", "shards", *sizes.split(), cwd=tmp_path)
+    assert prepared.returncode == 0, prepared.stderr
+    flags = "--global-batch 8 --batch-size 2 --learning-rate 1e-4 --max-steps 8"
+    _, last = stop_and_resume(readme_command("train_bert.py", "shards", flags), tmp_path, steps=8)
+    assert heturun("export", str(last), "exported", cwd=tmp_path).returncode == 0
+
+    model, report = AutoModelForMaskedLM.from_pretrained(tmp_path / "exported", output_loading_info=True)
+    assert not report["missing_keys"]
+    assert (model.config.num_hidden_layers, model.config.hidden_size) == (12, 768)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "exported")
+    paragraphs = [line for line in text.read_text().splitlines() if len(line) > 800][:8]
+    batch = tokenizer(paragraphs, truncation=True, max_length=128, padding=True, return_tensors="pt")
+    is_masked = torch.arange(batch["input_ids"].shape[1]) % 7 == 3
+    labels = batch["input_ids"].masked_fill(~is_masked, -100)
+    batch["input_ids"].masked_fill_(is_masked, tokenizer.mask_token_id)
+    with torch.no_grad():
+        loss = model(**batch, labels=labels).loss
+    assert loss < torch.tensor(model.config.vocab_size).log() - 0.1  # an untrained model is above the logarithm
