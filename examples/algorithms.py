@@ -117,7 +117,7 @@ class Worker:
     def by_parameter(self, vector: Tensor) -> list[Tensor]:
         """Return views of a flat vector, in the shapes of the stage's parameters."""
         parameters = self.job.model.stages[self.stage]
-        pieces = vector.split([parameter.numel() for parameter in parameters])
+        pieces = torch.split(vector, [parameter.numel() for parameter in parameters])
         return [piece.view_as(parameter) for piece, parameter in zip(pieces, parameters, strict=True)]
 
     def run(self) -> Waiting[None]:
@@ -507,8 +507,8 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
     digits = load_digits()
     images = torch.tensor(digits.data, dtype=torch.float32) / 8 - 1
     labels = torch.tensor(digits.target)
-    trained, held_out = torch.randperm(len(labels)).split(1536)
-    batches = torch.cat([trained[torch.randperm(len(trained))] for _ in range(20)]).split(8)
+    trained, held_out = torch.split(torch.randperm(len(labels)), 1536)
+    batches = torch.split(torch.cat([trained[torch.randperm(len(trained))] for _ in range(20)]), 8)
     layers = nn.Sequential(*(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(3)), nn.Linear(64, 10))
     model = Model(
         [list(layer.parameters()) for layer in layers],

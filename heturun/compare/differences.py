@@ -46,7 +46,7 @@ def differences(comparison: Comparison) -> list[str]:
     lines = []
     for name in names:
         labels_by_text = defaultdict[str, list[str]](list)
-        seen = set()
+        seen: set[str] = set()
         for label, values in values_by_label.items():
             if name in values:
                 labels_by_text[" or ".join(values[name])].append(label)

@@ -206,10 +206,10 @@ def _search(
 
 
 def _shown(plans: Sequence[SimulatedPlan]) -> list[SimulatedPlan]:
-    """Return the first of these ranked plans, always with the best exact one and the one with the highest score."""
+    """Return the first ranked plans, always with the best exact one, the best inexact one and the top score."""
     needed = {0, max(range(len(plans)), key=lambda place: plans[place].score)}
-    exact = [place for place, plan in enumerate(plans) if plan.efficiency.is_exact]
-    needed.update(exact[:1])
+    exactness = [plan.efficiency.is_exact for plan in plans]
+    needed.update(map(exactness.index, set(exactness)))
     places = sorted(range(len(plans)), key=lambda place: place not in needed)[:SHOWN]
     return [plans[place] for place in sorted(places)]
 

@@ -26,6 +26,7 @@ from pipeline.planning.problem import Strategy
 from pipeline.schedules.orders import pipedream_window
 
 EXACT_SYNCHRONISERS = ("allreduce", "dist_sync")
+LINEAR_SYNCHRONISERS = ("powersgd",)  # they compress the mean gradient, whatever the number of replicas
 INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact one, since the measurements are noisy
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
@@ -182,6 +183,8 @@ def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
             delayed[row] = efficiency / _schedule_factor(rows, row)
         elif row.synchroniser == setting.synchroniser:
             undelayed[row] = efficiency
+    if setting.synchroniser in LINEAR_SYNCHRONISERS:
+        return min(undelayed.values(), default=1.0)
     if not (setting.delay and delayed and undelayed):
         return _factor_among(undelayed or delayed, setting)
 

@@ -88,6 +88,7 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
         (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd"}),
         (f"{PRESET} --pipeline hetpipe", [4] * 4, {"schedule": "hetpipe"}),
+        ("--pipeline dp --sync powersgd", [1] * 2, {"sync": "powersgd"}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
         ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
     ],
