@@ -27,6 +27,7 @@ from pipeline.planning.interleaving import interleaved
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.layouts import in_pipelines, regular_layouts
 from pipeline.planning.problem import MIN_GAIN, Assignment, PipelinePlan, Problem, Proposal, Strategy
+from pipeline.planning.sample_efficiency import EXACT_SYNCHRONISERS
 from pipeline.planning.search import FEW, even
 
 MULTISETS = 256  # the most that are packed at once, of all devices
@@ -120,7 +121,13 @@ def merit(times: LayoutTimes, layout: Pipelines) -> float:
 
 def _merit_at(speed: float, times: LayoutTimes, layout: Pipelines) -> float:
     devices = sum(len(plan.devices) for plan in layout)
-    value = speed * times.efficiency(layout).worth / float(devices**DEVICE_COST)
+    efficiency = times.efficiency(layout)
+    value = speed / float(devices**DEVICE_COST)
+    if times.strategy.synchroniser in EXACT_SYNCHRONISERS:
+        value *= efficiency.worth
+    else:
+        # Only a single pipeline would be exact. A margin for that would cost the job its replicas, and idle devices.
+        value *= efficiency.value
     if len({plan.counts for plan in layout}) > 1:
         value /= MIN_GAIN
     return value

@@ -212,7 +212,7 @@ def test_a_relaunch_gives_up_a_little_speed_for_exact_training():
     running = predict(job, offers(4, ranks=4), replicas)
     best = replan(job, offers(4))
     assert (best.layout.depths, best.efficiency) == ((4,), 1)
-    assert best.samples_per_s < running.samples_per_s < 1.15 * best.samples_per_s / running.efficiency
+    assert best.samples_per_s < running.samples_per_s < best.samples_per_s / running.efficiency
     assert len(replan(replace(job, min_replicas=2), offers(4)).layout.depths) >= 2
 
 
