@@ -19,7 +19,7 @@
 #                   100,000 interleavings of HetPipe against its staleness bound; then compare 200 random training
 #                   jobs with plain PyTorch or the stock Trainer (SEEDS=200-999 draws others); then run real jobs under
 #                   random faults with the other synchronisers, and one with 20 relaunches (over an hour in all)
-# make compare      compare pipelines, data parallelism and synchronisers on 16 simulated GPUs
+# make compare      print which setting reaches a model soonest on 16 simulated GPUs (five minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
 # make bench        run the main benchmarks (docs/benchmarks.md has all commands)

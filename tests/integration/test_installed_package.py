@@ -384,18 +384,20 @@ def test_the_notebook_installs_checks_and_fine_tunes(
 @thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["direct", "relayed"])
-def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path, way: str) -> None:
+def test_a_host_joins_with_the_commands_of_the_guides(installed: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
     port = str(free_port())
-    shown = re.findall(r"^    (heturun .*job\.(?:key|invite) .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
-    commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
+    guide = {"direct": "spot-instances.md", "relayed": "open-networks.md"}[way]
+    page = (ROOT / "docs/guides" / guide).read_text()
+    shown = re.findall(r"^(heturun .*job\.(?:key|invite) .*?)(?:--trainer )?(-- )?python3 ", page, re.MULTILINE)
+    commands = [f"{options}{dashes}python3 my.py" for options, dashes in shown[:2]]
     assert ("--invite" in commands[0]) == (way == "relayed")
     env = clean_environment(PATH=f"{installed.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
     env.pop("PYTHONPATH", None)
     with contextlib.ExitStack() as running:
         for command, awaited in zip(commands, ("hosts can join with", "joined the job"), strict=True):
             command = command.replace("--invite", "--listen 7000 --invite")  # a free port, in place of the default
-            argv = re.sub("w0:7000|HOST:PORT", "127.0.0.1:7000", command).replace("7000", port).split()
+            argv = re.sub("w0:7000|203.0.113.5:41022", "127.0.0.1:7000", command).replace("7000", port).split()
             with (log := tmp_path / f"{argv[1]}.log").open("w") as output:
                 process = subprocess.Popen(argv, cwd=tmp_path, env=env, stdout=output, stderr=output)
             running.callback(process.wait, 120)

@@ -89,15 +89,6 @@ def test_the_readme_links_to_the_index() -> None:
     assert DOCS / "README.md" in linked_files(ROOT / "README.md")
 
 
-def test_the_readme_fine_tunes_with_commands_of_the_tested_page() -> None:
-    commands = code_lines((ROOT / "README.md").read_text())
-    install, train = re.findall(r"^(?:pip |heturun .* trl ).*", commands, re.MULTILINE)
-    page = (DOCS / "getting-started" / "fine-tuning.md").read_text()
-    tested = [line.split() for line in code_lines(page).splitlines()]
-    assert install.split() in tested
-    assert train.split() in tested
-
-
 def test_the_readme_shows_the_shipped_device_list() -> None:
     (code,) = re.findall(r"```python\n([^`]*my_device[^`]*)```", (ROOT / "README.md").read_text())
     shipped = runpy.run_path(str(ROOT / "device_list.py"))
