@@ -181,7 +181,7 @@ SIZE = 384
 class Counter(nn.Linear):
     def forward(self, x):
         started = time.time()
-        if torch.is_grad_enabled() and x[0, 1] == 1:  # not a probe of the start-up
+        if torch.is_grad_enabled() and x[0, 1] == 1 and len(x) == 8:  # not a probe of the start-up
             if os.path.exists("validated") and os.environ["RANK"] == "0" and not os.path.exists("killed"):
                 while not os.path.exists("saved/latest"):
                     time.sleep(0.01)
@@ -234,6 +234,4 @@ def test_totals_equal_the_scripts_own_after_the_logging_pipeline_is_lost(flags: 
     assert figures.trained_samples == 2 * 384
     assert 0 <= repeated <= (16 if restarts else 0), "all-reduce loses the update under way"
     busy_s = sum(min(later[0] - batch[0], 0.15) for batch, later in pairwise(batches))
-    gaps = sorted(later[0] - batch[1] for batch, later in pairwise(batches))
-    print(figures.trained_s, busy_s, batches[-1][1] - batches[0][0], gaps[-3:], figures.warnings)
     assert 0.8 * busy_s < figures.trained_s < batches[-1][1] - batches[0][0] - 0.5, "a validation takes 1 s"
