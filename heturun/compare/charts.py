@@ -216,7 +216,8 @@ def _draw_panel(axes: Any, panel: Panel, colours: Mapping[str, str], theme: Them
             ends.append(places[-1])
             style: dict[str, Any] = {"color": colours[label], "linewidth": 1.3}
             if not panel.is_training or len(curve) == 1:
-                style |= {"marker": markers[label], "markersize": 3.5, "markevery": 1 + len(curve) // MOST_MARKERS}
+                style |= {"marker": markers[label], "markersize": 5, "markevery": 1 + len(curve) // MOST_MARKERS}
+                style["fillstyle"] = "none"  # so that equal curves do not hide each other
             elif len(curve) >= SMOOTHED_FROM:
                 axes.plot(places, values, color=colours[label], linewidth=0.6, alpha=0.25)
                 values = tuple(smooth(values, window=max(3, len(values) // 30)))

@@ -19,14 +19,14 @@ STYLE = """
 @media (prefers-color-scheme: dark) {
   :root { --ground: #16191d; --ink: #d6dbe1; --faint: #98a2ac; --line: #343a41; }
 }
-body { max-width: 74rem; margin: 2rem auto; padding: 0 1rem; font: 16px/1.5 system-ui, sans-serif;
+body { max-width: 84rem; margin: 2rem auto; padding: 0 1rem; font: 16px/1.5 system-ui, sans-serif;
        background: var(--ground); color: var(--ink); }
 h1 { font-size: 1.5rem; } h2 { font-size: 1.2rem; margin-top: 2.5rem; }
 h3 { font-size: 1.05rem; margin: 1.8rem 0 .4rem; } ul { margin: 0; } li { overflow-wrap: anywhere; }
 .conclusion { font-size: 1.1rem; }
 .wide { overflow-x: auto; }
-table { border-collapse: collapse; font-size: .9rem; font-variant-numeric: tabular-nums; }
-th, td { padding: .35rem .5rem; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top; }
+table { border-collapse: collapse; font-size: .85rem; font-variant-numeric: tabular-nums; }
+th, td { padding: .35rem .4rem; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top; }
 th.number, td.number { text-align: right; }
 td:last-child:not(.number) { min-width: 18rem; }
 img { display: block; max-width: 100%; height: auto; margin: 1rem 0; }

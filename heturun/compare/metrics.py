@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import harmonic_mean, mean
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from heturun.compare.records import History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
 from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
@@ -39,7 +41,8 @@ NOT_SETTINGS = (
     *("event", "batches", "from_preset", "preset_unsuited", "preset_notes", "resume", *TOTALS, *SYNC_FIELDS),
     *("out", "runs", "name", "metrics", "checkpoint", "export", "trace", "no_plots", "log_level", "log_style"),
 )
-SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "settings", "warnings")  # of results.json
+# The figures that results.json has had since its format 3.
+SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "traffic_curve", "settings", "warnings")
 
 
 class Validation(NamedTuple):
@@ -77,6 +80,7 @@ class RunMetrics:
         global_batch: samples per update.
         gradient_age: the most updates that a pipeline makes between a batch's forward and its own update.
         weight_lag: how far the servers' weights may lag behind other pipelines, in words.
+        traffic_curve: (bytes sent between replicas, loss).
         settings: the options in effect, and what start-up has decided.
         warnings: those in its log, and what else limits its figures.
     """
@@ -97,6 +101,7 @@ class RunMetrics:
     trained_s: float | None = None
     trained_samples: float | None = None
     replica_bytes: float | None = None
+    traffic_curve: Curve = ()
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: Sequence[str] = ()
 
@@ -113,13 +118,15 @@ class RunMetrics:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
         """Rebuild from `to_values` after a JSON round trip."""
-        curve = tuple((at, _number(loss)) for at, loss in values["curve"])
+        curves = {}
+        for name in ("curve", "traffic_curve"):
+            curves[name] = tuple((at, _number(loss)) for at, loss in values.get(name, ()))
         validations = tuple(
             Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics}, *position)
             for seconds, samples, sent_bytes, metrics, *position in values.get("validations", ())
         )
         warnings = tuple(values.get("warnings", ()))
-        return cls(**{**values, "curve": curve, "validations": validations, "warnings": warnings})
+        return cls(**{**values, **curves, "validations": validations, "warnings": warnings})
 
 
 def extract_metrics(
@@ -189,7 +196,23 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
     if not settings.get("emulate"):
         found["curve"] = tuple((window["trained_s"], _number(window.get("loss"))) for window in windows) or None
         found["validations"] = _validations(history)
+        found["traffic_curve"] = _traffic_curve(history)
     return found
+
+
+def _traffic_curve(history: History) -> Curve:
+    """Return the losses against the bytes. Those are known at sync points; the steps in between share them evenly."""
+    updates = [0]
+    sent_bytes = [0.0]
+    windows = history.of_kind("window")
+    for sent in history.one_per_update("sent"):
+        updates.append(sent["update"])
+        sent_bytes.append(sent["bytes"])
+    curve = []
+    for window in windows:
+        if window["update"] <= updates[-1]:
+            curve.append((float(np.interp(window["update"], updates, sent_bytes)), _number(window.get("loss"))))
+    return tuple(curve)
 
 
 def _speed(windows: Sequence[Record], warmup: int, *, is_whole: bool) -> dict[str, float | None]:

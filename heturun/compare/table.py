@@ -35,7 +35,7 @@ class Aggregate:
         loss: the final training loss.
         equal_loss: the loss at the time when the round's fastest run finished.
         curves: (seconds, loss) of each round.
-        costs: (MB sent between replicas, loss) of each round, assuming a constant sending rate.
+        costs: (MB sent between replicas, loss) of each round.
         validations: those of each round that has any.
         why, idle: as in `Result`, from the first round that has one.
         to_target: the runs against --target, if that is given.
@@ -100,11 +100,7 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in all_figures if figures.curve),
         equal_loss=_median(equal_losses.values()),
         curves=tuple(figures.curve for figures in all_figures if figures.curve),
-        costs=tuple(
-            _costs(figures.curve, figures.replica_bytes / 1e6)
-            for figures in all_figures
-            if figures.curve and figures.replica_bytes
-        ),
+        costs=tuple(_in_megabytes(figures.traffic_curve) for figures in all_figures if figures.traffic_curve),
         validations=tuple(figures.validations for figures in all_figures if figures.validations),
         why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
         idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
@@ -115,13 +111,8 @@ def _known(by_round: Mapping[int, float | None]) -> ByRound:
     return {number: value for number, value in by_round.items() if value is not None}
 
 
-def _costs(curve: Curve, megabytes: float) -> Curve:
-    """Convert a loss curve's x-axis from seconds to megabytes sent.
-
-    >>> _costs([(1.0, 9.0), (4.0, 2.0)], 100)
-    ((25.0, 9.0), (100.0, 2.0))
-    """
-    return tuple((megabytes * at / curve[-1][0], loss) for at, loss in curve)
+def _in_megabytes(curve: Curve) -> Curve:
+    return tuple((sent_bytes / 1e6, loss) for sent_bytes, loss in curve)
 
 
 def _first_end(here: Iterable[Result], number: int) -> float:
@@ -141,7 +132,7 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     descriptions = ("settings", *OF_UPDATES)
-    others = ("curve", "validations", "warnings", *descriptions)
+    others = ("curve", "traffic_curve", "validations", "warnings", *descriptions)
     names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in others]
     medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
     described = next((figures for figures in runs if figures.global_batch), RunMetrics())  # the same in every round

@@ -247,6 +247,12 @@ def test_totals_that_include_a_skipped_share_are_flagged(sync: str, lost: int, w
     assert ["too high" in warning for warning in extract_metrics(events=events, warmup=0).warnings] == [True] * warns
 
 
+def test_bytes_between_two_sync_points_follow_the_steps_and_not_the_time() -> None:
+    windows = [record("window", 10, 9), record("window", 20, 10)]
+    events = [*windows, record("sent", 20, 10, bytes=600), record("window", 30, 11)]
+    assert extract_metrics(events=events, warmup=0).traffic_curve == ((300, 1.0), (600, 1.0))
+
+
 def test_a_job_that_resumes_in_the_out_directory_of_another_gets_none_of_its_records() -> None:
     other = [record("settings", 0, 0, checkpoint="runs/a"), record("window", 10, 1)]
     for checkpoint, curve in (("runs/b", [7]), ("/home/runs/a", [1, 7])):

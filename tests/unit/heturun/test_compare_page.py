@@ -60,7 +60,9 @@ def test_charts_show_each_variant_in_its_colour_in_both_themes(tmp_path: Path) -
 
 def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
     first = comparison().results[0]
-    counted = dataclasses.replace(first, figures=dataclasses.replace(first.figures, sent_bytes=9e6, replica_bytes=4e6))
+    counted = dataclasses.replace(
+        first, figures=dataclasses.replace(first.figures, replica_bytes=4e6, traffic_curve=((1e6, 2.0), (4e6, 1.0)))
+    )
     (aggregate,) = aggregate_results([counted])
     assert aggregate.costs[0][-1][0] == 4.0
     assert draw_charts([aggregate], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
