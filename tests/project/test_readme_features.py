@@ -59,7 +59,7 @@ FEATURES = {
     "test_compressed_stages_follow_the_uncompressed_losses": ["--activation-compression"],
     "test_one_worker_beside_three_trains_as_a_plain_loop_does": ["unequal pipelines", "--microbatches"],
     "test_dry_run_profile_simulate_and_plan_train_nothing": ["heturun plan", "heturun simulate"],
-    "test_compare_runs_each_variant": ["heturun compare", "--run"],
+    "test_compare_runs_each_variant": ["heturun compare", "--run --out"],
     "test_the_new_launcher_resumes_at_the_step": ["heturun join", "snapshots", "--replan --listen --key-file"],
     "test_a_relayed_pipeline_across_three_hosts_equals_a_plain_loop": ["--relay --invite --public-address --export"],
     "test_a_stage_that_turns_slow_gets_fewer_blocks_once": ["slows down", "--hetero"],
