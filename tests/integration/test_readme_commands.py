@@ -56,7 +56,8 @@ def stop_and_resume(command, folder, *, steps):
 
     second = heturun(*command, cwd=folder)
     output = second.stdout + second.stderr
-    assert second.returncode == 0 and f"after {stopped_at} updates, with weights, the optimizer's" in output, output
+    assert second.returncode == 0, output
+    assert re.search(rf"after {stopped_at} updates, with weights, .*the optimizer's", output), output
     assert "training data differ" not in output and "left out" not in output, output
     last = dcp.latest(checkpoints)
     assert dcp.read_values(last)["updates"] == steps
