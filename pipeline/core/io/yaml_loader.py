@@ -25,8 +25,8 @@ else:
 _TAG = "tag:yaml.org,2002:"
 
 
-def _resolvers(*kinds: str) -> dict[str, list[tuple[str, re.Pattern[str]]]]:
-    """PyYAML's rules for recognising these kinds of plain scalars, by first character."""
+def _resolvers(*kinds: str) -> dict[str | None, list[tuple[str, re.Pattern[str]]]]:
+    """PyYAML's rules for recognising these kinds of plain scalars, by first character; None stands for any."""
     tags = [_TAG + kind for kind in kinds]
     rules = yaml.SafeLoader.yaml_implicit_resolvers
     return {first: [rule for rule in rules[first] if rule[0] in tags] for first in rules}
