@@ -193,7 +193,9 @@ def _from_history(history: History, warmup: int) -> dict[str, Any]:
         found["replica_bytes"] = sent["bytes"]
     if history.last("validation"):
         found["validation"] = _number(history.last("validation").get("loss"))
-    if not settings.get("emulate"):
+    if settings.get("emulate"):
+        found["curve"] = ()  # also in place of the summary's and the log's
+    else:
         found["curve"] = tuple((window["trained_s"], _number(window.get("loss"))) for window in windows) or None
         found["validations"] = _validations(history)
         found["traffic_curve"] = _traffic_curve(history)

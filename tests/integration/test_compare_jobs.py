@@ -55,7 +55,7 @@ def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Pa
     done = compare(folder, *runs, "--run", "wrong: --broken 1", "--hetero", "0", "--hetero", "slow:factor=2")
     assert done.returncode == 1, done.stderr
     table = (folder / "results" / "table.md").read_text()
-    assert table.strip() in done.stdout and done.stdout.endswith("results/index.html\n")
+    assert done.stdout.split() == [*table.split(), "results/index.html"]
     rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[2:]}
     assert "| 40 | 4.00x | 200 |" in rows["| quick", "no stragglers"]
     assert "| 20 | 4.00x | 400 |" in rows["| quick", "--hetero slow:factor=2"]

@@ -267,7 +267,9 @@ def test_loss_curve_uses_cumulative_training_time() -> None:
 
 
 def test_emulated_computing_has_no_loss() -> None:
-    assert extract_metrics(events=[{"event": "settings", "emulate": "2,3"}, *WINDOWS], warmup=10).curve == ()
+    events = [{"event": "settings", "emulate": "2,3"}, *WINDOWS]
+    assert extract_metrics(events=events, warmup=10).curve == ()
+    assert extract_metrics(events=events, summary=SUMMARY, warmup=10).curve == ()
 
 
 SUMMARY = {
