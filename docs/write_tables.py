@@ -169,5 +169,6 @@ def with_tables(page: str) -> str:
 
 
 if __name__ == "__main__":
-    for path in sorted(Path(__file__).resolve().parent.rglob("*.md")):
+    root = Path(__file__).resolve().parent.parent
+    for path in sorted([*root.glob("docs/**/*.md"), *root.glob("examples/*/README.md")]):
         path.write_text(with_tables(path.read_text(encoding="utf-8")), encoding="utf-8")

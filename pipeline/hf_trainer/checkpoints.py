@@ -1,4 +1,9 @@
-"""How `heturun.Trainer` saves and loads checkpoints, and takes snapshots under --replan."""
+"""How `heturun.Trainer` saves and loads checkpoints, and takes snapshots under --replan.
+
+Unlike the stock class, a resume and `load_best_model_at_end` also load the weights that `save_pretrained` renames or
+converts. With peft's prompt learning they restore the whole prompt encoder from `heturun/`, where the stock class loads
+the encoder's output into its embedding; `load_best_model_at_end` then does not work with `save_only_model`.
+"""
 
 from __future__ import annotations
 

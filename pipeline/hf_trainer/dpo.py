@@ -3,6 +3,9 @@
 Under an adapter, TRL's loss calls the model a second time, and the last stage would need all layers for that. So the
 reference gets a forward pass of its own before each update, and the loss finds its results in the micro-batch, as it
 does with `precompute_ref_log_probs`.
+
+Under prompt tuning, or if a subclass changes the inputs of TRL's loss or overrides `_compute_loss` or
+`compute_ref_log_probs`, the loss computes the reference itself, and the last stage holds all layers.
 """
 
 from __future__ import annotations

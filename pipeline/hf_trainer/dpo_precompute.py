@@ -2,6 +2,9 @@
 
 TRL's constructor would run the whole model on every rank. Here the data sets get their columns from the stages, when
 training or an evaluation begins, and before a checkpoint has replaced the weights.
+
+The columns are not cached, so a resume computes them again. With several stages, such a run cannot resume a checkpoint
+of the stock class.
 """
 
 from __future__ import annotations

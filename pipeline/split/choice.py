@@ -1,4 +1,12 @@
-"""Which of a program's modules are cut, and what each device then holds."""
+"""Which of a program's modules are cut, and what each device then holds.
+
+The model is the first called module that holds a third of the trained weights, inside wrappers such as peft's or
+`DataParallel`. Without one, it is a frozen model whose inputs or outside adapters are trained.
+
+A larger model is cut too at its first call with gradients, if it existed when the optimiser was made; the stages then
+take turns. It stays whole under --partition or a repeated start, if it has the program's hooks, if its forward changes
+attributes, or if a file of the program uses `autograd.grad` or `create_graph=True`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 It waits for the program's first call, and takes on the program's surroundings. If the model cannot be sent, a child
 process repeats the program's start.
+
+A repeated start has its output hidden and its trackers off, and `input()` gets the answers that the program got. The
+program's ports are taken by then.
 """
 
 from __future__ import annotations

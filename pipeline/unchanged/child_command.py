@@ -4,6 +4,8 @@ python3 -u sft.py --lr 1                                  python3 -u | sft.py --
 swift sft                                                 python3    | /venv/bin/swift sft
 torchrun --nproc-per-node 2 sft.py                        python3    | sft.py
 accelerate launch --mixed_precision bf16 -m tuning.sft    python3    | -m tuning.sft, and a variable
+
+A command is left alone if it runs another Python or `python3 -c`, or if its environment lacks RANK.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """A script's own barriers, such as `main_process_first`, while no process group exists. Does not import torch.
 
 Ranks leave marks for each other with the launcher or, under torchrun, srun and in pods, in the job's store.
+
+Other collectives need the program's own `init_process_group`, and that group ends when the first Trainer is built. Once
+a job with local SGD has started, the default group holds only the rank's own pipeline, but `wait_for_everyone` still
+waits for all ranks; after `ELASTIC_WAIT_S` or a longer --timeout, it warns and goes on.
 """
 
 from __future__ import annotations

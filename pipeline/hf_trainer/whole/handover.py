@@ -1,4 +1,8 @@
-"""How a Trainer takes the model from the script for a call, and gives it back whole."""
+"""How a Trainer takes the model from the script for a call, and gives it back whole.
+
+After a merge or `end()`, each rank evaluates the model alone, and `train` cuts it anew. --init is not read again for a
+model that an earlier Trainer has trained in stages.
+"""
 
 from __future__ import annotations
 

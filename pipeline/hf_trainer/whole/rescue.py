@@ -1,4 +1,7 @@
-"""Save the weights of a finished training before a refusal ends the script that has not saved them."""
+"""Save the weights of a finished training before a refusal ends the script that has not saved them.
+
+An adapter whose model stays split is written at once, unless the last step has a checkpoint.
+"""
 
 from __future__ import annotations
 
