@@ -1,4 +1,8 @@
-"""What Slurm's environment variables say about this process: its job, its step, and the resources that it may use."""
+"""What Slurm's environment variables say about this process: its job, its step, and the resources that it may use.
+
+Under plain srun, Slurm records a job as FAILED even if it has survived the loss of a pipeline; under heturun it is
+COMPLETED.
+"""
 
 from __future__ import annotations
 

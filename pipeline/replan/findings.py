@@ -4,6 +4,7 @@
     attempt 2    launcher ──► any worker, on any host, that arrives at the same digest
 
 A trial that raises leaves no finding, so it is tried again. The comparison of hosts never uses a finding.
+What an installed library reads during a forward is not part of the digest.
 """
 
 from __future__ import annotations

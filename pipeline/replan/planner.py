@@ -2,6 +2,7 @@
 
 Layouts are ranked by progress: speed times sample efficiency. The synchroniser and the global batch stay.
 Micro-batches keep their size, unless there are too few of them for the devices or they do not fit.
+They are never halved under BatchNorm, or under a loss that may compare samples; see `Workload.least_samples`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ launch order on all ranks, so both ends launch the forward direction first, whic
 
 The host waits for headers only, never for a send. No header can be left out, since any message may have new shapes.
 But that of a reserved transfer (`reservations.py`) is read only in `recv`, so a stalled peer holds up no earlier work.
-The launch order is the same either way.
+The launch order is the same either way. It allows for a host that waits while a kernel is loaded, so users need not set
+CUDA_MODULE_LOADING.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ A segment is a file in /dev/shm that has no name, so the kernel frees it when th
 whatever way. Peers open it through /proc/PID/fd of the owner, which the kernel allows only to the owner's user. Its
 pages are reserved when it is created, since touching a page that a full /dev/shm cannot supply is a SIGBUS.
 
+`df` shows a segment, and `ls` does not. It counts in the resident size of every process that has touched it, so a sum
+over the workers counts it more than once.
+
 Whatever prevents sharing raises `SharedMemoryUnavailable`; callers then use the network and call `log_fallback`.
 """
 

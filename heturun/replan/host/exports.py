@@ -5,6 +5,9 @@
 
 The receiver asks only for the names that it knows itself, checks that each file is safetensors or JSON, and publishes
 them once all have arrived.
+
+They are the weights at the end of training, whatever the script does afterwards, and take room for one more copy in the
+sender's state directory. An adapter's config names the base model as the sender's script did.
 """
 
 from __future__ import annotations

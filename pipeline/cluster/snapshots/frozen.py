@@ -5,6 +5,9 @@
     DIR/built.json                                            the file names of the weights that this host's script has
 
 Equal tensors have equal file names on all hosts and in all layouts, so comparing names compares weights.
+
+A host fetches a frozen weight only if its own script builds other values, such as unseeded random ones, or if it is not
+known what its script builds.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
                                ╚══════╝  a step is unfit: again, with the steps before it
 
 A double line is an `exec`, which forgets all imports.
+
+It needs Linux 5.3, for pidfds. It never gets the job's key: an agent hands that to each fork. The file `log` in its
+directory names the import at which preloading has stopped.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A fork server, and what turns one of its forks into the process that a client has asked for."""
+"""A fork server, and what turns one of its forks into the process that a client has asked for.
+
+A fork still differs from a fresh process. It has the server's login session, hash seed and private random generators,
+and the libraries that only the recorded worker's rank or arguments call for. What a library prints at import does not
+appear again, and a traceback has the server's frames on top.
+"""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def test_required_encryption_refuses_all_reduce_without_a_tunnel(tmp_path):
 
 @contextlib.contextmanager
 def wireguard(net):
-    """Join w0 and w1 through the hub, as docs/guides/open-networks.md does; yield each host's interface."""
+    """Join w0 and w1 through the hub, as examples/wireguard/README.md does; yield each host's interface."""
 
     def run(host, line):
         return subprocess.run(net.command(host, line.split()), check=True, capture_output=True, text=True, timeout=60)
