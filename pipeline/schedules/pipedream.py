@@ -10,6 +10,9 @@ Narayanan et al., "PipeDream: Generalized Pipeline Parallelism for DNN Training"
 
 Weight stashing is in `stage/weights.py`: a forward holds its version, and an update copies a version that is held.
 HetPipe and PipeDream-2BW run the same order.
+
+Under 2BW every stage computes w(t + 1) = w(t) - lr g(w(t - 1)), so forwards see an average of replicas one update
+later. After a sync point, its first two batches both use the newest weights.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ With q(w, n) the squared norm of worker w's unscaled gradient in update n:
 
 The lag is fixed by the program (`schedules/passes.py`), not by when messages arrive, so runs repeat. At a drain
 all outstanding norms are received. Before the first ones arrive, the other workers count as 0.
+
+A spike is thus clipped where it occurs, and also shortens the other workers' step S updates later. A tied weight counts
+at its owner. Replicas that combine gradients clip and skip alike; otherwise each pipeline goes by its own norms.
 """
 
 from __future__ import annotations

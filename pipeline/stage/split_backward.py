@@ -12,6 +12,10 @@ computed twice, and every hook fires once. Forks that share a part of the weight
 form a *group* and run together.
 
 A group that cannot wait (`_can_wait`) runs in the first pass, so the result is always that of a plain backward.
+
+No group can wait in a stage that uses reentrant checkpointing or compiled code, nor under a torch that does not show
+which tensors a checkpoint has saved: 2.14 does, and 2.9 does not. The gradients are those of 1F1B, up to the order in
+which the uses of a shared weight are added.
 """
 
 from __future__ import annotations

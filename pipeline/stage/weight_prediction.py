@@ -5,6 +5,7 @@ A batch that starts before the previous update has been made computes with an es
     predicted = w(t) + (w(t) - w(t - 1))
 
 The difference is the optimiser's last step alone, without what a synchroniser has added since.
+Weights that two workers share are not predicted.
 """
 
 from __future__ import annotations

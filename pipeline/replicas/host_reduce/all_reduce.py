@@ -11,6 +11,9 @@ mean is computed once per host, and no two replicas ever write the same memory.
 
 On one host there is no thread, since the cores are busy with the backward anyway: each `start` does the work that has
 become possible, and `finish` does the rest. Across hosts a thread adds the chunks, so that each sum leaves at once.
+
+All replicas get the same bits; with more than two, these may differ from Gloo's by rounding. The bytes in the logs, and
+the links of `simulate` and `plan`, are those of a ring of all replicas, which sends up to twice as much between hosts.
 """
 
 from __future__ import annotations

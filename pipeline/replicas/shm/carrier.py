@@ -6,6 +6,9 @@
     exchange    payloads pass through the outbox a window at a time, so that it holds no further copy of the weights
 
 A group may mix members of this host with others, which need not use this carrier. See `round.py` for the protocol.
+
+Results equal TCP's bit for bit. The average at a sync point, the state for a joining replica and asynchronous AD-PSGD's
+swaps always use TCP. A member that freezes while it reads delays its partners' next round until it is declared lost.
 """
 
 from __future__ import annotations

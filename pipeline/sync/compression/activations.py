@@ -6,6 +6,10 @@ A message becomes one buffer, so that a slow link needs one round trip for it. A
 original dtype and of shape (0, kind, *original shape). Transports pass shapes on the host, and only when they change,
 so the receiver never waits for a GPU to learn what it got. A message with nothing to compress keeps its tensors, and
 gets one marker of shape (0,).
+
+Validation, tied weights and the batch's own tensors in a cut model are never compressed. `simulate`, `plan` and the
+balanced partition count the smaller messages, but not the time to encode them, nor tensors that stay exact because of
+their values or origin.
 """
 
 from __future__ import annotations

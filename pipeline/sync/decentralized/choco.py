@@ -7,6 +7,8 @@ ICML 2019; Koloskova, Lin, Stich, Jaggi, "Decentralized Deep Learning with Arbit
     x_i <- x_i - lr d_i + gamma (s_i - y_i)          y_i <- y_i + C(x_i - y_i), sent to the neighbours meanwhile
 
 With no compression and gamma 1 this is D-PSGD with gradients that are one step stale: x_i <- sum_j w_ij x_j - lr d_i.
+
+Unlike ChocoSGD, this sends the first message uncompressed, and applies pending gossip at the end of an epoch.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Train
     z_i <- sum_j w_ij x_j - lr d_i - x_i          x_i <- x_i + C(z_i), here and in the neighbours' copies
 
 Without compression this is D-PSGD with the mixing first: x_i <- sum_j w_ij x_j - lr d_i.
+
+Unlike ChocoSGD, this sends the first message uncompressed.
 """
 
 from __future__ import annotations

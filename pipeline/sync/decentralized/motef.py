@@ -8,6 +8,9 @@ BEER (Zhao et al., NeurIPS 2022) is the case lambda = 1. With y and s as in CHOC
 
 m starts at 0; starting at the first gradient would weight one batch like the next 1 / lambda together. After a restart,
 and for a single replica, v = m.
+
+Unlike the authors' code, this scales `sign` by the mean magnitude, starts the tracked gradient at 0, and sends the
+first messages uncompressed. A parameter without a gradient is skipped only while its tracked gradient is zero.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ NeurIPS 2021, algorithm 1, with n replicas, and m_ki as received in the previous
 
 After as many steps as the tree's diameter, x_i is a mean over all replicas, each delayed by its distance. With several
 trees (their section 5), each carries an equal part of the weights.
+
+For replicas that it has not heard from, a replica uses its own weights; the authors' code uses the initial ones.
 """
 
 from __future__ import annotations

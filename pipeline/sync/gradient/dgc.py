@@ -14,6 +14,8 @@ optimiser, and passes through its momentum. If a member is lost during a step, d
 
 The warm-up's sparsities are 75 %, 93.75 %, 98.4 % and 99.6 %, as far as they are below the final sparsity. The paper
 spends one epoch on each.
+
+Unlike ChocoSGD's DGC, this applies weight decay outside the compression, and masks momentum as the paper does.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ With `--momentum-order after` the optimiser applies weight decay and momentum to
     d_i <- g_i + decay x ;  u_i <- m u_i + d_i ;  p_i <- u_i + e_i           Nesterov: p_i <- d_i + m u_i + e_i
 
 `combine` is then given d_i (`pipeline.replicas.momentum.DecayFirstReducer`).
+
+In both orders, `--clip-grad-norm` acts on the mean.
 """
 
 from __future__ import annotations

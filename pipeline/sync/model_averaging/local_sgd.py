@@ -8,6 +8,9 @@ for the first S steps (post-local) and for averages inside a host (hierarchical)
     multiple_processes A  A  A | A  .  h  .  A  .  h  .  A      h   average inside the host
 
 With H = 1 on plain SGD this is gradient averaging: the mean of x - lr g_i is x - lr mean(g_i).
+
+In the first S steps, `multiple_processes` averages weights where torch's `PostLocalSGDOptimizer` averages gradients;
+the two are equal without momentum. A pipeline that rejoins takes part in its host's averages after its first with all.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ plain local SGD, and a pipeline that joins cannot wait at one section for a roun
 A replica that has missed a round has another anchor, and compressed differences would never bring it back. So each
 message has a fingerprint of a and b. If these differ, the member that has seen the most rounds sends its own to those
 that differ, whose c_i are left out.
+
+The last assignment to x_i keeps what was learnt during a round, where the paper mixes x_i and a half and half. The
+anchor, the momentum or residual, and about five copies of a fragment lie in host memory. A replica that joins needs
+five times the weights' bytes: weights, AdamW's two moments, anchor, and momentum or residual.
 """
 
 from __future__ import annotations

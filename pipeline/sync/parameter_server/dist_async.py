@@ -8,6 +8,7 @@ MXNet's kvstore `dist_async`; Dean et al., "Large Scale Distributed Deep Network
 The learning rate is sent with the gradient. The last layers' gradients are pushed, and their weights pulled, while the
 backward still runs; the weights are used once it is over. Staleness compensation is done by the servers
 (`pipeline.replicas.parameter_server.optimizer`).
+So a replica that is lost during a backward may have updated only the last layers.
 """
 
 from __future__ import annotations

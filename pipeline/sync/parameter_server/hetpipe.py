@@ -16,6 +16,8 @@ Batch p (from 1) may start when  p <= A N (c + D + 1) + F - 1.  So its weights l
 Waves are counted anew in every segment, which is the part of a run between two sync points.
 
 The coordinator keeps the clock (`coordination/state/wave_clock.py`), and `replicas/parameter_server/` has the servers.
+
+A lost pipeline loses the updates that it has not pushed.
 """
 
 from __future__ import annotations
