@@ -12,7 +12,7 @@ Weight stashing is in `stage/weights.py`: a forward holds its version, and an up
 HetPipe and PipeDream-2BW run the same order.
 
 Under 2BW every stage computes w(t + 1) = w(t) - lr g(w(t - 1)), so forwards see an average of replicas one update
-later. After a sync point, its first two batches both use the newest weights.
+later. After a sync point, the first two batches both use the newest weights.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ OSGP (algorithm 2) overlaps the push with the next tau updates, and adds those u
                   '-----'-----'
 
 The paper applies messages on arrival. Here all replicas apply them after the same update, so runs are reproducible.
-Its sequence of peers is one step ahead of that of the authors' `GossipDataParallel`.
+The sequence of peers is one step ahead of that of the authors' `GossipDataParallel`.
 """
 
 from __future__ import annotations
