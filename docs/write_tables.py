@@ -146,9 +146,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "efficiency_compression": partial(efficiencies_as_markdown, sync="ef_sgd|powersgd"),
     "efficiency_hetpipe": partial(efficiencies_as_markdown, sync="hetpipe"),
     "efficiency_local_sgd": partial(efficiencies_as_markdown, sync="local_sgd"),
-    "efficiency_partial_reduce": partial(
-        efficiencies_as_markdown, sync="preduce|adpsgd", stages="4", updates_per_round="1"
-    ),
+    "efficiency_partial_reduce": partial(efficiencies_as_markdown, sync="preduce|adpsgd"),
     "efficiency_schedules": partial(efficiencies_as_markdown, sync="allreduce"),
     "memory": memory_as_markdown,
     "models": models_as_markdown,
