@@ -3,6 +3,8 @@
 python3 examples/mxnet/im2rec.py --list --recursive --train-ratio 0.95 pets images    # pets_{train,val}.lst
 python3 examples/mxnet/im2rec.py --resize 480 --num-thread 16 pets images             # .rec and .idx of each
 python3 train_resnet.py --dataset recordio --data pets_train.rec
+
+With --pass-through, the output equals MXNet's byte for byte.
 """
 
 from __future__ import annotations

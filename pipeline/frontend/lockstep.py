@@ -8,6 +8,8 @@ Every stage runs the method's own code. The stage that holds a unit computes it,
 The same goes for code outside the units that reads a weight or draws random numbers. Unlike the replay that trains,
 this needs no trace, so a unit may be called any number of times and in any order. A key-value cache holds the keys and
 values of the stage's own layers, and for the others stand-ins of the right length.
+
+Sampling uses the first stage's generator. A static or quantised cache is allocated whole on every stage.
 """
 
 from __future__ import annotations

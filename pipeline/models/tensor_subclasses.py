@@ -3,6 +3,9 @@
 Such a wrapper has no memory of its own, and supports few operations. So it is stored, copied and sent as its inner
 tensors, which torch's `__tensor_flatten__` protocol lists: `proj.weight` becomes `proj.weight.qdata` and
 `proj.weight.scale`.
+
+An export keeps torchao's weights quantised only if `from_pretrained` quantised them, since the config then says how.
+After `quantize_`, or in a single file, it holds their values as floats.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A repetition must see the arguments, buffers, attributes and random numbers that the forward saw, such as a cache of
 keys or a codebook, and must not change them a second time. `torch.utils.checkpoint` alone does neither.
+
+If a layer's own code may write its weights (`may_write_weights`), each micro-batch in flight keeps a copy of the frozen
+ones. The memory estimate does not count that.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The nodes are those of `models/nested.py`. The classes of objects, and values without a description such as functions,
 are looked up only among those of this process's example batch, so no code runs that the sender names.
+
+A NumPy array inside an object travels in this text, so it should be small. A `BatchEncoding` loses its `encodings`.
 """
 
 from __future__ import annotations

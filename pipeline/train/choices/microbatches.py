@@ -1,4 +1,12 @@
-"""The number of micro-batches of `fit` and `Pipeline` where none is given (`planning/microbatch_count.py`)."""
+"""The number of micro-batches of `fit` and `Pipeline` where none is given (`planning/microbatch_count.py`).
+
+    one stage                           1
+    S stages                            from max(4, S) to 4 S, weighing the bubble against small matrix products
+    the same on GPUs, with flushes      from 1 to 4 S
+    BatchNorm, or loss= without count=  4 in place of either range
+
+A small batch may allow fewer, and scarce memory may need more. A checkpoint or an existing --profile keeps its count.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The callbacks of `heturun.fit`, which have the interface of transformers' `TrainerCallback`."""
+"""The callbacks of `heturun.fit`, which have the interface of transformers' `TrainerCallback`.
+
+`args` has the run's options, and `model` holds only the rank's own stage. A checkpoint stores the state of the logging
+rank's callbacks, from before `on_save`. A request from `on_log` to stop or save takes effect shortly afterwards;
+under all-reduce with a schedule that flushes, at that very step.
+"""
 
 from __future__ import annotations
 

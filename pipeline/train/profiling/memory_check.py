@@ -6,6 +6,9 @@ overestimate, so they refuse a run only beyond their error. --no-memory-check tu
 
 A CPU run that fits only without heap fragmentation (`cluster/malloc_tuning.py`) returns freed memory to the system, and
 is slower.
+
+The estimate omits servers, start-up measurements, outputs kept for metrics, a star's hub and NCCL's own buffers.
+Activations are sized on one device, so an older card without its fused attention kernel may need more.
 """
 
 from __future__ import annotations
