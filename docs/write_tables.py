@@ -1,4 +1,4 @@
-"""Regenerate the tables in docs/ from the code's registries and the measured sample efficiencies (`make tables`).
+"""Regenerate the tables in docs/ from the code's registries and parsers, and the sample efficiencies (`make tables`).
 
 <!-- table models -->        everything between the two markers is replaced
 | `--model` | description |
@@ -8,12 +8,15 @@
 
 from __future__ import annotations
 
+import argparse
 import csv
+import os
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
+from heturun.commands.run import parser as launcher_parser
 from pipeline.checkpointing.resume import table_as_markdown
 from pipeline.cli import flags_as_markdown
 from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
@@ -27,7 +30,9 @@ from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.zoo.registry import MODELS
 
-EFFICIENCIES = Path(__file__).resolve().parent.parent / "pipeline/planning/sample_efficiency.csv"
+DOCS = Path(__file__).resolve().parent
+EFFICIENCIES = DOCS.parent / "pipeline/planning/sample_efficiency.csv"
+TABLES_OF_CHOICES = {"model": "models", "sync": "synchronisers", "compressor": "compressors", "topology": "topologies"}
 MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "allreduce": "all-reduce",
     "ef_sgd": "`ef_sgd` with `int8`",
@@ -37,6 +42,49 @@ MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "local_sgd": "local SGD",
     "hetpipe": "HetPipe",
 }
+
+
+def page_with(table: str) -> Path:
+    """Return the page that shows a generated table."""
+    for path in sorted(DOCS.rglob("*.md")):
+        if f"<!-- table {table} -->" in path.read_text(encoding="utf-8"):
+            return path
+    raise LookupError(f"no page in {DOCS} has <!-- table {table} -->")
+
+
+def options_as_markdown() -> str:
+    """Return the tables of the training options, which link to the tables of their longest lists of choices."""
+    directory = page_with("options").parent
+    pages = {field: os.path.relpath(page_with(table), directory) for field, table in TABLES_OF_CHOICES.items()}
+    return flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}, pages)
+
+
+def launcher_row(action: argparse.Action) -> str:
+    """Return the table row of one of the launcher's options."""
+    spellings = list(action.option_strings)
+    if action.metavar:
+        spellings[-1] += f" {action.metavar}"
+    description = action.help
+    if action.choices:
+        choices = ", ".join(f"`{choice}`" for choice in action.choices)
+        description = f"{description}. Choices: {choices}"
+    option = ", ".join(f"`{spelling}`" for spelling in spellings)
+    return f"| {option} | {description} |"
+
+
+def launcher_as_markdown() -> str:
+    """Return one table for each group of the launcher's options."""
+    tables = []
+    for group in launcher_parser()._action_groups:  # argparse has no public list of its groups
+        rows = [launcher_row(action) for action in group._group_actions if action.option_strings]
+        if not rows:
+            continue
+        title = group.title or ""
+        if title == "options":  # argparse's name for those without a group
+            title = "general"
+        heading = f"### {title[:1].upper()}{title[1:]}\n"
+        tables.append("\n".join([heading, "| option | description |", "|---|---|", *rows]))
+    return "\n\n".join(tables)
 
 
 def networks_as_markdown() -> str:
@@ -148,9 +196,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "efficiency_local_sgd": partial(efficiencies_as_markdown, sync="local_sgd"),
     "efficiency_partial_reduce": partial(efficiencies_as_markdown, sync="preduce|adpsgd"),
     "efficiency_schedules": partial(efficiencies_as_markdown, sync="allreduce"),
+    "launcher": launcher_as_markdown,
     "memory": memory_as_markdown,
     "models": models_as_markdown,
-    "options": lambda: flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}),
+    "options": options_as_markdown,
     "optimisers": optimisers_as_markdown,
     "profiles": profiles_as_markdown,
     "resume": table_as_markdown,
@@ -167,6 +216,5 @@ def with_tables(page: str) -> str:
 
 
 if __name__ == "__main__":
-    root = Path(__file__).resolve().parent.parent
-    for path in sorted([*root.glob("docs/**/*.md"), *root.glob("examples/*/README.md")]):
+    for path in sorted([*DOCS.rglob("*.md"), *DOCS.parent.glob("examples/*/README.md")]):
         path.write_text(with_tables(path.read_text(encoding="utf-8")), encoding="utf-8")

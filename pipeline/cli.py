@@ -64,6 +64,7 @@ _EXAMPLES = {
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
 }
 _NEGATIONS = "--no-NAME turns off the switch --NAME, and --plots turns off --no-plots."
+_MOST_LISTED_NAMES = 12  # in a cell of the manual's table
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
 LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
@@ -142,28 +143,32 @@ def _add_options(parser: Parser, task: str, data_sets: Collection[str] = ()) -> 
                     group.add_argument(*flag.negations, default=SUPPRESS, help=SUPPRESS, **turned_off)
 
 
-def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyType({})) -> str:
+def flags_as_markdown(
+    data_sets: Mapping[str, Collection[str]] = MappingProxyType({}), pages: Mapping[str, str] = MappingProxyType({})
+) -> str:
     """Return one Markdown table per group of options: option, default (ResNet / BERT), description.
 
     Args:
         data_sets: task -> the names of its data sets.
+        pages: field -> the page that lists its choices; a link to it replaces a long list.
     """
     return "\n\n".join(
         "\n".join(
             [
                 f"### {title.capitalize()}\n\n| option | default | description |\n|---|---|---|",
-                *(row for flag in flags for row in _rows(flag, data_sets)),
+                *(row for flag in flags for row in _rows(flag, data_sets, pages.get(flag.field))),
             ]
         )
         for title, flags in GROUPS.items()
     )
 
 
-def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]]) -> Iterator[str]:
+def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]], page: str | None) -> Iterator[str]:
     """Yield the table row of a flag, or one row per task if the descriptions differ."""
     tasks_by_text: dict[str, list[str]] = {}  # description -> tasks
     for task in filter(flag.applies_to, TASKS):
-        tasks_by_text.setdefault(_description(flag, _names(flag, task, data_sets.get(task, ()))), []).append(task)
+        names = _names(flag, task, data_sets.get(task, ()))
+        tasks_by_text.setdefault(_markdown_description(flag, names, page), []).append(task)
     for text, tasks in tasks_by_text.items():
         defaults = [_format_default(getattr(default_settings(task), flag.field)) for task in tasks]
         value = " / ".join(dict.fromkeys(word for word in defaults if word))
@@ -182,7 +187,16 @@ def _description(flag: Flag, names: Collection[str]) -> str:
     listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.plugin else "")
     if NAMES in flag.help:
         return flag.help.replace(NAMES, listed.removeprefix(" or "))
-    return f"{flag.help}: {listed}" if names else flag.help
+    if names:
+        return f"{flag.help}. Choices: {listed}"
+    return flag.help
+
+
+def _markdown_description(flag: Flag, names: Collection[str], page: str | None) -> str:
+    """Return a flag's description for the manual, with a link to `page` in place of a long list of names."""
+    if page is not None and len(names) > _MOST_LISTED_NAMES:
+        return _description(flag, [f"[one of {len(names)}]({page})"])
+    return _description(flag, [f"`{name}`" for name in names])
 
 
 class OneLineParser(Parser):

@@ -6,7 +6,8 @@
 Every stage writes its tensors independently, into a temporary directory that the first stage has made. The first then
 merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
 moment leaves the last good checkpoint. Tensors are named "model.<parameter>", "optim.<parameter>.<state>" or as the
-caller likes; each stage saves and loads only its own.
+caller likes; each stage saves and loads only its own. Those named "files.<path>" hold the model's configs and
+tokenizer. The values have the writing pipeline's "partition" and, if the pipelines are unequal, all "partitions".
 
 The functions that read also take the folder of a snapshot, whose tensors are in the format of `tensor_files.py`.
 """

@@ -6,6 +6,9 @@
 
 `weight_matching.py` finds a reader for each tensor of any model. Where the model has memory, the values are copied
 into it. A model on the meta device keeps the readers, and its blocks use them when they are built.
+
+If a file has different values under the names of one tied parameter, it is refused; on the meta device, the first is
+taken with a warning. A run that resumes a checkpoint takes only the frozen weights from --init.
 """
 
 from __future__ import annotations

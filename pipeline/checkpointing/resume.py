@@ -6,6 +6,9 @@
                         updates                                  counting continues; the learning rate follows the epoch
 
 `MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Options in neither may change, and apply from then on.
+After a change of the batch, `fit` keeps the size of the checkpoint's micro-batches if that divides the new batch, and
+`Pipeline` keeps their number. `pipedream` and `2bw` drain at every checkpoint, so a resumed run equals an uninterrupted
+one that saves at the same updates.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "partition",
         ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
         ("batch_size", "accumulate"): "another [global batch](../guides/checkpoints.md#the-global-batch) gives a "
-        "warning; [with some data](#another-batch-size), `--batch-size` must match within an epoch",
+        "warning; if each pipeline has its own data, `--batch-size` must match within an epoch",
         ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
         ("pipeline", "microbatches"): "they apply from the next batch; `fit` and `Pipeline` keep the "
         "checkpoint's micro-batches unless a number is given",
@@ -327,7 +330,7 @@ def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) 
 
 def table_as_markdown() -> str:
     """Return the manual's table of the options that must match, and that may change, at a resume."""
-    rows = ["| at a resume | |", "|---|---|"]
+    rows = ["| option | at a resume |", "|---|---|"]
     flags_by_meaning: dict[str, list[str]] = {}
     for name, meaning in MUST_MATCH.items():
         if name != "task":

@@ -1,4 +1,4 @@
-"""Upper limits on user input, far above real use; the manual lists them. Data and weights have no limit."""
+"""Upper limits on user input, far above real use. Data and weights have no limit."""
 
 from __future__ import annotations
 

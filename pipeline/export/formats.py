@@ -4,6 +4,9 @@ transformers     a `save_pretrained` directory with the config, and the tokenize
 peft             a directory with the adapter alone
 diffusers        a `save_pretrained` directory, or with a LoRA one for `load_lora_weights`
 anything else    one safetensors file that `load_state_dict` takes strictly; also for any path that ends in .safetensors
+
+Without a diffusers pipeline, `model.load_lora_adapter(path, use_safetensors=True)` loads such a LoRA; a U-Net also
+needs `prefix="unet"`. A diffusers model that trains other weights beside its LoRA is written whole.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@
 
 "conditions" and "costs" describe the first device, and are enough. `heturun profile` and --profile write the file;
 `heturun simulate` and `heturun plan` read it. A file without "format" has format 1, which lacks only "data".
+Unknown keys and negative numbers are refused. Without "gpus", a host's kinds of device are taken in the file's order.
 """
 
 from __future__ import annotations

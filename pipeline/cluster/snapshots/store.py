@@ -3,6 +3,10 @@
     DIR/attempt.json                             the attempt, the snapshot that it resumes, and the other hosts
     DIR/attempt-3.step-00000120.parts-2.9f01/    __1_0.safetensors  part-1.index  the files of part 1
                                                  part-1.json                      their checksums; written last
+                                                 part-0.manifest                  as a checkpoint's checkpoint.json
+                                                 checkpoint.json                  merged by a host that resumes it
+    DIR/finished                                 the final weights are written
+    DIR/was-safe                                 a snapshot has had all its copies
     DIR/frozen/  DIR/built.json                  the frozen weights that snapshots leave out; see `frozen.py`
 
 The host service and the workers of a host all use the directory, so each file appears by a rename, under a lock.

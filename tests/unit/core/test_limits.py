@@ -111,10 +111,8 @@ def test_huge_value_is_abbreviated_in_error_messages(capsys):
     assert len(capsys.readouterr().err) < 200
 
 
-def test_the_docs_state_every_limit():
-    page = (Path(__file__).parents[3] / "docs" / "reference" / "limits.md").read_text()
-    for field, limit in limits.OPTION_LIMITS.items():
-        assert f"| `--{field.replace('_', '-')}` | {limit:,} |" in page
-    for name, limit in vars(limits).items():
-        if name.startswith("MAX_") and name != "MAX_INTEGER":
-            assert (f" {limit // 10**6} MB" if name.endswith("BYTES") else f" {limit:,} ") in page, name
+def test_the_docs_state_the_limits_that_a_large_job_may_meet():
+    page = " ".join((Path(__file__).parents[3] / "docs" / "reference" / "limits.md").read_text().split())
+    assert f"A job may have {limits.MAX_WORKERS:,} workers, and a host {limits.MAX_PROCESSES_PER_HOST:,}." in page
+    assert f"A YAML file may have {limits.MAX_YAML_BYTES // 10**6} MB" in page
+    assert f"or hostfile {limits.MAX_CONFIG_BYTES // 10**6} MB" in page

@@ -261,6 +261,15 @@ def test_help_shows_every_option_and_default() -> None:
     assert f"| `--batch-size` | 128 / 64 | {described} |" in markdown
 
 
+def test_the_manual_sets_choices_apart_from_the_help_and_links_to_long_lists() -> None:
+    rows = flags_as_markdown(pages={"model": "models.md"}).splitlines()
+    (norm,) = [row for row in rows if row.startswith("| `--norm` ")]
+    assert norm.endswith("group suits non-IID data. Choices: `batch`, `group` |")
+    resnet, bert = [row for row in rows if row.startswith("| `--model` ")]
+    assert "](models.md) or FILE.py:NAME" in resnet and "resnet50" not in resnet
+    assert "`bert-base`, `bert-large`" in bert
+
+
 @pytest.mark.parametrize("task", ["resnet", "bert"])
 def test_help_shows_an_example_and_the_common_options_and_help_all_the_rest(task: str, capsys) -> None:
     def options_in_help(flag: str) -> list[str]:
