@@ -5,6 +5,8 @@
     2026-03-03 03:12:44+01:00 fault    pipeline 1 is lost: rank 5 (w1, stage 1, pipeline 1) was ended by signal 9 ...
 
 The closing line and `heturun top` show its entries. `journal_file.py` says where it lies.
+
+A new launcher learns from it that the job has trained.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """What `heturun --trainer` changes in a worker's process: every Trainer becomes a `heturun.Trainer`.
 
 No library is imported here, since the program may set variables such as HF_HOME before it imports them itself.
+
+`Trainer.__new__` picks the adapted class, which covers subclasses and any way of importing them. The hooks are
+installed by an entry module, `heturun/trainer.py`, since a `sitecustomize` would reach every child process.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Names are those of the unsplit model, so every stage picks its own, whatever the partition. A file may hold a tied
 parameter under any of its names, or under several.
+
+One matcher serves every model. It gives each tensor a reader, which applies transformers' own conversion to that tensor
+alone.
 """
 
 from __future__ import annotations

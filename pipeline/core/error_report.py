@@ -1,4 +1,7 @@
-"""What a worker tells the launcher about the exception that ends it. Does not import torch."""
+"""What a worker tells the launcher about the exception that ends it. Does not import torch.
+
+The launcher searches a worker's output for the error only if there is no such report.
+"""
 
 from __future__ import annotations
 

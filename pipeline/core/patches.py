@@ -2,6 +2,9 @@
 
 Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
 The methods that `heturun.Trainer` overrides are no patches; `hf_trainer/checks.py` checks their signatures.
+
+A patch checks that an attribute exists before it sets it. So if a library renames one, the result is an error, and not
+a change without effect.
 """
 
 from pipeline.core.patching import Patch

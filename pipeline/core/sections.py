@@ -6,6 +6,9 @@
 
 Each pipeline holds each section on exactly one worker. Pipelines with one partition have one section per worker, with
 the worker's number, even if a worker holds several stages.
+
+A tied weight belongs to its owner's section, and is reduced late in all pipelines if any of them splits it. Under
+all-reduce, unequal pipelines need a flushing schedule, since staleness and the lagged norm depend on the depth.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@
 
 TRL's own losses take the second way, since their head returns only a few numbers per token. So does a script's own
 `prediction_step`, and code with side effects (`side_effects.py`).
+
+The cheapest way comes first. The script's code was never traced, so a stage that cannot follow it passes an empty
+message on, and its side effects are undone.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
 
 A shard is any run of consecutive samples that is read in one piece: a tar, a Parquet row group, a range of HDF5 rows.
 A reader holds one window at a time, and only that window's rows are ever permuted.
+
+Each sample still has one position in the epoch, so samplers, dispatch and checkpoints treat this order like any other.
 """
 
 from __future__ import annotations

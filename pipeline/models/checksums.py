@@ -1,4 +1,7 @@
-"""Checksums of tensors: an exact one, whose values files store, and a fast one for all the weights of a model."""
+"""Checksums of tensors: an exact one, whose values files store, and a fast one for all the weights of a model.
+
+The fast one is summed on the tensor's device, and serves code that must read all weights often.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ A node is a scalar, or [tag, detail, *children]. The caller describes tensors, w
 objects travel. It also supplies their classes, so decoding imports nothing.
 
 The fingerprints in checkpoints include the text of a batch's nodes, so existing nodes must keep their form.
+
+With one codec for all, a plain value that passes in a batch also passes between stages. Checkpoints store the state of
+optimisers and modules in a form of their own (`stage/json_state.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Search for the best partition by a time that depends on all its stages, which dynamic programming cannot minimise."""
+"""Search for the best partition by a time that depends on all its stages, which dynamic programming cannot minimise.
+
+All partitions are tried. If there are too many, the search climbs from a first guess.
+"""
 
 from __future__ import annotations
 

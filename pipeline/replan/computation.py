@@ -6,6 +6,8 @@
 The loss alone hardly depends on a model with random weights, so the modules' outputs are compared too. The forward runs
 a second time with its weights rounded as another device's arithmetic might round them, and the change in each value
 sets its tolerance. Stopped jobs store the result, so any change to it needs a new `FORMAT`.
+
+The weights follow from their names. So none has to travel, and unseeded scripts and models on the meta device agree.
 """
 
 from __future__ import annotations

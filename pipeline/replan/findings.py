@@ -5,6 +5,8 @@
 
 A trial that raises leaves no finding, so it is tried again. The comparison of hosts never uses a finding.
 What an installed library reads during a forward is not part of the digest.
+
+Nothing has to be invalidated, since another program has another digest.
 """
 
 from __future__ import annotations

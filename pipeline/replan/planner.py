@@ -3,6 +3,9 @@
 Layouts are ranked by progress: speed times sample efficiency. The synchroniser and the global batch stay.
 Micro-batches keep their size, unless there are too few of them for the devices or they do not fit.
 They are never halved under BatchNorm, or under a loss that may compare samples; see `Workload.least_samples`.
+
+Memory is judged by a bound per block, which is looser than the estimate that start-up checks. So a layout is also
+accepted if its bound is no higher than that of the job's first layout, which has run.
 """
 
 from __future__ import annotations

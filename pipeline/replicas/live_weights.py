@@ -8,6 +8,8 @@ What is read includes the corrections that have yet to be added, so that no diff
 On a GPU, a part is copied to the host on a side stream. The copy waits for the last change of the weights, and the next
 change waits for the copy. Corrections lie in pinned host memory. Those that fit into `STAGED_SHARE` of the GPU's peak
 memory are uploaded as they arrive; the others are uploaded one by one when they are added, which training waits for.
+
+Corrections are added only at updates. Adding them between the batches of a slow pipeline gains nothing.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Before each call and each backward, the program's stage sends what has changed s
 serving stage sends what its layers have changed. Plain values and tensors travel, and a function that all stages have
 had from the start is named. Any other object arrives as an `Unavailable`, so it is refused only if it is used. So does
 the value of an environment variable, which may be a secret.
+
+Refusing the change itself would refuse most programs, which keep changing objects that no forward reads.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The program gets outputs that are cut off from the model's graph. Its `backward` ends at them, and their gradients are
 kept. Until the stages have caught up, the tensors of this stage are `Watched`: any use of a weight, a buffer, a
 plain tensor or a gradient completes the backward first, as any use of a remote tensor does.
+
+This turns gradient accumulation into 1F1B. One lock serves all threads. A backward runs at once wherever the order
+could show, and the first one reveals whether it changes state.
 """
 
 from __future__ import annotations

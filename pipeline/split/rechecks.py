@@ -1,4 +1,8 @@
-"""Repeat the first call's comparison while the model trains, since no search finds all that a forward reads."""
+"""Repeat the first call's comparison while the model trains, since no search finds all that a forward reads.
+
+One comparison of results judges the first call, a repeated start, and later calls at growing intervals. It only detects
+a difference; sending what the stages need is the job of the searches.
+"""
 
 from __future__ import annotations
 

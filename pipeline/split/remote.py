@@ -3,6 +3,8 @@
 A `Remote` has the shape, dtype and device that it would have in one process, and no memory. Every operator that torch
 runs on it reaches `operations.py`, so optimisers, clipping and moving averages need no rule of their own. What does not
 pass through torch's dispatcher, such as `numpy` and pickling, is served or refused here.
+
+Tensors are guarded, not functions, because libraries clip, step and average in too many ways to intercept by name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The program's side of handing a model to the serving stages; `receiver.py` is theirs."""
+"""The program's side of handing a model to the serving stages; `receiver.py` is theirs.
+
+The model is sent, since a program that started on every stage would write its files more than once.
+"""
 
 from __future__ import annotations
 

@@ -16,6 +16,8 @@ A group that cannot wait (`_can_wait`) runs in the first pass, so the result is 
 No group can wait in a stage that uses reentrant checkpointing or compiled code, nor under a torch that does not show
 which tensors a checkpoint has saved: 2.14 does, and 2.9 does not. The gradients are those of 1F1B, up to the order in
 which the uses of a shared weight are added.
+
+Since only the graph is used, zero-bubble schedules need no change to the model's modules.
 """
 
 from __future__ import annotations

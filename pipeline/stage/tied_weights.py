@@ -7,6 +7,8 @@ r"""Tied parameters that several workers use: the owner trains them, and the oth
 The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
 are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is one that only
 the stages of one worker share, as in the V placement (`LocalTies`).
+
+Since the copies follow the owner's versions, the split model equals the unsplit one under every schedule.
 """
 
 from __future__ import annotations

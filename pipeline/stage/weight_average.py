@@ -6,6 +6,8 @@
 Updates are numbered as in the whole job. A replica that takes fewer batches than the others skips some numbers, and
 then moves its average by as much as those updates together would have. So all averages span the same part of the run,
 and their mean is the average of the mean weights.
+
+So no round of the replicas has to carry the average; it is combined only at sync points.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Registry of synchronisers. A new one is one file with a factory function, and one entry here.
 
 The settings and the launcher read this module without importing torch; `pipeline.sync.make_synchroniser` builds them.
+
+The planner and the checks of options ask an entry for a property, such as `asynchronous`. Elsewhere, a synchroniser's
+name appears only for what is particular to that algorithm.
 """
 
 from __future__ import annotations

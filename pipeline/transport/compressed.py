@@ -1,4 +1,7 @@
-"""Compression of activations and their gradients on top of any transport."""
+"""Compression of activations and their gradients on top of any transport.
+
+It wraps the transport, so schedules, stages and backends do not know of it.
+"""
 
 from __future__ import annotations
 

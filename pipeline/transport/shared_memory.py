@@ -13,6 +13,8 @@ pages are reserved when it is created, since touching a page that a full /dev/sh
 over the workers counts it more than once.
 
 Whatever prevents sharing raises `SharedMemoryUnavailable`; callers then use the network and call `log_fallback`.
+
+A peer maps a segment only if its owner, inode, size and random token are those that were announced.
 """
 
 from __future__ import annotations

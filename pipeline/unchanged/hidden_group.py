@@ -6,6 +6,8 @@ reduce over it. The group's ranks are stages, though, and it exists only from th
                       is_initialized    get_rank, get_world_size
     in such a call    False             true, for a callback that counts on torchrun
     loader and loss   False             raise as in one process, as they do before the first step
+
+At other times the group is torch's default one, so that the script's barriers work.
 """
 
 from __future__ import annotations

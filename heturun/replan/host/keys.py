@@ -1,4 +1,7 @@
-"""The key file that admits hosts to a job: 32 random bytes in hexadecimal, alone or in an invitation."""
+"""The key file that admits hosts to a job: 32 random bytes in hexadecimal, alone or in an invitation.
+
+Each attempt has a further key, which travels over the connections that this one protects.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 A snapshot has one part per stage of the pipeline that wrote it. It is *complete* if each part is on some host, and
 *safe* if each is on two, or on the only host that there is.
+
+No process commits a snapshot. Its name has the attempt and a random token, so parts of different writers never combine.
+All else follows from the inventories, so any launcher can take over.
+
+The files of frozen weights (`frozen.py`) do not count towards completeness. So a missing one can lead to a refusal, but
+never to a deletion.
 """
 
 from __future__ import annotations

@@ -15,4 +15,11 @@
     owner.py        starts and ends a standby
 
 Whatever goes wrong here, the agent starts the worker afresh. Linux only.
+
+Repeating recorded imports keeps their order, and needs no list of libraries. The recorder is a `sitecustomize` that
+removes itself, so a fresh worker's command stays as it is. The agent itself asks for the fork, and thus knows and
+signals the worker's own process.
+
+A standby belongs to a process that outlasts the attempts: a host's service, the launcher (through ssh on its other
+hosts), or `heturun compare`. The tests' fork server uses `server.py` too.
 """

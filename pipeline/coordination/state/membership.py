@@ -15,6 +15,8 @@ pipeline, so that the last stages of unequal pipelines share a column:
 
     pipeline 0              2        rank = pipeline * stages + column
     pipeline 1    3    4    5
+
+A worker has one session and one heartbeat, however many sections it holds.
 """
 
 from __future__ import annotations

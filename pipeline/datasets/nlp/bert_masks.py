@@ -5,6 +5,9 @@ input_ids         [CLS] the [MASK] sat [SEP] [PAD]
 labels              -    -  cat     -    -     -
 input_mask          1    1  1       1    1     0
 marked input_mask   1    1  3       1    1     0        `PREDICTED` is added where there is a label
+
+The head never sees the labels. The marks let it score a fixed number of positions, and cost the stages no further
+bytes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """List the images of a split that `layouts.py` has found, with their labels.
 
 Except in Parquet, the images are sorted by class and name, so that the same images give the same batches.
+
+Every form is read by index: tars through an index of their members, and Parquet through a cache of row groups. So
+resuming and the dispatch of batches work alike for all forms.
 """
 
 from __future__ import annotations

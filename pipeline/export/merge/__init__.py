@@ -2,4 +2,6 @@
 
 trained.py   the model and the weights of a `Result`                    ─┐
 stored.py    those of a checkpoint or an adapter, by `skeletons.py`     ─┴─► export.py ─► layers.py ─► shards.py
+
+peft itself merges each layer, so no adapter's arithmetic is repeated here.
 """

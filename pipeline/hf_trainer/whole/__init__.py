@@ -9,4 +9,7 @@ foreign_weights.py  the other stages' values: kept from the split, read from --i
 checksums.py        what tells changed tensors from unchanged ones
 saving.py           saving and uploading, on any of the ranks, into a `save_directory.py`
 rescue.py           saving before a refusal ends the script
+
+Since the job stays open, evaluation and generation keep the stages. A tensor travels only if its checksum differs from
+its owner's. Checksums also show what the script has edited, since a write through `.data` leaves no other trace.
 """

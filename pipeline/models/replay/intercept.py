@@ -1,6 +1,8 @@
 """Intercept the calls of a model's units for the length of one forward, and seed each unit.
 
 The modules stay the user's own. Nothing of an interception is in them between two forwards, or while they compute.
+
+A stage cannot run a copy of the model instead, since closures, hooks and optimisers do not follow a copy.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ for it. With three members on host a and one on host b:
 
 Two hosts swap their sums, and both compute the mean. More hosts divide each piece again, so that one of them reduces a
 part and returns its mean. Either way, 2 (hosts - 1) / hosts of the vector leaves a host, however many members it has.
+
+With a share each, all members' cores encrypt, and no leader has to be chosen. The routes follow from the group and the
+hosts alone, so the members need not agree on them.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
 
 The host runs at most `MAX_QUEUED_FORWARDS` ahead. While it waits for a result of its device, it launches no receive, so
 its neighbours' transfers stand still. A computation takes longer by the share of SMs that transfers hold beside it.
+
+Without a host, sends would be free, and the simulation would hide stalls and blocking rounds that NCCL does not.
 """
 
 from __future__ import annotations

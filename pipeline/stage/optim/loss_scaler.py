@@ -1,4 +1,9 @@
-"""Dynamic loss scaling, which keeps small float16 gradients from underflowing."""
+"""Dynamic loss scaling, which keeps small float16 gradients from underflowing.
+
+Pipelines can have different scales, so no synchroniser may see one. Weights are mixed after the update, whether it was
+skipped or not. Before a compressor gets gradients, they are unscaled and the group votes on overflow
+(`replicas/reducer.py`).
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ the weight. Rounding up with a probability that equals the dropped fraction keep
 
 The noise depends only on a seed and on the element's index. So replicas, resumed runs and devices round alike, however
 a tensor is sliced, and no generator is used.
+
+Optimisers and synchronisers both round in this way. Unlike master weights in float32, it needs no memory.
 """
 
 from __future__ import annotations

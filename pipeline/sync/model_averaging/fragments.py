@@ -5,6 +5,9 @@
     sections          |             0                   |       1        |      each subdivided by the fragments' cuts
 
 A cut falls between two parameters, or between two rows of a parameter that is larger than a fragment.
+
+Fragments are cut by weights, not by blocks, since a pipeline of one stage has one block. Every section attends every
+round, so groups form as under plain local SGD.
 """
 
 from __future__ import annotations

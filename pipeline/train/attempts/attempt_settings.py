@@ -7,6 +7,9 @@
 
 The script runs again with the same options, so the first global batch follows from them and the first pipeline count.
 A single pipeline has nobody to average with, and under any synchroniser trains the whole global batch at once.
+
+The plan keeps the batch sizes as they were typed. The step schedule, the rule for an epoch's last batch and the
+learning rate follow those. `--microbatches 24,8` divides a batch in the same way.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@
 
 No path is compared, no weight that a snapshot restores, and nothing that depends on the layout. Stopped jobs store
 their identity. That of 0.3.0 has no "format", and lists the model by its blocks; that of 0.2.0 also has no computation.
+
+An attempt compares in the worker that is about to train, so no edit can come between the check and the training.
 """
 
 from __future__ import annotations

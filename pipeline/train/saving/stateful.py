@@ -17,6 +17,9 @@ Tensors are named by parameter, so that a run with another partition finds its p
 replicas at a sync point. Of the rest, a checkpoint holds the writer pipeline's, and all replicas resume from that
 unless they have saved their own (`checkpoint_manager.py`). A synchroniser's step count follows from the position in
 the data.
+
+A checkpoint also holds what only a resume needs: the position in the data, the sampler's order, the state of a stream
+and of the log, and statistics that have not been averaged.
 """
 
 from __future__ import annotations
