@@ -33,7 +33,7 @@
 # TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci 3, for test-all 4)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
 # PASSED=FILE         the list of passed tests from which test-all resumes, also after an edit of the code
-# FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
+# FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/plugins/forking)
 
 PYTHON ?= python3
 VENV ?= .venv

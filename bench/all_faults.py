@@ -43,13 +43,13 @@ TOLERANCE = 0.015  # of the accuracy; two standard errors of a test set of this 
 
 
 class DigitsJob(FaultyJob):
-    """Two pipelines, on two hosts or without `net` on this one. Their train.py is tests/helpers/faulty_digits.py."""
+    """Two pipelines, on two hosts or without `net` on this one. Their train.py is a copy of faulty_digits.py."""
 
     def __init__(self, folder: Path, *, stages: int, script: Sequence[str], net: TwoHosts | None = None) -> None:
         pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
         torch.save((pixels[order].float() / 16, labels[order]), folder / "digits.pt")
-        self.script = Path(shutil.copy(ROOT / "tests/helpers/faulty_digits.py", folder / "train.py"))
+        self.script = Path(shutil.copy(ROOT / "tests/helpers/scripts/faulty_digits.py", folder / "train.py"))
         on_hosts = {}
         if net is not None:
             nodes = [{"host": host, "workers": stages, "chief": host == "w0"} for host in ("w0", "w1")]

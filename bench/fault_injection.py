@@ -26,7 +26,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from heturun.agent.main import die_with_parent
-from tests.helpers.forking.proxy import script_pid
+from tests.helpers.plugins.forking.proxy import script_pid
 
 ROOT = Path(__file__).resolve().parent.parent
 POLL_S = 0.05

@@ -1,6 +1,6 @@
 """Start jobs of 16 workers in seconds, on this machine or on two hosts in network namespaces.
 
-Workers are forked from a server that has imported torch (`tests/helpers/forking/`), instead of importing it one by one.
+Workers do not each import torch: they are forked from a server that has (`tests/helpers/plugins/forking/`).
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from pathlib import Path
 
 from pipeline.report.recording import read_recordings
 from pipeline.report.summary import RankReport
-from tests.helpers.forking import plugin, proxy
 from tests.helpers.netns import NAMES, TwoHosts, shell, two_hosts
+from tests.helpers.plugins.forking import plugin, proxy
 
 ROOT = Path(__file__).resolve().parent.parent
 START_S = 120
@@ -45,7 +45,15 @@ def fork_server(directory: Path, *, prefix: Sequence[str] = (), seen_as: Path | 
     for number in range(1, proxy.SERVERS):
         (directory / f"{number}.socket").symlink_to("0.socket")
     address = (seen_as or directory) / "0.socket"
-    argv = [*prefix, sys.executable, "-m", "tests.helpers.forking.server", str(address), str(os.getpid()), *PRELOADED]
+    argv = [
+        *prefix,
+        sys.executable,
+        "-m",
+        "tests.helpers.plugins.forking.server",
+        str(address),
+        str(os.getpid()),
+        *PRELOADED,
+    ]
     with subprocess.Popen(argv, env={**ENVIRONMENT, "PADDING": " " * 65536}) as server:
         try:
             yield

@@ -17,13 +17,13 @@ import pytest
 from tests.helpers.fast_exit import skip_collection_at_exit
 
 pytest_plugins = (
-    "tests.helpers.integration_marker",
-    "tests.helpers.costs",
-    "tests.helpers.cpu_shares",
-    "tests.helpers.tiers",
-    "tests.helpers.skips",
-    "tests.helpers.forking.plugin",
-    "tests.helpers.scenarios",
+    "tests.helpers.plugins.integration_marker",
+    "tests.helpers.plugins.costs",
+    "tests.helpers.plugins.cpu_shares",
+    "tests.helpers.plugins.tiers",
+    "tests.helpers.plugins.skips",
+    "tests.helpers.plugins.forking.plugin",
+    "tests.helpers.plugins.scenarios",
 )
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -34,7 +34,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
 hypothesis.settings.load_profile("untimed")
 
-# See tests/helpers/tiers.py.
+# See tests/helpers/plugins/tiers.py.
 quick = pytest.mark.quick
 thorough = pytest.mark.thorough
 search = pytest.mark.search

@@ -183,10 +183,10 @@ def test_yarn_gets_a_default_timeout_and_the_users_memory_option() -> None:
 def test_job_runs_on_a_real_grid_engine(tmp_path: Path) -> None:
     root = Path(os.environ.get("HETURUN_TEST_GRID_ENGINE", "/"))
     if not (root / "usr/lib/gridengine/sge_qmaster").exists() or why_not():
-        pytest.skip(why_not() or "no Grid Engine; tests/helpers/grid_engine.sh says how to get one")
+        pytest.skip(why_not() or "no Grid Engine; tests/helpers/scripts/grid_engine.sh says how to get one")
     line = ["-n", "2", "--launcher", "sge", "--queue-options=-sync y", "bash", "-c", "echo $RANK of $WORLD_SIZE"]
     done = subprocess.run(
-        ["bash", str(ROOT / "tests/helpers/grid_engine.sh"), str(root), *LAUNCH, *line],
+        ["bash", str(ROOT / "tests/helpers/scripts/grid_engine.sh"), str(root), *LAUNCH, *line],
         cwd=tmp_path, env=clean_environment(), capture_output=True, text=True, timeout=200,
     )  # fmt: skip
     output = "".join(path.read_text() for path in tmp_path.glob("heturun.o*"))

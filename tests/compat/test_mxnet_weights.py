@@ -25,7 +25,7 @@ from pipeline.train.run import train
 from pipeline.zoo import make_model
 from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
 from tests.conftest import thorough
-from tests.helpers.tiny_task import ROOT, Column, Points, tiny_settings
+from tests.helpers.scripts.tiny_task import ROOT, Column, Points, tiny_settings
 from tests.unit.checkpointing.test_pretrained import logits, start
 from tests.unit.checkpointing.test_weight_sources import one_pass, validations  # noqa: F401
 

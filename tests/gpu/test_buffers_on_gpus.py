@@ -9,7 +9,7 @@ from pipeline.replicas import buffers
 from pipeline.stage.state_dict import unpacked
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.stateful_script import assert_same_state, build, own_loop, plain_training
+from tests.helpers.scripts.stateful_script import assert_same_state, build, own_loop, plain_training
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 

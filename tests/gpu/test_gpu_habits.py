@@ -11,10 +11,10 @@ from torch import nn
 import heturun
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.habits import STEPS, Layer, Net, Script, X, Y, through
+from tests.helpers.scripts.habits import STEPS, Layer, Net, Script, X, Y, through
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
-PRELOAD = ("pipeline.api.fit", "pipeline.api.loop", "tests.helpers.habits")
+PRELOAD = ("pipeline.api.fit", "pipeline.api.loop", "tests.helpers.scripts.habits")
 
 
 def weights_and_a_teacher_in_the_loss(device):

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 import heturun
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.short_batch_script import EPOCHS, InOrder, Net, batches, plain_loop, sgd
+from tests.helpers.scripts.short_batch_script import EPOCHS, InOrder, Net, batches, plain_loop, sgd
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 

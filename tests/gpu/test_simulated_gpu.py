@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from tests import simulated_gpu
 from tests.conftest import ROOT, thorough
-from tests.helpers.skips import LISTED_SKIPS, is_listed
+from tests.helpers.plugins.skips import LISTED_SKIPS, is_listed
 from tests.simulated_gpu import Fault, Machine, RankFailed, counters, launch, run, run_ranks, support
 from tests.simulated_gpu.faults import WATCHDOG_STATUS
 

@@ -10,7 +10,7 @@ from torch.testing import assert_close
 from pipeline.transport.torch_dist import TorchTransport
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.trainer_scripts import Run, causal_trainer
+from tests.helpers.scripts.trainer_scripts import Run, causal_trainer
 from tests.integration.test_trainer_jobs import weights
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]

@@ -6,8 +6,8 @@ import pytest
 
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers import local_steps_script
-from tests.helpers.local_steps_script import check, dispatched
+from tests.helpers.scripts import local_steps_script
+from tests.helpers.scripts.local_steps_script import check, dispatched
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 

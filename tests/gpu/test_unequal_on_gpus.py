@@ -6,7 +6,7 @@ import pytest
 
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.unequal_script import check, train
+from tests.helpers.scripts.unequal_script import check, train
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 STEPS = 3

@@ -1,1 +1,1 @@
-"""Harnesses, scripts and pytest plugins that several test files share."""
+"""Libraries that several test files import: harnesses, emulated hosts, and tiny models and data."""

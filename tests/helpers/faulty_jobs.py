@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.helpers.tiny_task import even_cut
+from tests.helpers.scripts.tiny_task import even_cut
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
@@ -54,9 +54,9 @@ def tiny_job(
         "partition": even_cut(stages), **settings,
     }  # fmt: skip
     task = {"train_size": steps * pipelines * BATCH, "batchnorm": True}
-    program = [str(ROOT / "tests/helpers/tiny_task.py")]
+    program = [str(ROOT / "tests/helpers/scripts/tiny_task.py")]
     if faults is not None:
-        program = [str(ROOT / "tests/helpers/fault_script.py"), json.dumps(faults)]
+        program = [str(ROOT / "tests/helpers/scripts/fault_script.py"), json.dumps(faults)]
     command = [*program, str(folder), json.dumps(values), json.dumps(task)]
     command += [option(name) for name in SWITCHES if settings.get(name)]  # for the launcher to see
     command += [word for name in LAUNCHER_SETTINGS if name in settings for word in (option(name), str(settings[name]))]

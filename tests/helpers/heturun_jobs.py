@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.helpers.forking.plugin import python_path
+from tests.helpers.plugins.forking.plugin import python_path
 
 ROOT = Path(__file__).resolve().parents[2]
 HETURUN = (sys.executable, "-m", "heturun")

@@ -22,9 +22,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.forking.plugin import ENABLED
 from tests.helpers.heturun_jobs import ROOT
 from tests.helpers.netns import TwoHosts, find, shell, two_hosts
+from tests.helpers.plugins.forking.plugin import ENABLED
 
 HOSTS = ("w0", "w1", "w2")
 GATEWAY = "192.168.77.1"

@@ -16,12 +16,12 @@ from torch import Tensor
 
 from pipeline.cluster.snapshots.plan import safe
 from pipeline.cluster.snapshots.store import SnapshotStore
-from tests.helpers import fixed_layout, relay_script
-from tests.helpers.forking.proxy import script_pid
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.nat_network import HOSTS, INNER_PORT, OUTER_PORT, NatHosts, nat_hosts
 from tests.helpers.netns import TwoHosts, two_hosts
+from tests.helpers.plugins.forking.proxy import script_pid
+from tests.helpers.scripts import fixed_layout, relay_script
 
 
 class Job:

@@ -16,7 +16,7 @@ import torch
 import heturun
 from examples import algorithms
 from pipeline.selfcheck.replay import History
-from tests.helpers.algorithms_script import BATCH_SIZE, WIDTH, Deep, in_stages
+from tests.helpers.scripts.algorithms_script import BATCH_SIZE, WIDTH, Deep, in_stages
 
 RANKS = 4
 PAUSES = "random:probability=1,seconds=0.005"  # so that a run outlasts several rounds in the background

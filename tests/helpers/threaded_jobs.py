@@ -21,7 +21,7 @@ from pipeline.replicas.parameter_server.shared_slots import serve_slots
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import train
-from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.unit.coordination.test_coordinator import KEY, coordinator
 
 WAIT_S = 60.0

@@ -11,7 +11,7 @@ from torch.testing import assert_close
 
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 
-SCRIPT = str(ROOT / "tests/helpers/unchanged_program.py")
+SCRIPT = str(ROOT / "tests/helpers/scripts/unchanged_program.py")
 SHORT_SCENARIOS = ("barriers", "own_classes")
 
 

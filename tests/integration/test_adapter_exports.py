@@ -14,8 +14,9 @@ from torch.testing import assert_close
 
 from heturun.commands.export import main as export
 from tests.conftest import ROOT, thorough
-from tests.helpers import heturun_jobs, merging_script, tiny_diffusers
+from tests.helpers import heturun_jobs, tiny_diffusers
 from tests.helpers.model_families import FAMILIES
+from tests.helpers.scripts import merging_script
 
 pytestmark = pytest.mark.forkable(transformers=True)
 

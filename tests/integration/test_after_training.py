@@ -1,4 +1,4 @@
-"""A Trainer's model after `train()`, against the stock classes in one process. See tests/helpers/after_training.py."""
+"""A Trainer's model after `train()`, against the stock classes in one process. See `after_training.py`."""
 
 import re
 import sys
@@ -14,7 +14,7 @@ from tests.helpers.heturun_jobs import heturun
 from tests.helpers.mock_hub import mock_hub
 from tests.integration.test_trainer_jobs import layout_of
 
-after_training = pytest.importorskip("tests.helpers.after_training")
+after_training = pytest.importorskip("tests.helpers.scripts.after_training")
 
 QUANTISED = ("nf4", "nf4_on_meta", "on_meta")
 STAYING_SPLIT = ("no_disk", "no_memory", "failed_transfer", "unexpected_error", "stay_split")

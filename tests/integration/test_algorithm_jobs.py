@@ -12,8 +12,10 @@ from safetensors.torch import load_file
 
 from heturun.launch.backends.mpi import find_mpirun
 from tests.conftest import quick
-from tests.helpers import algorithms_script
-from tests.helpers.algorithms_script import (
+from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.plugins.scenarios import is_first_rank, scenario
+from tests.helpers.scripts import algorithms_script
+from tests.helpers.scripts.algorithms_script import (
     ALGORITHMS,
     BATCH_SIZE,
     LEARNING_RATE,
@@ -25,8 +27,6 @@ from tests.helpers.algorithms_script import (
     rows,
     train,
 )
-from tests.helpers.heturun_jobs import clean_environment
-from tests.helpers.scenarios import is_first_rank, scenario
 
 
 @quick

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from tests.conftest import ROOT, thorough
-from tests.helpers.plain_loop import samples
+from tests.helpers.references.plain_loop import samples
 from tests.integration.test_jobs import assert_close, final, heturun, launchers
 from tests.unit.train.test_asynchronous_schedules import plain_weights
 
@@ -45,7 +45,7 @@ def test_a_resumed_run_equals_the_uninterrupted_run(tmp_path, layout, launcher, 
 @thorough
 def test_replicas_in_processes_equal_the_plain_loop(tmp_path):
     values = {"pipeline": "2bw", "microbatches": 2, "clip_grad_norm": 0.3, "placement": "2x2", "partition": "1,1"}
-    script = [sys.executable, "tests/helpers/plain_loop.py", str(tmp_path), json.dumps(values)]
+    script = [sys.executable, "tests/helpers/references/plain_loop.py", str(tmp_path), json.dumps(values)]
     command = [sys.executable, "-m", "heturun", "-w", "4", "--launcher", "local", *script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=150, cwd=ROOT)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]

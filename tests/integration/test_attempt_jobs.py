@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 from pipeline.checkpointing import dcp
 from pipeline.core.attempt import VARIABLE, Attempt
 from tests.conftest import thorough
-from tests.helpers import layout_script as script
-from tests.helpers import replan_trainer
 from tests.helpers.heturun_jobs import ROOT, heturun
+from tests.helpers.scripts import layout_script as script
+from tests.helpers.scripts import replan_trainer
 
 pytestmark = [pytest.mark.forkable, thorough]
 

@@ -1,4 +1,4 @@
-"""Metrics, predictions and callbacks on several stages and pipelines; see tests/helpers/evaluation_script.py."""
+"""Metrics, predictions and callbacks on several stages and pipelines; see helpers/scripts/evaluation_script.py."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from torch.testing import assert_close
 from torch.utils._pytree import tree_map
 
 from tests.conftest import thorough
-from tests.helpers import evaluation_script
-from tests.helpers.evaluation_script import HELD_OUT, OTHER, T5_INPUTS, assert_predicts, make_t5, plain_metrics
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.own_loop import Tagger, count_tokens, make_model, pad, token_loss
+from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.replayed_jobs import from_all_ranks
-from tests.helpers.scenarios import scenario
+from tests.helpers.scripts import evaluation_script
+from tests.helpers.scripts.evaluation_script import HELD_OUT, OTHER, T5_INPUTS, assert_predicts, make_t5, plain_metrics
+from tests.helpers.scripts.own_loop import Tagger, count_tokens, make_model, pad, token_loss
 
 pytestmark = pytest.mark.forkable
 

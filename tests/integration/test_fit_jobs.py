@@ -15,12 +15,12 @@ from safetensors.torch import load_file
 
 from tests.conftest import ROOT, quick, thorough
 from tests.helpers import heturun_jobs
-from tests.helpers.fit_script import Tied, plain_training
 from tests.helpers.ports import free_port
-from tests.helpers.short_batch_script import batches, plain_loop
+from tests.helpers.scripts.fit_script import Tied, plain_training
+from tests.helpers.scripts.short_batch_script import batches, plain_loop
 
 pytestmark = pytest.mark.forkable
-SCRIPT = (sys.executable, str(ROOT / "tests/helpers/fit_script.py"))
+SCRIPT = (sys.executable, str(ROOT / "tests/helpers/scripts/fit_script.py"))
 TWO_BY_TWO = ("--placement", "2x2", "--partition", "2,2")
 
 
@@ -93,7 +93,7 @@ def test_fit_can_be_called_again_where_rank_0_serves_the_store_at_a_fixed_port()
 def test_the_export_survives_the_loss_of_pipeline_zero():
     script = Path("dying.py")
     script.write_text(
-        "import os, torch, heturun\nfrom tests.helpers.fit_script import Tied, rows\n"
+        "import os, torch, heturun\nfrom tests.helpers.scripts.fit_script import Tied, rows\n"
         "calls = []\n"
         "def loss(model, batch):\n"
         "    calls.append(1)\n"
@@ -137,7 +137,7 @@ def test_compare_runs_each_variant():
 @thorough
 def test_a_short_last_batch_is_trained_on_two_stages_of_two_pipelines():
     runs = ["fit-9", "fit-11", "fit-15", "loop-9", "loop-11"]
-    script = str(ROOT / "tests/helpers/short_batch_script.py")
+    script = str(ROOT / "tests/helpers/scripts/short_batch_script.py")
     heturun("-w", "4", sys.executable, script, *TWO_BY_TWO, RUNS=" ".join(runs))
     for name in runs:
         expected = plain_loop(batches(int(name.partition("-")[2])))

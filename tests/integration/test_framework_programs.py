@@ -1,4 +1,4 @@
-"""The habits of frameworks under `heturun --trainer`, against one process; see helpers/framework_program.py."""
+"""The habits of frameworks under `heturun --trainer`, against one process; see helpers/scripts/framework_program.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("framework_programs")]
 
-from tests.helpers import framework_program  # noqa: E402
+from tests.helpers.scripts import framework_program  # noqa: E402
 
 LAUNCH = ("-w", "2", "--trainer", sys.executable)
 HABITS_WITH_WARNINGS = ("calls_the_model_twice", "counts_in_its_state")
@@ -80,7 +80,7 @@ def test_only_a_loss_that_calls_the_model_twice_or_counts_in_the_state_gets_a_wa
 
 SIGNALLED = """
 import os, signal, transformers
-from tests.helpers.framework_program import build
+from tests.helpers.scripts.framework_program import build
 
 class Preempts(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
@@ -108,7 +108,7 @@ def test_a_signal_to_the_command_lets_its_child_save(tmp_path):
 
 DIVIDING = """
 import os, torch, transformers
-from tests.helpers.framework_program import RANK, ROWS, WORLD_SIZE, build
+from tests.helpers.scripts.framework_program import RANK, ROWS, WORLD_SIZE, build
 
 class Share(torch.utils.data.Sampler):
     def __len__(self):

@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import load_file
 
 from tests.conftest import thorough
-from tests.helpers.fit_script import Tied, plain_training
 from tests.helpers.heturun_jobs import heturun
+from tests.helpers.scripts.fit_script import Tied, plain_training
 
 pytestmark = pytest.mark.forkable
 
@@ -17,7 +17,7 @@ SCRIPT = """
 import json, os, time, torch, heturun
 from pipeline.core.attempt import current_attempt
 from pipeline.replicas.p2p.communicator import Communicator
-from tests.helpers.fit_script import RATE, Tied, rows
+from tests.helpers.scripts.fit_script import RATE, Tied, rows
 
 pull_state = Communicator.pull_state
 def recording(*arguments):

@@ -1,4 +1,4 @@
-"""`pipe.generate` and `result.generate` in stages. The checks are in tests/helpers/generating_script.py."""
+"""`pipe.generate` and `result.generate` in stages. The checks are in tests/helpers/scripts/generating_script.py."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.helpers.heturun_jobs import heturun
 
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("generation")]
 
-SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
+SCRIPT = str(Path(__file__).parents[1] / "helpers/scripts/generating_script.py")
 # Name -> scenarios, workers, flags.
 LAUNCHES = {
     "2x1": ("llama,misuse,fit", 2, "--placement 2x1"),

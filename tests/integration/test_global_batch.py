@@ -15,8 +15,8 @@ from pipeline.checkpointing import dcp, manifest
 from pipeline.errors import UserError
 from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
-from tests.helpers.global_batch import APIS, FEW_ROWS, X, Y, model_and_optimizer, plain_loop, train
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.global_batch import APIS, FEW_ROWS, X, Y, model_and_optimizer, plain_loop, train
+from tests.helpers.scripts.tiny_task import run_here
 
 pytestmark = [pytest.mark.forkable, pytest.mark.xdist_group("global batch")]
 
@@ -30,7 +30,7 @@ def in_a_directory(tmp_path, monkeypatch):
 def two_pipelines(tmp_path_factory):
     """Return the directory of a job whose checkpoints follow two global batches of 8, of 44 rows."""
     directory = tmp_path_factory.mktemp("pipelines")
-    script = str(ROOT / "tests/helpers/global_batch.py")
+    script = str(ROOT / "tests/helpers/scripts/global_batch.py")
     done = heturun_jobs.heturun(
         "-w", "2", "--launcher", "local", sys.executable, script, "--placement", "1x2", cwd=directory
     )
@@ -100,7 +100,7 @@ def test_a_loop_over_its_own_batches_compares_their_size(size, warnings, capsys)
 def test_a_trainer_counts_its_accumulation_in_the_global_batch(capsys):
     from transformers import TrainingArguments
 
-    from tests.helpers.initial_weights import batch_of, untrained
+    from tests.helpers.scripts.initial_weights import batch_of, untrained
 
     rows = [{"input_ids": ids, "labels": ids} for ids in batch_of("llama")["input_ids"]] * 2
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from tests.conftest import ROOT, thorough
-from tests.helpers.habits import HABITS, REFUSED_IN_STAGES, outcome, plain_loop, script_of
 from tests.helpers.heturun_jobs import heturun
+from tests.helpers.scripts.habits import HABITS, REFUSED_IN_STAGES, outcome, plain_loop, script_of
 
 pytestmark = pytest.mark.forkable
 WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
@@ -20,7 +20,7 @@ STATELESS += ["features_in_a_list", "hook_on_an_activation"]
 
 def run(directory, api, names, layout, *flags, launcher="local"):
     workers = str(int(layout[0]) * int(layout[2]))
-    command = ["-w", workers, "--launcher", launcher, sys.executable, str(ROOT / "tests/helpers/habits.py")]
+    command = ["-w", workers, "--launcher", launcher, sys.executable, str(ROOT / "tests/helpers/scripts/habits.py")]
     arguments = [str(directory), api, *names, "--", *flags]
     done = heturun(*command, *arguments, cwd=directory, HETURUN_ARGS=f"--placement {layout}")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -21,7 +21,7 @@ from pipeline.stage.stage import Stage
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.local_hosts import local_hosts
-from tests.helpers.scenarios import is_first_rank, scenario
+from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
 
 @scenario("2x2")

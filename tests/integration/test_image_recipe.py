@@ -23,9 +23,9 @@ from pipeline.datasets.image_options import with_image_options
 from pipeline.export.from_checkpoint import export_checkpoint
 from pipeline.loading.sampler import epoch_order
 from tests.conftest import thorough
-from tests.helpers import image_recipe_script as script
 from tests.helpers import imagenet_forms as forms
 from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.scripts import image_recipe_script as script
 
 pytestmark = [pytest.mark.forkable, pytest.mark.xdist_group("image_recipe")]
 

@@ -15,12 +15,12 @@ import torch
 
 from pipeline.checkpointing import dcp
 from tests.conftest import thorough
-from tests.helpers.tiny_task import even_cut, losses
+from tests.helpers.scripts.tiny_task import even_cut, losses
 
 pytestmark = pytest.mark.forkable
 
 ROOT = Path(__file__).resolve().parents[2]
-TINY = ROOT / "tests/helpers/tiny_task.py"
+TINY = ROOT / "tests/helpers/scripts/tiny_task.py"
 BIN = Path(sys.executable).parent
 
 

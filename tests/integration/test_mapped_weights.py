@@ -13,7 +13,7 @@ pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 pytest.importorskip("bitsandbytes")
 
-from tests.helpers import mapped_script
+from tests.helpers.scripts import mapped_script
 
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("mapped_weights")]
 QUICK = ["after_refusal", "merged", "aliased", "resumed_adapter", "dora_on_nf4"]

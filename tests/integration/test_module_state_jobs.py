@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.conftest import ROOT, thorough
-from tests.helpers.stateful_script import assert_same_state, plain_training
+from tests.helpers.scripts.stateful_script import assert_same_state, plain_training
 from tests.integration.test_fit_jobs import heturun
 from tests.unit.api.test_module_state import exported
 
@@ -21,7 +21,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def train(kind, stages, pipelines, steps, *flags, launcher="local"):
-    script = (sys.executable, str(ROOT / "tests/helpers/stateful_script.py"), kind)
+    script = (sys.executable, str(ROOT / "tests/helpers/scripts/stateful_script.py"), kind)
     layout = ("--placement", f"{stages}x{pipelines}", "--max-steps", str(steps))
     heturun("-w", str(stages * pipelines), "--launcher", launcher, *script, *layout, *flags)
 

@@ -1,4 +1,4 @@
-"""`heturun.Pipeline` on 2 stages x 2 pipelines. The loops are in tests/helpers/own_loop.py."""
+"""`heturun.Pipeline` on 2 stages x 2 pipelines. The loops are in tests/helpers/scripts/own_loop.py."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from tests.conftest import thorough
-from tests.helpers import own_loop
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.own_loop import HELD_OUT, Tagger, make_rows, pad, plain_loop, token_loss
+from tests.helpers.scripts import own_loop
+from tests.helpers.scripts.own_loop import HELD_OUT, Tagger, make_rows, pad, plain_loop, token_loss
 
 pytestmark = pytest.mark.forkable
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
-from tests.helpers.tiny_task import losses
+from tests.helpers.scripts.tiny_task import losses
 from tests.integration.test_jobs import TINY, assert_close, final, heturun
 
 pytestmark = pytest.mark.forkable

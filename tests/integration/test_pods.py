@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import algorithms_script
-from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import LIMIT_S, clean_environment, program
 from tests.helpers.ports import free_port
+from tests.helpers.scripts import algorithms_script
+from tests.helpers.scripts.algorithms_script import ONE_PIPELINE, assert_equals_reference
 
 StartPod = Callable[..., subprocess.Popen[str]]
 READY = "open(f'ready{rank}', 'w').close()\n"

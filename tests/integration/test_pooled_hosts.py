@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from tests.conftest import thorough
-from tests.helpers import fixed_layout, pooled_script
 from tests.helpers.local_hosts import local_hosts
+from tests.helpers.scripts import fixed_layout, pooled_script
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
 SMALL_PC = str(int(0.85 * pooled_script.STATE_BYTES))

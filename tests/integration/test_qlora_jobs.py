@@ -12,12 +12,12 @@ import torch
 
 from pipeline.checkpointing import dcp
 from tests.conftest import ROOT, thorough
-from tests.helpers import finetune_script
-from tests.helpers.qlora_script import adapter, plain_training, pretrained, save_base, with_lora
+from tests.helpers.scripts import finetune_script
+from tests.helpers.scripts.qlora_script import adapter, plain_training, pretrained, save_base, with_lora
 from tests.integration.test_fit_jobs import heturun
 
 pytestmark = pytest.mark.forkable(transformers=True)
-SCRIPT = (sys.executable, str(ROOT / "tests/helpers/qlora_script.py"))
+SCRIPT = (sys.executable, str(ROOT / "tests/helpers/scripts/qlora_script.py"))
 
 
 @thorough

@@ -49,7 +49,7 @@ def test_two_hosts_reach_the_accuracy_of_an_undisturbed_job_through_all_faults(t
 @pytest.mark.forkable(transformers=True)
 @pytest.mark.parametrize("front_end", ["loop", "trainer"])
 def test_a_restarted_loop_or_trainer_resumes_until_its_script_is_edited(tmp_path: Path, front_end: str) -> None:
-    shutil.copy(ROOT / "tests/helpers/edited_loop.py", tmp_path / "train.py")
+    shutil.copy(ROOT / "tests/helpers/scripts/edited_loop.py", tmp_path / "train.py")
     script = [sys.executable, "train.py", front_end, "--placement", "2x1"]
     done = heturun("-w", "2", "--launcher", "local", "--max-restarts", "3", *script, cwd=tmp_path)
     output = done.stdout + done.stderr

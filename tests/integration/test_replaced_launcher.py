@@ -12,9 +12,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.helpers import replan_script
 from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
-from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
+from tests.helpers.scripts import replan_script
+from tests.helpers.scripts.replan_script import FAST, GLOBAL_BATCH, plain_weights
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900), pytest.mark.xdist_group("replaced_launcher")]
 

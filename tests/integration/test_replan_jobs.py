@@ -15,11 +15,11 @@ from safetensors.torch import load_file
 
 from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated
 from tests.conftest import quick, thorough
-from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.netns import two_hosts
-from tests.helpers.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, RAISES, plain_weights
+from tests.helpers.scripts import replan_script
+from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, RAISES, plain_weights
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
 HERE = "localhost"

@@ -18,9 +18,9 @@ from pipeline.stage.stage import Stage
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.train.saving.stateful import LossScaleState
 from tests.conftest import quick, thorough
-from tests.helpers.algorithms_script import ScaledSign
+from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.replayed_jobs import PAUSES, Job, OverflowingAdditive, from_all_ranks, largest_difference
-from tests.helpers.scenarios import scenario
+from tests.helpers.scripts.algorithms_script import ScaledSign
 
 ROUNDING = 1e-6
 AVERAGING = {

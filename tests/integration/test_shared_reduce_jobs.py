@@ -10,7 +10,7 @@ import torch
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.plain_loop import plain_loop, samples
+from tests.helpers.references.plain_loop import plain_loop, samples
 
 pytestmark = [pytest.mark.forkable, pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")]
 
@@ -20,7 +20,13 @@ def trained(folder, hosts, **values):
     folder.mkdir(exist_ok=True)
     count = len(hosts)
     values = {"batch_size": 16 // count, "microbatches": 2, "placement": f"1x{count}", "partition": "2", **values}
-    script = [sys.executable, str(ROOT / "tests/helpers/shared_reduce_job.py"), str(folder), json.dumps(values), hosts]
+    script = [
+        sys.executable,
+        str(ROOT / "tests/helpers/scripts/shared_reduce_job.py"),
+        str(folder),
+        json.dumps(values),
+        hosts,
+    ]
     done = heturun("-w", str(count), "--launcher", "local", *script)
     assert done.returncode == 0, done.stdout + done.stderr
     records = [torch.load(folder / f"rank{rank}.pt") for rank in range(count)]

@@ -17,7 +17,7 @@ from bench.replan import ReplanJob
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import clean_environment
 
-SCRIPT = Path(__file__).parents[1] / "helpers" / "relaunched_sft.py"
+SCRIPT = Path(__file__).parents[1] / "helpers/scripts/relaunched_sft.py"
 LAST = "out/checkpoint-8"
 
 

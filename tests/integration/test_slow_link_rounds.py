@@ -13,9 +13,9 @@ from torch import nn
 
 from pipeline.replicas.p2p import frames
 from tests.conftest import thorough
-from tests.helpers.algorithms_script import WIDTH
+from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.replayed_jobs import Job, Overflowing, events, largest_difference
-from tests.helpers.scenarios import scenario
+from tests.helpers.scripts.algorithms_script import WIDTH
 
 HIDDEN = 10_000  # a layer has 1 MB
 BYTES_PER_S = 1.2e6  # of each connection

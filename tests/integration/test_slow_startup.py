@@ -13,7 +13,7 @@ from tests.helpers.heturun_jobs import clean_environment, heturun
 from tests.helpers.ports import free_port
 
 pytestmark = pytest.mark.forkable
-SCRIPT = (sys.executable, str(ROOT / "tests/helpers/slow_startup.py"))
+SCRIPT = (sys.executable, str(ROOT / "tests/helpers/scripts/slow_startup.py"))
 STATIC = "--placement 2x1"
 ELASTIC = "--placement 2x2 --local-sgd"
 ALL_STEPS = "cutting tracing profiling checking reading"

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers import algorithms_script
-from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import HETURUN, ROOT
+from tests.helpers.scripts import algorithms_script
+from tests.helpers.scripts.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.slurm import Slurm, private_slurm
 from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
 

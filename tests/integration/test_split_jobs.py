@@ -19,8 +19,8 @@ from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, ROOT, RunningJob, clean
 from tests.helpers.netns import two_hosts
 from tests.split_programs.remedies import HABITS, unadvised
 
-PROGRAM = str(ROOT / "tests/helpers/own_loop_program.py")
-MODULE = "tests.helpers.own_loop_program"
+PROGRAM = str(ROOT / "tests/helpers/scripts/own_loop_program.py")
+MODULE = "tests.helpers.scripts.own_loop_program"
 QUICK = [
     *("1", "3", "5"),
     *("tied_llama_saves_and_generates", "a_layer_changes_its_own_state", "recomputes_under_autocast"),

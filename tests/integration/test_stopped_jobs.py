@@ -21,9 +21,9 @@ from safetensors.torch import load_file
 from pipeline.checkpointing import dcp
 from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
-from tests.helpers import replan_script, without_unpickling
 from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
-from tests.helpers.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
+from tests.helpers.scripts import replan_script, without_unpickling
+from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 from tests.releases.stopped_jobs import copy_part, stopped_job
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]

@@ -1,4 +1,4 @@
-"""Streaming DiLoCo and SparseLoCo in real jobs, against a plain loop. See tests/helpers/streaming_script.py."""
+"""Streaming DiLoCo and SparseLoCo in real jobs, against a plain loop. See tests/helpers/scripts/streaming_script.py."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 from tests.conftest import thorough
-from tests.helpers import streaming_script
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.streaming_loop import int8, top_k
-from tests.helpers.streaming_script import make_model, plain_training, rows
+from tests.helpers.references.streaming_loop import int8, top_k
+from tests.helpers.scripts import streaming_script
+from tests.helpers.scripts.streaming_script import make_model, plain_training, rows
 
 pytestmark = pytest.mark.forkable(transformers=True)
 
@@ -25,7 +25,7 @@ AS_STREAMING = {"steps": 8, "fragments": 4, "overlap": 3, "compress": int8}
 AS_SPARSE = {"steps": 4, "fragments": 2, "overlap": 1, "compress": partial(top_k, fraction=0.2), "sparse": True}
 TRAINER = """
 import os, heturun, transformers
-from tests.helpers.streaming_script import BATCH, CLIP, prepare
+from tests.helpers.scripts.streaming_script import BATCH, CLIP, prepare
 model, data, optimizer = prepare()
 arguments = transformers.TrainingArguments(
     "out", per_device_train_batch_size=BATCH, max_grad_norm=CLIP, lr_scheduler_type="constant", num_train_epochs=1,

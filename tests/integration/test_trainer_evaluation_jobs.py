@@ -12,9 +12,9 @@ import torch
 from torch.testing import assert_close
 
 from tests.conftest import thorough
-from tests.helpers import trainer_evaluations
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.trainer_evaluations import EVAL_BATCH, EVAL_SAMPLES, VOCABULARY
+from tests.helpers.scripts import trainer_evaluations
+from tests.helpers.scripts.trainer_evaluations import EVAL_BATCH, EVAL_SAMPLES, VOCABULARY
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")

@@ -1,4 +1,4 @@
-"""`heturun.Trainer` in jobs, against transformers' own classes in one process. See tests/helpers/trainer_scripts.py."""
+"""`heturun.Trainer` in jobs, against transformers' own classes in one process. See `trainer_scripts.py`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from torch.testing import assert_close
 from pipeline.models.profile_file import read_profile_file, save_profile
 from pipeline.placement import load_placement
 from tests.conftest import thorough
-from tests.helpers import trainer_scripts
 from tests.helpers.heturun_jobs import heturun
+from tests.helpers.scripts import trainer_scripts
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")

@@ -18,7 +18,7 @@ SCRIPT = """
 import torch
 import transformers
 from heturun import Trainer
-from tests.helpers.trainer_scripts import RANK, llama
+from tests.helpers.scripts.trainer_scripts import RANK, llama
 from time import sleep
 
 args = transformers.TrainingArguments("out", use_cpu=True, max_steps=1, save_strategy="no", ddp_timeout=60)

@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from tests.conftest import thorough
-from tests.helpers import trl_programs
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
-from tests.helpers.trainer_scripts import llama, sequences, text, tokenizer
+from tests.helpers.scripts import trl_programs
+from tests.helpers.scripts.trainer_scripts import llama, sequences, text, tokenizer
 
 pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")

@@ -11,7 +11,7 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
 pytestmark = pytest.mark.forkable
-SCRIPT = Path(__file__).parents[1] / "helpers/unattended_script.py"
+SCRIPT = Path(__file__).parents[1] / "helpers/scripts/unattended_script.py"
 
 
 def run(folder: Path, fault: str, flags: str, *, status: int = 0, workers: int = 2, restarts: int = 0) -> str:

@@ -1,4 +1,4 @@
-"""Programs under `heturun --trainer`, against the same programs in one process; see helpers/unchanged_program.py."""
+"""Programs under `heturun --trainer`, against the same programs in one process; see `unchanged_program.py`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("unchanged_programs")]
 
 PYTHON = sys.executable
-MODULE = ("-m", "tests.helpers.unchanged_program")
+MODULE = ("-m", "tests.helpers.scripts.unchanged_program")
 ENTRY = ("-m", "heturun.trainer")
 LAUNCH = (*HETURUN, "-w", "2", "--trainer")
 TORCHRUN = (PYTHON, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-addr", "127.0.0.1")
@@ -113,7 +113,7 @@ def test_an_unchanged_program_is_relaunched_and_admits_a_host(output_of, tmp_pat
 
 
 LATE_IMPORT = """
-from tests.helpers.unchanged_program import RANK, arguments, llama, rows, torch, train
+from tests.helpers.scripts.unchanged_program import RANK, arguments, llama, rows, torch, train
 
 def main(args):
     from heturun import Trainer

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers import local_steps_script, unequal_script
 from tests.helpers.faulty_jobs import tiny_job
-from tests.helpers.local_steps_script import UPDATES, check, dispatched
+from tests.helpers.scripts import local_steps_script, unequal_script
+from tests.helpers.scripts.local_steps_script import UPDATES, check, dispatched
 from tests.integration.test_fit_jobs import heturun, in_empty_directory  # noqa: F401
 
 pytestmark = pytest.mark.forkable

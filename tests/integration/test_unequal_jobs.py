@@ -10,8 +10,8 @@ import pytest
 
 from pipeline.analysis.trace_replay import describe_traces
 from tests.conftest import ROOT, thorough
-from tests.helpers import unequal_script
-from tests.helpers.unequal_script import check
+from tests.helpers.scripts import unequal_script
+from tests.helpers.scripts.unequal_script import check
 from tests.integration.test_fit_jobs import heturun, in_empty_directory  # noqa: F401
 
 pytestmark = pytest.mark.forkable

@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.faulty_jobs import check_state_transfers, tiny_job
-from tests.helpers.tiny_task import even_cut
-from tests.helpers.v_script import Tied, plain_training, rows
+from tests.helpers.scripts.tiny_task import even_cut
+from tests.helpers.scripts.v_script import Tied, plain_training, rows
 from tests.integration.test_fit_jobs import heturun, in_empty_directory, ranks  # noqa: F401
 
 pytestmark = pytest.mark.forkable
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.forkable
 
 @thorough
 def test_fit_chooses_the_v_and_resumes_across_placements_and_a_loop_trains_in_it():
-    printed = heturun("-w", "4", sys.executable, str(ROOT / "tests/helpers/v_script.py"), "--placement", "2x2")
+    printed = heturun("-w", "4", sys.executable, str(ROOT / "tests/helpers/scripts/v_script.py"), "--placement", "2x2")
     runs = re.findall(r"schedule (\S+); blocks per stage(.*)", printed)
     assert [name for name, _ in runs] == ["1f1b-v", "1f1b-v", "1f1b", "zb-v", "1f1b", "zb-v"]
     assert all(("shared with" in rest) == (name == "1f1b") for name, rest in runs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.tiny_task import losses
+from tests.helpers.scripts.tiny_task import losses
 from tests.integration.test_jobs import assert_close, final, heturun
 
 pytestmark = pytest.mark.forkable

@@ -18,10 +18,10 @@ import pytest
 
 from tests.conftest import pytest_plugins as PLUGINS
 from tests.conftest import thorough
-from tests.helpers.costs import read_recorded_costs
-from tests.helpers.forking.plugin import ENABLED, ROOT, SITE, start_servers
 from tests.helpers.local_hosts import wait_until
 from tests.helpers.nat_network import nat_hosts
+from tests.helpers.plugins.costs import read_recorded_costs
+from tests.helpers.plugins.forking.plugin import ENABLED, ROOT, SITE, start_servers
 from tests.helpers.ports import free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
@@ -154,7 +154,9 @@ def test_dear(): pass
 @pytest.mark.parametrize('case', ['a1', 'b', 'c', 'e'])
 def test_job(case): pass
 """
-WITH_COSTS = "from tests.helpers import tiers; tiers._recorded_costs = lambda: {'test_example.py::test_dear': 9}"
+WITH_COSTS = (
+    "from tests.helpers.plugins import tiers; tiers._recorded_costs = lambda: {'test_example.py::test_dear': 9}"
+)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +173,7 @@ def test_a_mark_that_names_no_case_is_an_error(tmp_path):
 
 def test_a_tier_over_its_budget_of_launches_fails(tmp_path):
     tests = "@pytest.mark.integration\ndef test_job(): subprocess.run([sys.executable, '-c', ''])"
-    done = run_pytest(tmp_path, tests, setup="from tests.helpers import tiers; tiers.LAUNCH_BUDGETS['ci'] = 0")
+    done = run_pytest(tmp_path, tests, setup="from tests.helpers.plugins import tiers; tiers.LAUNCH_BUDGETS['ci'] = 0")
     assert done.returncode == 1
     assert "tier ci made 1 launches, and its budget is 0" in done.stdout
 
@@ -268,7 +270,7 @@ def test_forked(): start()
 def test_declined(): start(HF_HOME='elsewhere')
 def test_without_the_hook(): start(PYTHONPATH='')
 """
-    without_imports = "from tests.helpers.forking import plugin; plugin.PRELOAD = ()"
+    without_imports = "from tests.helpers.plugins.forking import plugin; plugin.PRELOAD = ()"
     done = run_pytest(tmp_path, tests, "--fork-server", setup=without_imports)
     assert reported("ERROR", done) == ["test_declined", "test_without_the_hook"]
     assert "HF_HOME=elsewhere" in done.stdout
@@ -277,7 +279,7 @@ def test_without_the_hook(): start(PYTHONPATH='')
 def test_scenarios_share_a_launch_and_go_on_after_one_has_failed(tmp_path):
     tests = """
 import time
-from tests.helpers.scenarios import scenario
+from tests.helpers.plugins.scenarios import scenario
 @scenario('2x1')
 @pytest.mark.parametrize('case', ['first', 'second', 'fails', 'last'])
 def test_ranks(case):

@@ -8,7 +8,7 @@ import pytest
 
 from heturun.commands import COMMANDS
 from tests.conftest import ROOT
-from tests.helpers.tiers import ALL_TESTS, tier_of
+from tests.helpers.plugins.tiers import ALL_TESTS, tier_of
 
 README = " ".join((ROOT / "README.md").read_text().split())
 CI_TIERS = ("quick", "ci")

@@ -12,8 +12,8 @@ from torch.testing import assert_close
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.replan.snapshot_migration import migrate
+from tests.helpers.scripts.without_unpickling import without_unpickling
 from tests.helpers.snapshot_hosts import Hosts
-from tests.helpers.without_unpickling import without_unpickling
 from tests.releases import lora_script
 from tests.releases.stopped_jobs import RELEASES, copy_part, stopped_job
 

@@ -19,9 +19,9 @@ from safetensors.torch import load_file
 
 from pipeline.cli import parse_resnet
 from tests.conftest import ROOT, thorough
-from tests.helpers.forking.plugin import python_path
+from tests.helpers.plugins.forking.plugin import python_path
+from tests.helpers.scripts.tiny_task import losses, tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
 from tests.integration.test_api_examples import (
     assert_classifies_colours,
     assert_export_confirmed,

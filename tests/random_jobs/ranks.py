@@ -96,7 +96,7 @@ def _join(processes):
 
 def _run_rank(name, function, environment):
     """Run in the forked process, and leave a report in NAME.pt."""
-    os.setsid()  # for a worker's share of a busy machine; see tests/helpers/cpu_shares.py
+    os.setsid()  # for a worker's share of a busy machine; see tests/helpers/plugins/cpu_shares.py
     inherited_modules = set(sys.modules)
     with open(f"{name}.log", "w") as log:
         os.dup2(log.fileno(), 1)

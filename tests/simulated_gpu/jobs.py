@@ -42,7 +42,7 @@ _SMALL = {
     "bert": ("--dataset", f"{_DATA}:tokens", "--bert-config", json.dumps(_BERT), "--sequence-length", "16"),
     "fit": (),
 }
-_MODULES = {"resnet": "train_resnet", "bert": "train_bert", "fit": "tests.helpers.gpu_fit"}
+_MODULES = {"resnet": "train_resnet", "bert": "train_bert", "fit": "tests.helpers.scripts.gpu_fit"}
 _DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages on the same devices
     "gpu": ("gpu({rank})", "gpu({rank})"),
     "shared": ("gpu(0, shared=True)", "gpu(1, shared=True)"),

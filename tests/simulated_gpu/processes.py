@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.helpers.heturun_jobs import clean_environment
-from tests.helpers.integration_marker import record_launch
+from tests.helpers.plugins.integration_marker import record_launch
 from tests.helpers.ports import free_port
 from tests.simulated_gpu.faults import ROOT, Counters
 from tests.simulated_gpu.fork_server import Request

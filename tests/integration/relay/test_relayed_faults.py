@@ -10,13 +10,13 @@ import pytest
 from torch.testing import assert_close
 
 from tests.conftest import search, thorough
-from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.link_delay import delayed
 from tests.helpers.local_hosts import RESUMED, wait_until
 from tests.helpers.nat_network import HOSTS
-from tests.helpers.relay_script import plain_training
 from tests.helpers.relayed_job import script_of, three_hosts
+from tests.helpers.scripts import replan_script
+from tests.helpers.scripts.relay_script import plain_training
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(1800)]
 

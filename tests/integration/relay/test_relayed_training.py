@@ -11,8 +11,15 @@ from tests.conftest import ROOT, thorough
 from tests.helpers.local_hosts import RESUMED
 from tests.helpers.nat_network import HOSTS, INNER_PORT, NOBODY
 from tests.helpers.netns import PacketCapture
-from tests.helpers.relay_script import ACTIVATION_MARKER, PROMPT, TOKENS, WEIGHT_MARKER, make_model, plain_training
 from tests.helpers.relayed_job import script_of, three_hosts
+from tests.helpers.scripts.relay_script import (
+    ACTIVATION_MARKER,
+    PROMPT,
+    TOKENS,
+    WEIGHT_MARKER,
+    make_model,
+    plain_training,
+)
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
 shares_the_pipeline = pytest.mark.xdist_group("relayed_pipeline")

@@ -13,11 +13,11 @@ import torch
 from safetensors.torch import load_file
 
 from tests.conftest import thorough
-from tests.helpers import joining_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.netns import TwoHosts, two_hosts
+from tests.helpers.scripts import joining_script
 
 DIRECTORIES = {"w0": "job", "w1": "elsewhere", "w2": "job", "w3": "job"}
 LISTEN = ("--replan", "--listen", "7000", "--key-file", "job.key")

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.forking.plugin import python_path
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
+from tests.helpers.plugins.forking.plugin import python_path
 
 LIMIT_S = 60.0
 OWN_PATH = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"

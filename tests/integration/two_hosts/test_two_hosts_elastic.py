@@ -88,7 +88,7 @@ def job(
     (folder / "two.yml").write_text(cluster)
     heturun = [sys.executable, "-m", "heturun", "-c", "two.yml", "-i", str(net.key), "--launcher", launcher, *options]
     heturun += ["--env", f"HURRY={folder / 'hurry'}"]
-    command = ["python3", str(ROOT / "tests/helpers/fast_emulation.py"), "--emulate", "100,100,0.1"]
+    command = ["python3", str(ROOT / "tests/helpers/scripts/fast_emulation.py"), "--emulate", "100,100,0.1"]
     command += ["--placement", f"{folder / 'layouts.py'}:pair", "--heartbeat-timeout", str(HEARTBEAT_S)]
     command += [
         "--pipeline",

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.forking.proxy import script_pid
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
+from tests.helpers.plugins.forking.proxy import script_pid
 from tests.integration.two_hosts.test_two_hosts_elastic import END_S, LAYOUT, OUTAGE_S, job, worker_on
 
 pytestmark = pytest.mark.forkable

@@ -17,11 +17,11 @@ from pipeline.cluster.snapshots import plan
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.conftest import thorough
-from tests.helpers import replan_script
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
-from tests.helpers.forking.proxy import script_pid
 from tests.helpers.netns import TwoHosts, two_hosts
-from tests.helpers.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
+from tests.helpers.plugins.forking.proxy import script_pid
+from tests.helpers.scripts import replan_script
+from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 
 pytestmark = [thorough, pytest.mark.forkable, pytest.mark.timeout(900)]
 RESUMED = r"resumed from a snapshot after (\d+) updates"
@@ -121,7 +121,7 @@ def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(
 ) -> None:
     set_deadlines(monkeypatch, **QUICK_HOST_LOSS)
     transformers = pytest.importorskip("transformers", minversion="5.27")
-    from tests.helpers import snapshot_trainer
+    from tests.helpers.scripts import snapshot_trainer
 
     stock = snapshot_trainer.make(transformers.Trainer, str(tmp_path / "stock"))
     stock.train()

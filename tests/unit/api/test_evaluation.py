@@ -20,8 +20,8 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.saving.stateful import States
 from tests.conftest import thorough
-from tests.helpers.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
-from tests.helpers.own_loop import ROWS, make_model, pad, token_loss
+from tests.helpers.scripts.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
+from tests.helpers.scripts.own_loop import ROWS, make_model, pad, token_loss
 
 X = torch.linspace(-1, 1, 28).view(7, 4).sin()
 Y = torch.tensor([-100, -100, 0, 1, 2, 1, 0])

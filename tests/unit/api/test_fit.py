@@ -21,7 +21,7 @@ from pipeline.errors import UserError
 from pipeline.frontend.job import join_job
 from pipeline.frontend.options import resolve_options
 from pipeline.zoo import make_model
-from tests.helpers.fit_script import Tied, plain_training, rows
+from tests.helpers.scripts.fit_script import Tied, plain_training, rows
 
 SGD = {"optimizer": "sgd", "learning_rate": 0.5, "momentum": 0, "batch_size": 16}
 

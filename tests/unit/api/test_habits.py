@@ -1,4 +1,4 @@
-"""What a script does to its model acts as in a plain loop, in one process; see `tests/helpers/habits.py`."""
+"""What a script does to its model acts as in a plain loop, in one process; see `tests/helpers/scripts/habits.py`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch import nn
 import heturun
 from pipeline.errors import UserError
 from tests.conftest import thorough
-from tests.helpers.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
+from tests.helpers.scripts.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
 
 WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
 QUIET = {"log_level": "warning"}

@@ -20,9 +20,9 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.optim import float32_step
 from pipeline.stage.optim.rounding import PERIOD, round_into
 from tests.conftest import thorough
-from tests.helpers import torchao_script
 from tests.helpers.heturun_jobs import heturun as run_heturun
 from tests.helpers.log_capture import logged_lines
+from tests.helpers.scripts import torchao_script
 from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
 from tests.unit.stage.test_copy_state import stage_of
 

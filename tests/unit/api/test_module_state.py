@@ -19,7 +19,7 @@ import heturun
 from pipeline.errors import UserError
 from pipeline.stage.state_dict import PACKED, averaged_homes, packed, unpacked
 from pipeline.train.saving.stateful import States, WeightsState
-from tests.helpers.stateful_script import (
+from tests.helpers.scripts.stateful_script import (
     BATCH,
     RATE,
     Memory,

@@ -22,7 +22,7 @@ from pipeline.models.quantised import scale_bytes, warn_if_mostly_unquantised
 from pipeline.models.replay.units import copy_modules
 from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.qlora_script import (
+from tests.helpers.scripts.qlora_script import (
     RATE,
     ROWS,
     SGD,

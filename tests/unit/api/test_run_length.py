@@ -18,7 +18,7 @@ from pipeline.frontend.options import resolve_options
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from tests.conftest import ROOT
-from tests.helpers.short_batch_script import Endless, InOrder, Net, batches, mean_loss, plain_loop, samples, sgd
+from tests.helpers.scripts.short_batch_script import Endless, InOrder, Net, batches, mean_loss, plain_loop, samples, sgd
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
 SGD = {"optimizer": "sgd", "learning_rate": 0.1, "momentum": 0.9}

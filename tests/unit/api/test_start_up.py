@@ -26,9 +26,9 @@ from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import CutOptions, cut
 from pipeline.train.loop.fit_loop import FitLoop
 from tests.conftest import ROOT
-from tests.helpers.habits import Layer, Moving, Net, X, Y, cross_entropy, through
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.model_families import FAMILIES
+from tests.helpers.scripts.habits import Layer, Moving, Net, X, Y, cross_entropy, through
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
 IN_PLACE = CutOptions(in_place=True)

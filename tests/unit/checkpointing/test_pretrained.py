@@ -23,7 +23,7 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage
 from pipeline.zoo import make_model
 from tests.conftest import thorough
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 
 SHAPE = {
     "vocab_size": 50, "hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 24,

@@ -21,7 +21,7 @@ from pipeline.checkpointing.resume import (
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
 from tests.conftest import thorough
-from tests.helpers.tiny_task import losses, run_here
+from tests.helpers.scripts.tiny_task import losses, run_here
 from tests.integration.test_jobs import final, heturun
 
 pytestmark = pytest.mark.forkable

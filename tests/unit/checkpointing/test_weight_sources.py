@@ -17,7 +17,7 @@ from pipeline.train.plan import Task
 from pipeline.train.profiling import measure
 from pipeline.train.run import train
 from tests.conftest import thorough
-from tests.helpers.tiny_task import ROOT, Column, Points, run_here, tiny_settings
+from tests.helpers.scripts.tiny_task import ROOT, Column, Points, run_here, tiny_settings
 from tests.integration.test_jobs import heturun
 from tests.unit.train.test_foreign_weights import FORMATS, TIED, layered, perceptron, plain, thrice_tied
 

@@ -6,7 +6,7 @@ from torch.torch_version import TorchVersion
 
 from pipeline.core.tested_versions import TESTED_VERSIONS, warn_if_untested
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 
 
 @pytest.mark.parametrize(("version", "count"), [(f"{TESTED_VERSIONS['torch'][1]}.9+cu132", 0), ("2.100.0a0", 1)])

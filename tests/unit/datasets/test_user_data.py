@@ -25,7 +25,7 @@ from pipeline.train.checks.data import check_same_data, fingerprint, same_labels
 from pipeline.train.run import with_seeded_samples
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
-from tests.helpers.tiny_task import Column, Points, tiny_task
+from tests.helpers.scripts.tiny_task import Column, Points, tiny_task
 
 pytestmark = pytest.mark.forkable
 

@@ -19,8 +19,9 @@ from pipeline.errors import UserError
 from pipeline.frontend import cut as api_cut
 from pipeline.models.layered import build_blocks
 from tests.conftest import ROOT, thorough
-from tests.helpers import heturun_jobs, qlora_script
-from tests.helpers.initial_weights import (
+from tests.helpers import heturun_jobs
+from tests.helpers.scripts import qlora_script
+from tests.helpers.scripts.initial_weights import (
     IN_STAGES,
     MODELS,
     STEPS,
@@ -58,7 +59,7 @@ def job_in_stages(tmp_path_factory):
         patch.chdir(directory)
         for kind in MODELS:
             save_base(kind)
-    script = str(ROOT / "tests/helpers/initial_weights.py")
+    script = str(ROOT / "tests/helpers/scripts/initial_weights.py")
     done = heturun_jobs.heturun(
         "-w", "2", "--launcher", "local", sys.executable, script, "--placement", "2x1", cwd=directory
     )

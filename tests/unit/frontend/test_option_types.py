@@ -13,7 +13,7 @@ from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
 from pipeline.settings import FIT_FLAGS
 from tests.conftest import thorough
-from tests.helpers.short_batch_script import Net, samples, sgd
+from tests.helpers.scripts.short_batch_script import Net, samples, sgd
 
 
 @thorough(except_cases=["dict", "bytes"])

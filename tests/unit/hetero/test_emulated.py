@@ -27,7 +27,7 @@ from pipeline.train.emulated import make_emulated
 from pipeline.train.run import train
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, run_threads
-from tests.helpers.tiny_task import losses, tiny_settings
+from tests.helpers.scripts.tiny_task import losses, tiny_settings
 
 ROOT = Path(__file__).resolve().parents[3]
 

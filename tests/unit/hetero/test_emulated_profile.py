@@ -18,8 +18,8 @@ from pipeline.placement import grid
 from pipeline.train.emulated import make_emulated
 from pipeline.train.run import train
 from tests.conftest import ROOT
+from tests.helpers.scripts.tiny_task import tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import tiny_settings
 from tests.unit.hetero.test_emulated import FakeClock
 
 COSTS = (  # of 16 samples

@@ -14,8 +14,8 @@ from pipeline.cli import parse_bert, parse_resnet
 from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
 from tests.conftest import ROOT
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
 
 LAUNCHER = f"-c {ROOT}/config/local.yml --max-restarts 3"
 RESNET = f"python3 {ROOT}/train_resnet.py --placement 2x2 --device cpu"

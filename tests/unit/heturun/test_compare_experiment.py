@@ -22,8 +22,8 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
 from pipeline.models.profile_file import read_profile_file, save_profile
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
 
 README_SYNCHRONISERS = {
     "allreduce": {},

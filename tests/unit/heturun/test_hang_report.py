@@ -18,7 +18,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.flight_recorder import FlightRecorder
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import job
-from tests.helpers.tiny_task import even_cut
+from tests.helpers.scripts.tiny_task import even_cut
 
 
 def flight_recorder(text: str, worker: int = 0) -> FlightRecorder:
@@ -120,7 +120,7 @@ def test_frozen_stage_is_reported_as_not_replying(tmp_path: Path) -> None:
     values = f'{{"placement": "2x1", "epochs": 500, "timeout": {timeout_s}, "partition": "{even_cut(2)}"}}'
     code = f"""
 sys.path.insert(0, {str(ROOT)!r})
-from tests.helpers import tiny_task as tiny
+from tests.helpers.scripts import tiny_task as tiny
 from pipeline.train.loop.fit_loop import FitLoop
 if rank == 1:
     updated = FitLoop.after_update

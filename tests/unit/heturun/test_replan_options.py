@@ -12,7 +12,7 @@ from tests.conftest import ROOT
 from tests.helpers.local_hosts import local_hosts
 
 SCRIPT = str(ROOT / "train_resnet.py")
-FIT = str(ROOT / "tests/helpers/replan_script.py")
+FIT = str(ROOT / "tests/helpers/scripts/replan_script.py")
 
 
 def test_replan_and_its_options_may_stand_among_the_flags_of_the_script() -> None:

@@ -41,7 +41,7 @@ from pipeline.report.live_stats import LiveStats
 from pipeline.train.run import train
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, program
-from tests.helpers.tiny_task import even_cut, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import even_cut, tiny_settings, tiny_task
 
 ROOT = Path(__file__).resolve().parents[3]
 CHROMIUM = shutil.which("chromium")
@@ -456,7 +456,15 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     folder = tmp_path / "tmp"
     folder.mkdir()
     values = {"placement": "1x2", "partition": even_cut(1), "sync": "preduce", "epochs": 100}
-    command = [*HETURUN, "-w", "2", "--launcher", "local", sys.executable, str(ROOT / "tests/helpers/tiny_task.py")]
+    command = [
+        *HETURUN,
+        "-w",
+        "2",
+        "--launcher",
+        "local",
+        sys.executable,
+        str(ROOT / "tests/helpers/scripts/tiny_task.py"),
+    ]
     command += [str(tmp_path), json.dumps(values), '{"train_size": 200000}', "--placement", "1x2", "--preduce"]
     environment = clean_environment(TMPDIR=str(folder))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment) as job:

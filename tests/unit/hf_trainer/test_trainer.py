@@ -21,7 +21,7 @@ from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from pipeline.hf_trainer import checks
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
+from tests.helpers.scripts.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")

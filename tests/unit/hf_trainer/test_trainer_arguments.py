@@ -18,7 +18,7 @@ pytest.importorskip("transformers", minversion="5.15")
 
 from pipeline.hf_trainer import checks
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.unchanged_program import arguments, llama, rows
+from tests.helpers.scripts.unchanged_program import arguments, llama, rows
 
 
 @pytest.fixture(autouse=True)

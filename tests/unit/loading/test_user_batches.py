@@ -25,7 +25,7 @@ from pipeline.train.checks.data import fingerprint, same_labels
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from tests.helpers.model_families import FAMILIES, SEQ2SEQ, TOKENS, built
-from tests.helpers.tiny_task import ROOT, tiny_settings
+from tests.helpers.scripts.tiny_task import ROOT, tiny_settings
 
 X = torch.randn(24, 6, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(24) % 3

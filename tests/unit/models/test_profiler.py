@@ -51,7 +51,7 @@ from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import run_here, tiny_settings, tiny_task
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
 COSTS = (
@@ -487,7 +487,7 @@ IMAGE_OPTIONS = {"num_classes": 10, "stem": "cifar", "image_size": 32}
 def test_memory_estimate_is_within_five_percent_of_the_measured_peak(job: dict[str, Any]) -> None:
     """In-flight messages are not counted, because the neighbouring stages are faked."""
     memory = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}  # return freed memory to the OS
-    command = [sys.executable, str(ROOT / "tests/helpers/peak_memory.py"), json.dumps(job)]
+    command = [sys.executable, str(ROOT / "tests/helpers/scripts/peak_memory.py"), json.dumps(job)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, env=clean_environment(**memory))
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)

@@ -38,7 +38,7 @@ from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.zoo import make_model
-from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import run_here, tiny_settings, tiny_task
 
 CPU = Conditions("m", 8, "4", "cpu", "float32")
 EVEN = [BlockCost(f"b{number}", 1.0, 2.0, 0, 0) for number in range(6)]

@@ -19,8 +19,8 @@ from pipeline.models.replay.trial import ON_CPU
 from pipeline.replan.computation import GRADIENT, ModuleForward, describe_computation
 from pipeline.train.attempts import job_identity
 from tests.conftest import thorough
-from tests.helpers import qlora_script
-from tests.helpers.trainer_scripts import tokenizer
+from tests.helpers.scripts import qlora_script
+from tests.helpers.scripts.trainer_scripts import tokenizer
 
 TOKENS = torch.randint(3, 30, (8, 12), generator=torch.Generator().manual_seed(1))
 ROWS = [{"input_ids": row, "labels": row} for row in TOKENS]

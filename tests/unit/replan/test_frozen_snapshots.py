@@ -19,9 +19,9 @@ from pipeline.cluster.snapshots import store
 from pipeline.cluster.snapshots.store import READ_FROZEN
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.errors import PeerLost, Preempted, UserError
-from tests.helpers import qlora_script
+from tests.helpers.scripts import qlora_script
+from tests.helpers.scripts.without_unpickling import without_unpickling
 from tests.helpers.snapshot_hosts import Hosts
-from tests.helpers.without_unpickling import without_unpickling
 from tests.unit.replan.test_snapshots import drain
 
 STEPS = 7

@@ -29,8 +29,8 @@ from pipeline.models.origins import Origin
 from pipeline.models.quantised import VALUE
 from pipeline.replan import snapshot_migration, snapshot_parts
 from pipeline.stage import json_state
+from tests.helpers.scripts.without_unpickling import without_unpickling
 from tests.helpers.snapshot_hosts import KEY, Hosts
-from tests.helpers.without_unpickling import without_unpickling
 from tests.releases.stopped_jobs import RELEASE
 
 SNAPSHOT = SnapshotId(1, 3, 1)

@@ -22,8 +22,8 @@ from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.errors import Preempted, UserError
 from tests.conftest import thorough
+from tests.helpers.scripts.without_unpickling import without_unpickling
 from tests.helpers.snapshot_hosts import Hosts
-from tests.helpers.without_unpickling import without_unpickling
 
 EPOCHS = 6
 RATE = 0.1

@@ -28,8 +28,8 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.transport import shared_memory
 from pipeline.transport.local import local_transports
 from tests.conftest import thorough
+from tests.helpers.scripts.tiny_task import even_cut
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import even_cut
 from tests.unit.replicas.test_mixer import Room, comm_context, plain_stage, small_job
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")

@@ -691,7 +691,8 @@ def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[su
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     members = list(range(len(made) + 1))
     with subprocess.Popen(
-        [sys.executable, "-m", "tests.helpers.p2p_worker"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+        [sys.executable, "-m", "tests.helpers.scripts.p2p_worker"],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         env=environment,
     ) as process:  # fmt: skip
         assert process.stdin is not None and process.stdout is not None

@@ -18,9 +18,9 @@ from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.criterion import Classification
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
-from tests.helpers.plain_loop import RECIPE, initial_model, plain_loop, samples, task_of
+from tests.helpers.references.plain_loop import RECIPE, initial_model, plain_loop, samples, task_of
+from tests.helpers.scripts.tiny_task import even_cut, losses, tiny_settings
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import even_cut, losses, tiny_settings
 from tests.integration.test_jobs import heturun as tiny_job
 
 pytestmark = pytest.mark.forkable
@@ -137,7 +137,7 @@ def test_unused_parameter_is_unchanged(tmp_path, options):
 @pytest.mark.parametrize("stages", [1, 2])
 def test_all_reduce_between_processes_equals_a_plain_loop(tmp_path, stages):
     values = {"batch_size": 8, "microbatches": 2, "placement": f"{stages}x2", "partition": "1,1" if stages > 1 else "2"}
-    script = [sys.executable, str(ROOT / "tests/helpers/plain_loop.py"), str(tmp_path), json.dumps(values)]
+    script = [sys.executable, str(ROOT / "tests/helpers/references/plain_loop.py"), str(tmp_path), json.dumps(values)]
     done = heturun("-w", str(2 * stages), "--launcher", "local", *script)
     assert done.returncode == 0, done.stdout + done.stderr
     weights = {name: value for file in tmp_path.glob("stage*.pt") for name, value in torch.load(file).items()}

@@ -18,9 +18,9 @@ from pipeline.simulation.fuzz.jobs import Case, first_violation, random_case
 from pipeline.stage.sections import split_stage
 from pipeline.train.saving.stateful import StageReplicaState
 from tests.conftest import thorough
-from tests.helpers.plain_loop import RECIPE, plain_loop, samples, task_of
+from tests.helpers.references.plain_loop import RECIPE, plain_loop, samples, task_of
+from tests.helpers.scripts.tiny_task import tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import tiny_settings
 from tests.unit.train.test_stateful import copies, finish, stage_of, start, states_of
 
 PARTITIONS = ((4,), (1, 2, 1))

@@ -31,7 +31,7 @@ from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.transport import shared_memory
 from pipeline.transport.shared_memory import Handle, Segment, SharedMemoryUnavailable
 from tests.conftest import thorough
-from tests.helpers.tiny_task import ROOT
+from tests.helpers.scripts.tiny_task import ROOT
 from tests.unit.replicas.test_p2p import (
     KEY,
     PATIENCE_S,
@@ -392,7 +392,7 @@ def test_wait_for_a_member_that_never_comes_ends_at_the_deadline() -> None:
 @contextlib.contextmanager
 def stopped_process(p2p: TcpCommunicator, carrier: SharedMemoryCarrier, where: str) -> Iterator[subprocess.Popen[str]]:
     """Start pipeline 1 as a process, average round 0 with it, and let it stop itself in round 1."""
-    command = [sys.executable, "-m", "tests.helpers.shared_memory_worker", KEY.hex(), p2p.address, where]
+    command = [sys.executable, "-m", "tests.helpers.scripts.shared_memory_worker", KEY.hex(), p2p.address, where]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

@@ -24,8 +24,8 @@ from pipeline.replicas.parameter_server.shared_slots import LocalServers, Notice
 from pipeline.replicas.sync_driver import CommContext, MixStats, drive_generator
 from pipeline.sync.parameter_server.client import ParameterServerClient, SliceHeading
 from pipeline.transport import shared_memory
+from tests.helpers.scripts.tiny_task import losses
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import losses
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")
 

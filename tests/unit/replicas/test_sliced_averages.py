@@ -39,7 +39,7 @@ from pipeline.sync.protocol import begin_anew
 from pipeline.train.loop import build_replicas
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.helpers.pipeline_harness import Job
-from tests.helpers.tiny_task import even_cut
+from tests.helpers.scripts.tiny_task import even_cut
 from tests.unit.replicas.test_group_mean_mixer import MATCHED, trained
 from tests.unit.replicas.test_mixer import Room, VirtualNetwork, plain_stage
 from tests.unit.replicas.test_p2p import random_models, run_concurrently

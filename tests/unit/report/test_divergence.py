@@ -10,7 +10,7 @@ import pytest
 
 from pipeline.errors import UserError
 from pipeline.report.divergence import MAX_NON_FINITE, DivergenceCheck
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 
 NAN = math.nan
 INF = math.inf

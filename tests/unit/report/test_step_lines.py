@@ -23,7 +23,7 @@ from pipeline.report.step_lines import TimeLeft
 from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 
 PRESET = ["--preset", "resnet50-imagenet"]
 

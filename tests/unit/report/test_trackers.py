@@ -12,7 +12,7 @@ import pytest
 from pipeline.errors import UserError
 from pipeline.report import trackers
 from tests.conftest import thorough
-from tests.helpers.evaluation_script import fit
+from tests.helpers.scripts.evaluation_script import fit
 
 BLOCK, HEADER = 32768, 7  # of the LevelDB log in which W&B stores an offline run
 

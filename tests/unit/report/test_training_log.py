@@ -16,7 +16,7 @@ from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import Classification
 from pipeline.report.training_log import AsynchronousExchange, SynchronousExchange, TrainingLog, line_due
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import tiny_settings
+from tests.helpers.scripts.tiny_task import tiny_settings
 
 BATCH = 8
 

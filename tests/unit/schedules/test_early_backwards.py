@@ -19,7 +19,7 @@ from pipeline.schedules.validator import validate
 from pipeline.stage.stage import Stage
 from pipeline.train import startup
 from pipeline.train.plan import with_early_backwards
-from tests.helpers.tiny_task import even_cut
+from tests.helpers.scripts.tiny_task import even_cut
 from tests.unit.replicas.test_group_mean_mixer import MATCHED, trained
 
 PIPEDREAM = SCHEDULES["pipedream"]

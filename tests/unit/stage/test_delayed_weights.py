@@ -15,7 +15,7 @@ from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, run_threads
-from tests.helpers.stale_loop import StaleLoop
+from tests.helpers.references.stale_loop import StaleLoop
 from tests.unit.models.test_cut import plain_loss
 from tests.unit.stage.test_cut_models import assert_trained_like, make_job, train
 from tests.unit.stage.test_equivalence import bert_job, mlp_job, trained

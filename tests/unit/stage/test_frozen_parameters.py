@@ -19,7 +19,7 @@ from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.run import train
 from pipeline.train.saving.stateful import OptimizerState, States, UpdatesState, WeightsState
 from pipeline.zoo.mlp import mlp
-from tests.helpers.tiny_task import join_world, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import join_world, tiny_settings, tiny_task
 from tests.integration.test_jobs import final
 
 ROOT = Path(__file__).resolve().parents[3]

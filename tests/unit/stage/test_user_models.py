@@ -27,8 +27,8 @@ from pipeline.transport.local import local_transports
 from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, classification_batch, run_threads
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
 
 SEED = 7
 MODELS = """

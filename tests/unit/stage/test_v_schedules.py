@@ -12,8 +12,8 @@ from pipeline.stage import tied_weights
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import OPTIMIZERS, Unsplit, assert_equal, run_threads
+from tests.helpers.scripts.tiny_task import even_cut, losses
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import even_cut, losses
 from tests.unit.stage.test_equivalence import bert_job, mlp_job
 
 NAMES = ("1f1b-v", "zb-v")

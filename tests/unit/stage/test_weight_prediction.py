@@ -15,8 +15,8 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.program import peak_versions, updates_of
 from pipeline.train.plan import Task
+from tests.helpers.scripts.tiny_task import Points, tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import Points, tiny_settings
 
 IN_FLIGHT = (4, 2, 1)
 BATCHES = 20

@@ -18,9 +18,9 @@ from pipeline.transport.local import local_transports
 from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, run_threads
-from tests.helpers.plain_loop import plain_loop, samples
+from tests.helpers.references.plain_loop import plain_loop, samples
+from tests.helpers.scripts.tiny_task import even_cut, losses
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import even_cut, losses
 from tests.unit.models.test_cut import plain_loss
 from tests.unit.replicas.test_replica_gradients import assert_same
 from tests.unit.replicas.test_replica_gradients import trained as trained_replicas

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 import heturun
 from pipeline.errors import UserError
 from tests.helpers.model_families import TOKENS, built
-from tests.helpers.own_loop import (
+from tests.helpers.scripts.own_loop import (
     HELD_OUT,
     IGNORED,
     ROWS,

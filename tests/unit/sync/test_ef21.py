@@ -9,7 +9,15 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from tests.helpers.reference_algorithms import COMPRESSORS, RATE, Compressing, Rows, gradients, make_replicas, start
+from tests.helpers.references.reference_algorithms import (
+    COMPRESSORS,
+    RATE,
+    Compressing,
+    Rows,
+    gradients,
+    make_replicas,
+    start,
+)
 from tests.helpers.sync_harness import Replicas
 from tests.unit.sync.test_motef import train
 

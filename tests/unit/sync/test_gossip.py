@@ -23,7 +23,7 @@ from pipeline.sync.decentralized.base import quality
 from pipeline.sync.decentralized.d_psgd import DPsgd
 from pipeline.sync.decentralized.neighbor_estimates import default_stepsize
 from tests.conftest import thorough
-from tests.helpers.reference_algorithms import (
+from tests.helpers.references.reference_algorithms import (
     COMPRESSORS,
     RATE,
     REPLICAS,

@@ -26,7 +26,7 @@ from pipeline.sync.decentralized.ecd_psgd import EcdPsgd
 from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, NeighbourEstimates
 from pipeline.sync.registry import GOSSIPING
 from tests.conftest import thorough
-from tests.helpers.reference_algorithms import (
+from tests.helpers.references.reference_algorithms import (
     COMPRESSORS,
     RATE,
     REPLICAS,

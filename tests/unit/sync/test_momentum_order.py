@@ -14,8 +14,8 @@ from pipeline.errors import UserError
 from pipeline.loading.sampler import epoch_order
 from pipeline.models.layered import build_whole, full_state
 from pipeline.settings import Settings
+from tests.helpers.scripts.tiny_task import Points, tiny_task
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import Points, tiny_task
 from tests.integration.test_jobs import final
 
 REPLICAS = 2

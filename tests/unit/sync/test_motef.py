@@ -8,7 +8,7 @@ import torch
 
 from pipeline.errors import UserError
 from tests.conftest import thorough
-from tests.helpers.reference_algorithms import (
+from tests.helpers.references.reference_algorithms import (
     COMPRESSORS,
     RATE,
     REPLICAS,

@@ -9,7 +9,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, gradients, make_replicas, start
+from tests.helpers.references.reference_algorithms import RATE, REPLICAS, Rows, gradients, make_replicas, start
 from tests.unit.sync.test_gossip import apart
 
 STEPS = 50

@@ -13,7 +13,7 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from tests.conftest import thorough
-from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, Trained, gradients, make_replicas, start
+from tests.helpers.references.reference_algorithms import RATE, REPLICAS, Rows, Trained, gradients, make_replicas, start
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_gossip import apart

@@ -14,7 +14,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Exchange, ReplicaContext
 from pipeline.sync.gradient.signum import Signum
 from pipeline.sync.protocol import Part
-from tests.helpers.reference_algorithms import REPLICAS, WEIGHTS, gradients, start
+from tests.helpers.references.reference_algorithms import REPLICAS, WEIGHTS, gradients, start
 from tests.helpers.sync_harness import Replicas
 
 STEPS = 50

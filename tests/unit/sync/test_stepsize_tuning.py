@@ -25,7 +25,7 @@ from pipeline.sync.decentralized.stepsize_tuning import (
     spectrum,
 )
 from tests.conftest import thorough
-from tests.helpers.reference_algorithms import COMPRESSORS, ring
+from tests.helpers.references.reference_algorithms import COMPRESSORS, ring
 from tests.helpers.sync_harness import Replicas
 
 

@@ -23,7 +23,7 @@ from pipeline.sync.model_averaging.local_sgd import LocalSgd
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
-from tests.helpers.streaming_loop import StreamingLoop, fragments_of, int8, top_k
+from tests.helpers.references.streaming_loop import StreamingLoop, fragments_of, int8, top_k
 
 SHAPES = (Size((40, 16)), Size((16,)), Size((10, 13)), Size((14,)))
 SIZES = [shape.numel() for shape in SHAPES]

@@ -29,8 +29,8 @@ from pipeline.train.plan import Task, plan_run
 from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.log_capture import logged_lines
+from tests.helpers.scripts.tiny_task import tiny_task
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import tiny_task
 
 MODELS = {  # name: --model, --image-size, other options
     "batchnorm": (f"{__file__}:two_convolutions", 8, "--batch-size 33 --epochs 8 --validate-every 8"),

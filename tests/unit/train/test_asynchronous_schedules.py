@@ -20,11 +20,11 @@ from pipeline.placement import grid
 from pipeline.train.plan import plan_run
 from pipeline.train.startup import describe_run
 from tests.conftest import thorough
-from tests.helpers.fit_script import Tied, rows
-from tests.helpers.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
-from tests.helpers.stale_loop import StaleLoop
+from tests.helpers.references.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
+from tests.helpers.references.stale_loop import StaleLoop
+from tests.helpers.scripts.fit_script import Tied, rows
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
 from tests.integration.test_jobs import assert_close, final
 from tests.unit.checkpointing.test_migrations import FIRST_RELEASE
 

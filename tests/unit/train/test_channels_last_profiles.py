@@ -16,7 +16,7 @@ from pipeline.models.profiler import profile_blocks
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
 from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 
 CPU = torch.device("cpu")
 SEEN = SimpleQueue()  # a trial run would restore a set or a list

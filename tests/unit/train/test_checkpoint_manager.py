@@ -24,7 +24,7 @@ from pipeline.core.io.atomic_write import describe_write_error, is_disk_full
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
-from tests.helpers.tiny_task import ROOT, run_here, tiny_settings
+from tests.helpers.scripts.tiny_task import ROOT, run_here, tiny_settings
 
 
 def always_allow() -> None:

@@ -14,7 +14,7 @@ from pipeline.settings import Settings, fit_settings
 from pipeline.train.attempts.attempt_settings import decided_by
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.plan import plan_run
-from tests.helpers.tiny_task import tiny_task
+from tests.helpers.scripts.tiny_task import tiny_task
 
 
 def test_a_plan_has_the_options_as_asked_and_as_in_effect():

@@ -13,7 +13,7 @@ from pipeline.checkpointing import dcp, disk, lock
 from pipeline.checkpointing.directory import checkpoints
 from pipeline.errors import UserError
 from pipeline.stage.stage import Stage
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 from tests.unit.train.test_interrupts import WAIT_S, before_call, same_weights
 
 OPTIONS = {"task": {"train_size": 8 * 20}, "checkpoint_every": 2, "max_steps": 10, "keep": 100}

@@ -25,7 +25,7 @@ from pipeline.replicas.early_stop import BatchGate
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from tests.conftest import thorough
-from tests.helpers.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here
 
 WAIT_S = 30.0
 

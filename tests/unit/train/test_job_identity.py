@@ -22,9 +22,9 @@ from pipeline.errors import DamagedSample
 from pipeline.train.attempts import job_identity
 from pipeline.train.checks.data import same_samples
 from tests.conftest import thorough
-from tests.helpers.fit_script import Tied, rows
-from tests.helpers.tiny_task import Column, tiny_task
-from tests.helpers.trainer_scripts import tokenizer
+from tests.helpers.scripts.fit_script import Tied, rows
+from tests.helpers.scripts.tiny_task import Column, tiny_task
+from tests.helpers.scripts.trainer_scripts import tokenizer
 
 Compare = Callable[[Callable[[], object], Callable[[], object]], Any]
 

@@ -17,7 +17,7 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.lr.large_batch import batches_per_update, macrobatch_accumulation, multiplier
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import losses, run_here
+from tests.helpers.scripts.tiny_task import losses, run_here
 
 ETA = 0.5
 MU = 0.9

@@ -28,8 +28,8 @@ from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough
 from tests.helpers import pipeline_harness as harness
 from tests.helpers.model_families import FAMILIES
+from tests.helpers.scripts.tiny_task import tiny_task
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
-from tests.helpers.tiny_task import tiny_task
 
 UPDATES = 6
 RATE = 0.02

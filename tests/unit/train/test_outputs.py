@@ -18,7 +18,7 @@ from pipeline.train.checks.output_paths import Output, check_outputs_writable, r
 from pipeline.train.choices.partitioning import balanced_partition
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
-from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import ROOT, run_here, tiny_settings, tiny_task
 
 
 def test_each_rank_checks_only_the_outputs_it_writes(tmp_path: Path) -> None:

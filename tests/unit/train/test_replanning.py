@@ -19,7 +19,7 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.plan import make_sampler, stored_batching
 from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
-from tests.helpers.tiny_task import tiny_task
+from tests.helpers.scripts.tiny_task import tiny_task
 
 FIRST = Attempt(number=1, job=7)
 

@@ -13,7 +13,7 @@ from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.loop.build_replicas import plan_segments
 from pipeline.train.plan import plan_run
-from tests.helpers.tiny_task import BLOCKS, tiny_task
+from tests.helpers.scripts.tiny_task import BLOCKS, tiny_task
 
 PIPELINES = 4
 SIZE = 100  # the last batch of an epoch is short

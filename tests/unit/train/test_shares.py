@@ -18,8 +18,8 @@ from pipeline.sync import make_synchroniser
 from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.plan import make_sampler
 from tests.conftest import thorough
-from tests.helpers import layout_script as script
 from tests.helpers.heturun_jobs import heturun
+from tests.helpers.scripts import layout_script as script
 from tests.helpers.sync_harness import Replicas
 
 pytestmark = pytest.mark.forkable

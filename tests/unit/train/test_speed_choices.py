@@ -20,7 +20,7 @@ from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.zoo import make_model
 from tests.conftest import ROOT
-from tests.helpers.tiny_task import tiny_task
+from tests.helpers.scripts.tiny_task import tiny_task
 from tests.unit.planning.test_balance import world_of
 
 LAYOUT = load_placement("pipe_4_4", directory=ROOT)

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost, TooFewReplicas
 from pipeline.train.thread_launcher import root_cause, run_in_threads
+from tests.helpers.scripts.tiny_task import tiny_task
 from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
-from tests.helpers.tiny_task import tiny_task
 
 
 def test_root_cause_is_the_first_error_not_caused_by_another_worker() -> None:

@@ -26,7 +26,7 @@ from pipeline.models.layered import build_whole, load_full_state
 from pipeline.train.run import train
 from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough
-from tests.helpers.tiny_task import Points, losses, run_here, tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import Points, losses, run_here, tiny_settings, tiny_task
 
 
 def state(directory: Path, step: int) -> dict[str, torch.Tensor]:

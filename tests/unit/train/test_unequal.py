@@ -32,9 +32,9 @@ from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.startup import check_layout, dry_run
 from tests.helpers.log_capture import logged_lines
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
+from tests.helpers.scripts.unequal_script import Tied, rows
 from tests.helpers.threaded_jobs import task_for_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
-from tests.helpers.unequal_script import Tied, rows
 
 
 def world_of(spec, rank=0):

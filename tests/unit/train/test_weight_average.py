@@ -14,8 +14,8 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.weight_average import WeightAverage
 from tests.conftest import thorough
+from tests.helpers.scripts.tiny_task import BLOCKS, run_here, tiny_task
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import BLOCKS, run_here, tiny_task
 
 BATCHNORM = {"batchnorm": True}
 

@@ -22,7 +22,7 @@ from pipeline.train.plan import plan_run
 from pipeline.train.profiling import benchmark
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory
 from pipeline.train.profiling.profile_cache import ProfileCache
-from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.unit.planning.test_balance import world_of
 
 CPU = torch.device("cpu")

@@ -10,8 +10,8 @@ from pipeline.models import build_whole, full_state
 from pipeline.settings import FLAGS
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.conftest import thorough
+from tests.helpers.scripts.tiny_task import run_here, tiny_task
 from tests.helpers.threaded_jobs import train_here
-from tests.helpers.tiny_task import run_here, tiny_task
 from tests.unit.checkpointing.test_weight_sources import one_pass  # noqa: F401
 
 CHOICES = {flag.field: flag.choices for flag in FLAGS}

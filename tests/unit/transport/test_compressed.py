@@ -25,8 +25,8 @@ from pipeline.zoo import make_model
 from pipeline.zoo.mlp import mlp
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, classification_batch, run_threads
+from tests.helpers.scripts.tiny_task import Masked, Points, losses, run_here, tiny_settings
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import Masked, Points, losses, run_here, tiny_settings
 
 CPU = torch.device("cpu")
 WIDE = mlp(inputs=12, width=128, depth=4, num_classes=5, activation="tanh")

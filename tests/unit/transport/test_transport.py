@@ -1,4 +1,4 @@
-"""One contract for every transport, run over threads, MPI and Gloo; the scenarios are in helpers/transport_worker.py.
+"""One contract for every transport, run over threads, MPI and Gloo; the scenarios are in `transport_worker.py`.
 
 `NcclTransport` runs here over Gloo groups; its streams, and the pinned copies of `StagedTransport`, are tested on the
 simulated GPU.
@@ -35,7 +35,7 @@ from pipeline.transport.protocol import (
     layout_of,
 )
 from tests.conftest import thorough
-from tests.helpers.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
+from tests.helpers.scripts.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
 
 ROOT = Path(__file__).resolve().parents[3]
 LIMIT_S = 200  # a world takes about 10 s, but the machine may be loaded
@@ -46,7 +46,7 @@ def run_world(backend: str, folder: Path, *names: str) -> tuple[int, str]:
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     if backend == "mpi":
         return _run_mpi(folder, names, environment)
-    command = [sys.executable, str(ROOT / "tests/helpers/transport_worker.py"), backend, str(folder), *names]
+    command = [sys.executable, str(ROOT / "tests/helpers/scripts/transport_worker.py"), backend, str(folder), *names]
     workers = []
     for stage in range(STAGES):
         place = {"RANK": str(stage), "WORLD_SIZE": str(STAGES)}
@@ -80,7 +80,7 @@ def _run_mpi(folder: Path, names: tuple[str, ...], environment: dict[str, str]) 
         sys.executable,
         "-m",
         "mpi4py",
-        str(ROOT / "tests/helpers/transport_worker.py"),
+        str(ROOT / "tests/helpers/scripts/transport_worker.py"),
         "mpi",
         str(folder),
         *names,

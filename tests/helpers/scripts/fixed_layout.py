@@ -1,6 +1,6 @@
 """The launcher of a --replan job whose layouts do not depend on measured times.
 
-    python -m tests.helpers.fixed_layout stages|replicas HOSTS [heturun's arguments]
+    python -m tests.helpers.scripts.fixed_layout stages|replicas HOSTS [heturun's arguments]
 
 The first layout stays until HOSTS hosts are there. From then on, every host has one stage, or one whole replica.
 """

@@ -1,6 +1,6 @@
 """A tiny task for tests of the training loop: an MLP that classifies random points.
 
-As a script it is one rank of a job: `python tests/helpers/tiny_task.py FOLDER SETTINGS_JSON TASK_JSON`.
+As a script it is one rank of a job: `python tests/helpers/scripts/tiny_task.py FOLDER SETTINGS_JSON TASK_JSON`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.train.plan import Task
 from pipeline.train.run import deadline, train
 from pipeline.zoo.mlp import mlp
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 BLOCKS = 8
 
 

@@ -1,6 +1,6 @@
 """Run one pipeline worker against fake neighbours, and print its estimated ("told") and measured ("needed") memory.
 
-python tests/helpers/peak_memory.py '{"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}'
+python tests/helpers/scripts/peak_memory.py '{"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}'
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 import heturun
-from tests.helpers.own_loop import (
+from tests.helpers.scripts.own_loop import (
     IGNORED,
     RANK,
     ROWS,

@@ -19,7 +19,7 @@ if "HETURUN_FORK_SERVER" in os.environ and (_program.endswith(".py") or _is_entr
     import runpy
 
     if _is_entry:
-        sys.argv[0] = os.path.normpath(os.path.join(__file__, "../../../../..", _module.replace(".", "/") + ".py"))
+        sys.argv[0] = os.path.normpath(os.path.join(__file__, "../../../../../..", _module.replace(".", "/") + ".py"))
 
     # By path: this process may not be able to import the tests, and must not find them imported if it goes on.
     _proxy = runpy.run_path(os.path.join(os.path.dirname(os.path.dirname(__file__)), "proxy.py"))

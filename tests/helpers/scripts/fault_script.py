@@ -1,4 +1,4 @@
-"""tiny_task.py with injected faults: `python tests/helpers/fault_script.py FAULTS FOLDER SETTINGS TASK`.
+"""tiny_task.py with injected faults: `python tests/helpers/scripts/fault_script.py FAULTS FOLDER SETTINGS TASK`.
 
 FAULTS is JSON that maps a pipeline to the point at which its last stage is killed, in its first incarnation:
 
@@ -23,7 +23,7 @@ from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
-from tests.helpers import tiny_task as tiny
+from tests.helpers.scripts import tiny_task as tiny
 
 
 def die() -> None:

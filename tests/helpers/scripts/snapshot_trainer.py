@@ -8,8 +8,8 @@ import time
 import transformers
 
 import heturun
-from tests.helpers.replan_script import FAST, exists
-from tests.helpers.trainer_scripts import llama, sequences, tokenizer
+from tests.helpers.scripts.replan_script import FAST, exists
+from tests.helpers.scripts.trainer_scripts import llama, sequences, tokenizer
 
 STEPS = 9
 

@@ -23,8 +23,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.helpers.forking.site import cost_events
-from tests.helpers.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
+from tests.helpers.plugins.forking.site import cost_events
+from tests.helpers.plugins.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
 
 NUM_DEAREST = 10
 MIN_RECORDED_S = 0.1  # of the test functions that `--record-costs` lists

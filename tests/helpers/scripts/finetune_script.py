@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 import transformers as hf
 
-from tests.helpers.qlora_script import adapter, on_meta, pretrained, with_lora
+from tests.helpers.scripts.qlora_script import adapter, on_meta, pretrained, with_lora
 
 GLOBAL_BATCH = 8
 STEPS = 12

@@ -25,12 +25,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.costs import function_id, plain_id, read_recorded_costs
+from tests.helpers.plugins.costs import function_id, plain_id, read_recorded_costs
 
 TIERS = ("quick", "ci", "long", "search")
 LAUNCH_BUDGETS = {"quick": 30, "ci": 450, "long": 1300}
 CHEAP_S = 0.5  # CPU seconds of the cases of a test function in the first two tiers
-RECORDED_COSTS = Path(__file__).resolve().parents[1] / "costs.tsv"
+RECORDED_COSTS = Path(__file__).resolve().parents[2] / "costs.tsv"
 CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases", "search": "except_cases"}
 LATE_TIERS = {"search": "search", "thorough": "long"}  # by marker
 ALL_TESTS = pytest.StashKey[list[pytest.Item]]()  # as collected, before any is deselected

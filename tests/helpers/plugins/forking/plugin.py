@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from pipeline.core.extra_arguments import NO_STANDBY
-from tests.helpers.forking.site import cost_events
-from tests.helpers.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
+from tests.helpers.plugins.forking.site import cost_events
+from tests.helpers.plugins.integration_marker import FORK_SERVER_MODULE, launches_of_current_test
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 SITE = Path(__file__).with_name("site")
 ENABLED = "HETURUN_FORK_SERVER"  # the servers' directory, while a `forkable` test runs
 SESSION = "HETURUN_FORK_SESSION"  # "pid:directory" of the pytest process, for its xdist workers
@@ -55,7 +55,7 @@ def start_servers(directory: Path, owner: int, preload: Sequence[str]) -> None:
     """Start the servers, unless another xdist worker has, and wait until they listen."""
     # These import modules that only Unix has.
     from pipeline.cluster.standby.server import PADDING
-    from tests.helpers.forking.proxy import SERVERS
+    from tests.helpers.plugins.forking.proxy import SERVERS
 
     directory.mkdir(exist_ok=True)
     with (directory / "lock").open("a") as lock:
@@ -88,7 +88,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "forkable(enabled=True, transformers=False): its scripts may be forked, see tests/helpers/forking"
+        "markers",
+        "forkable(enabled=True, transformers=False): its scripts may be forked, see tests/helpers/plugins/forking",
     )
     # Scripts that tests start import this checkout, tests.helpers included.
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (python_path(), os.environ.get("PYTHONPATH"))))
@@ -129,7 +130,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Enable forking for a test and for the fixtures that it sets up, whatever their scope."""
     with pytest.MonkeyPatch.context() as patch:
         if _is_forked(item):
-            from tests.helpers.forking.proxy import is_read_at_import  # imports modules that only Unix has
+            from tests.helpers.plugins.forking.proxy import is_read_at_import  # imports modules that only Unix has
 
             patch.setenv(ENABLED, str(_servers_of(item)[0]))
             # Libraries that earlier tests have used set some, and the servers would then decline.

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-INTEGRATION_TESTS = Path(__file__).resolve().parents[1] / "integration"
-FORK_SERVER_MODULE = "tests.helpers.forking.server"
+INTEGRATION_TESTS = Path(__file__).resolve().parents[2] / "integration"
+FORK_SERVER_MODULE = "tests.helpers.plugins.forking.server"
 _RUNS_PYTHON = re.compile(r"(^|[\s/])(python[\d.]*|heturun|torchrun)(\s|$)")
 _STDLIB = sysconfig.get_path("stdlib")
 _started: list[str] = []  # by the current test

@@ -1,4 +1,4 @@
-"""The tests' fork server: `python -m tests.helpers.forking.server SOCKET OWNER_PID [MODULE ...]`.
+"""The tests' fork server: `python -m tests.helpers.plugins.forking.server SOCKET OWNER_PID [MODULE ...]`.
 
 It imports the modules, then forks a child for each proxy that connects to SOCKET, until process OWNER_PID ends or the
 socket's directory is removed. It reports each script's CPU time, or why it declined the script, as a cost event.
@@ -21,8 +21,8 @@ from pathlib import Path
 from pipeline.cluster.standby.server import Call, ForkServer, Request, become, run_program
 from pipeline.train.script_exit import finalise_script
 from tests.helpers.fast_exit import skip_collection_at_exit
-from tests.helpers.forking import hosts, proxy
-from tests.helpers.forking.site import cost_events
+from tests.helpers.plugins.forking import hosts, proxy
+from tests.helpers.plugins.forking.site import cost_events
 
 
 def serve(address: Path, owner: int) -> Call:

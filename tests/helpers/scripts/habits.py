@@ -1,6 +1,6 @@
 """Things that real training scripts do to their models, each as a script that a plain loop can run too.
 
-    heturun -w 2 python3 tests/helpers/habits.py DIR fit|loop|resume NAME... [-- flags]
+    heturun -w 2 python3 tests/helpers/scripts/habits.py DIR fit|loop|resume NAME... [-- flags]
 
 trains the named habits one after another, and writes each one's weights, or why it was refused, into DIR.
 """

@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pipeline.core.attempt import current_attempt
-from tests.helpers.replan_script import GLOBAL_BATCH, SLEEP_S, STEPS, make_data, make_model
+from tests.helpers.scripts.replan_script import GLOBAL_BATCH, SLEEP_S, STEPS, make_data, make_model
 
 
 class Model(nn.Module):

@@ -13,7 +13,7 @@ import signal
 import torch
 from torch import nn
 
-from tests.helpers.streaming_loop import StreamingLoop
+from tests.helpers.references.streaming_loop import StreamingLoop
 
 WORDS = 24
 WIDTH = 8

@@ -529,5 +529,5 @@ def main(backend: str, folder: Path, *names: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+    sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
     main(sys.argv[1], Path(sys.argv[2]), *sys.argv[3:])

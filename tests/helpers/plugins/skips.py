@@ -24,7 +24,7 @@ _EVERYWHERE = [
     "no model to be had: *",  # likewise
     "needs the whole suite to be collected",
 ]
-if (Path(__file__).resolve().parents[2] / ".git/shallow").exists():
+if (Path(__file__).resolve().parents[3] / ".git/shallow").exists():
     _EVERYWHERE.append("needs the git history with release *")
 LISTED_SKIPS = {
     "with-data": _EVERYWHERE,
@@ -75,7 +75,9 @@ class UnlistedSkips:
         for reason, tests in sorted(self._tests.items()):
             terminalreporter.line(f"{len(tests):5}  {reason}; such as {min(tests)}")
         if self._fails:
-            terminalreporter.line("FAILED: provide what they need, or list them in tests/helpers/skips.py", red=True)
+            terminalreporter.line(
+                "FAILED: provide what they need, or list them in tests/helpers/plugins/skips.py", red=True
+            )
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -22,7 +22,7 @@ import torch.nn.functional as F
 import transformers
 
 from pipeline.cluster.stage_link import StageLink
-from tests.helpers.trainer_scripts import RANK, Run, bert, llama, sequences, text, tokenizer
+from tests.helpers.scripts.trainer_scripts import RANK, Run, bert, llama, sequences, text, tokenizer
 
 VOCABULARY = 2003  # so that the logits are by far the largest tensors
 EVAL_BATCH = 7

@@ -216,7 +216,7 @@ def calls_the_model_twice(folder):
 
 def _of_trl(folder, kind, config, rows, names, **more):
     from datasets import Dataset
-    from tests.helpers.trainer_scripts import llama, tokenizer
+    from tests.helpers.scripts.trainer_scripts import llama, tokenizer
 
     transformers.set_seed(0)
     values = {"optim": "sgd", "learning_rate": 0.1, "max_steps": 2, "logging_steps": 1, "save_strategy": "no"}

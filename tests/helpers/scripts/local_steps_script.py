@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from tests.helpers import unequal_script
-from tests.helpers.unequal_script import MAX_NORM, SAMPLES, Tied, rows, sgd
+from tests.helpers.scripts import unequal_script
+from tests.helpers.scripts.unequal_script import MAX_NORM, SAMPLES, Tied, rows, sgd
 
 BATCH = 2
 UPDATES = SAMPLES // BATCH // 2  # of a pipeline in an epoch

@@ -1,6 +1,6 @@
 """One rank of the job of `plain_loop.py` on pretended hosts, which records its weights and how it all-reduced.
 
-python tests/helpers/shared_reduce_job.py FOLDER SETTINGS_JSON HOSTS        HOSTS has a letter for each rank
+python tests/helpers/scripts/shared_reduce_job.py FOLDER SETTINGS_JSON HOSTS        HOSTS has a letter for each rank
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import torch
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
-from tests.helpers.plain_loop import RECIPE, samples, task_of
-from tests.helpers.tiny_task import ROOT, count_gloo_groups, tiny_settings
+from tests.helpers.references.plain_loop import RECIPE, samples, task_of
+from tests.helpers.scripts.tiny_task import ROOT, count_gloo_groups, tiny_settings
 
 
 class Record(RunHooks):

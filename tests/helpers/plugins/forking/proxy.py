@@ -10,7 +10,7 @@ import sys
 import types
 
 # By path: the script may have another version of heturun, and must not find this one imported if it goes on.
-_PROTOCOL = os.path.normpath(os.path.join(__file__, "../../../../pipeline/cluster/standby/protocol.py"))
+_PROTOCOL = os.path.normpath(os.path.join(__file__, "../../../../../pipeline/cluster/standby/protocol.py"))
 protocol = types.SimpleNamespace(**runpy.run_path(_PROTOCOL))
 
 # Forks share their server's hash seed. With two servers, ranks that depend on the order of a set still disagree.

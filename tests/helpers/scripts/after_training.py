@@ -28,7 +28,7 @@ from pipeline.frontend.lockstep import Lockstep
 from pipeline.hf_trainer.whole import foreign_weights
 from pipeline.stepped.optional_calls import CallVote
 from pipeline.unchanged.trainer_program import is_trainer_program
-from tests.helpers import qlora_script, trainer_scripts
+from tests.helpers.scripts import qlora_script, trainer_scripts
 
 PROMPT = torch.tensor([[5, 6, 7]])
 TOKENS = torch.randint(3, 32, (24, 6), generator=torch.Generator().manual_seed(0))

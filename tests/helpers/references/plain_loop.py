@@ -1,6 +1,6 @@
 """Small tasks with ignored labels and unused parameters, and a plain PyTorch loop that trains them.
 
-As a program it is one rank of a job: `python tests/helpers/plain_loop.py FOLDER SETTINGS_JSON`.
+As a program it is one rank of a job: `python tests/helpers/references/plain_loop.py FOLDER SETTINGS_JSON`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pipeline.models.criterion import Classification
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.train.plan import Task
 from pipeline.train.run import train
-from tests.helpers.tiny_task import ROOT, Column, Points, tiny_settings
+from tests.helpers.scripts.tiny_task import ROOT, Column, Points, tiny_settings
 
 EPOCHS = 2
 RECIPE = {

@@ -1,0 +1,1 @@
+"""The pytest plug-ins that tests/conftest.py loads."""

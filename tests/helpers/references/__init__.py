@@ -1,0 +1,1 @@
+"""Plain implementations of training and its algorithms, which tests compare heturun with."""
