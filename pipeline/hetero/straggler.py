@@ -4,7 +4,8 @@
          before        after
 
 Only training is slowed; validation runs at full speed. On a GPU the host synchronises before a pause and around each
-slowed operation, or queued work would hide the delay.
+slowed operation, or queued work would hide the delay. A factor multiplies an operation's measured time, including any
+time for which the process was suspended.
 """
 
 from __future__ import annotations

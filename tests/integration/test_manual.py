@@ -18,6 +18,7 @@ from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.forkable(transformers=True)]
+QUICKSTART = "docs/getting-started/quickstart.md"
 
 
 def blocks(page: str, language: str) -> list[str]:
@@ -68,7 +69,7 @@ def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path, monkeypat
     (init,) = [each for each in commands("docs/getting-started/installation.md") if each.startswith("heturun")]
     run(init, tmp_path)
     project = tmp_path / init.split()[-1]
-    shown = commands("docs/getting-started/quickstart.md")
+    shown = [command for command in commands(QUICKSTART) if "train_resnet.py" in command]
     shown += [command for command in commands("README.md") if "--dataset digits" in command]
     assert len(shown) >= 5
     for command in shown:
@@ -79,12 +80,12 @@ def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path, monkeypat
 @thorough
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_the_tutorial_runs(tmp_path, hosts):
-    page = "docs/getting-started/tutorial.md"
-    for name, text in zip(
-        ("digits.py", "layouts.py", "cluster.yml"), blocks(page, "python") + blocks(page, "yaml"), strict=True
-    ):
+    """The quickstart's second half: a script of one's own, on one host and on two."""
+    files = blocks(QUICKSTART, "python") + blocks(QUICKSTART, "yaml")
+    for name, text in zip(("digits.py", "layouts.py", "cluster.yml"), files, strict=True):
         (tmp_path / name).write_text(text)
-    shown = [command for command in commands(page) if ("cluster.yml" in command) == (hosts == 2)]
+    own = [command for command in commands(QUICKSTART) if "train_resnet.py" not in command]
+    shown = [command for command in own if ("cluster.yml" in command) == (hosts == 2)]
     if hosts == 1:
         outputs = [run(command, tmp_path) for command in shown]
     else:

@@ -244,7 +244,7 @@ def _num_stages(layout: str, schedule: str | None) -> int:
 
 
 def _schedule_on(layout: str, schedule: str | None) -> str | None:
-    """Unequal pipelines refuse interleaved and V schedules (docs/reference/planning.md, "Unequal pipelines")."""
+    """Unequal pipelines refuse interleaved and V schedules (docs/guides/heterogeneity.md, "Unequal pipelines")."""
     if len(set(DEPTHS[layout])) > 1:
         return INTERLEAVED.get(schedule, schedule)
     return schedule

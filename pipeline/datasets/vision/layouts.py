@@ -43,7 +43,7 @@ class Source(NamedTuple):
 
 
 def find_source(directory: Path, words: Sequence[str]) -> Source | None:
-    """Return the split that one of `words` names, as a folder or in the names of its shards.
+    """Return the split that one of `words` names, as a folder or else in the names of its shards.
 
     Raises:
         UserError: its files are of a form that cannot be read.
