@@ -12,7 +12,7 @@ from pipeline.coordination.groups.wait_policies import WAITS
 from pipeline.core.peers import COUNTS
 from pipeline.errors import UserError
 
-ROUNDS_PER_REPLICA = 10  # as in SDPipe
+ROUNDS_PER_REPLICA = 10  # SDPipe has this factor too, but counts members and not groups
 SCOPES = ("", "host", COUNTS)
 Policy = Literal["partial", "all", "matching"]
 
