@@ -552,9 +552,6 @@ def _job_of(
         over_nccl=problem.ordered,
         input_bytes=problem.input_bytes // strategy.microbatches,
     ).with_partitions(tuple(plan.counts for plan in proposal.pipelines), {})
-    if strategy.allows_early_backwards and not proposal.unequal:
-        layout = LayoutCosts(replace(problem, strategies=(strategy,)), proposal.assignment)
-        costs = replace(costs, early_backwards=layout.early_backwards(proposal.counts))
     job = build_job(settings, placement, costs, speed_between=speed_between)
     memories = worker_memories(settings, job, costs, placement)
     job = with_low_rank_sizes(job, settings)

@@ -370,7 +370,6 @@ def build_job(
         extra_in_flight=settings.extra_in_flight,
         in_flight=settings.in_flight or 0,
         predicts_weights=settings.predict_weights,
-        early_backwards=costs.early_backwards,
         launch_costs=MEASURED_LAUNCH_COSTS if costs.over_nccl else None,
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,

@@ -29,7 +29,7 @@ from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
-from pipeline.train.choices.layout_costs import allows_early_backwards, layout_costs, own_partitions, runs_over_nccl
+from pipeline.train.choices.layout_costs import layout_costs, own_partitions, runs_over_nccl
 from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
 from pipeline.train.plan import microbatch_size
 from pipeline.zoo import make_model
@@ -50,7 +50,6 @@ class StageCosts:
         tied: the parameters that blocks share.
         recompute: whether forwards run again during the backward pass.
         cores: the hosts whose workers share CPU cores.
-        early_backwards: as in `PipelineSpec`.
         over_nccl: whether the stages are GPUs that send over NCCL.
         unequal: the costs of each pipeline, if their partitions differ; the other fields are then the first one's.
     """
@@ -62,7 +61,6 @@ class StageCosts:
     tied: Sequence[TiedSize] = ()
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
-    early_backwards: int = 0
     over_nccl: bool = False
     unequal: tuple[StageCosts, ...] = ()
 
@@ -125,17 +123,7 @@ def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
     costs = costs.with_partitions(partitions, dict.fromkeys(placement.hosts, blocks))
     if not settings.emulates_profile:
         return costs
-    return _with_order(costs, settings, placement, emulated_profile(settings))
-
-
-def _with_order(costs: StageCosts, settings: Settings, placement: Placement, profile: Profile) -> StageCosts:
-    """Add the order of a real run that has the profile: NCCL's, or else its choice of early backwards."""
-    if runs_over_nccl(settings, placement, profile):
-        return replace(costs, over_nccl=True)
-    if costs.unequal or not allows_early_backwards(settings):
-        return costs
-    layout = layout_costs(settings, placement, profile, costs.tied)
-    return replace(costs, early_backwards=layout.early_backwards(costs.counts))
+    return replace(costs, over_nccl=runs_over_nccl(settings, placement, emulated_profile(settings)))
 
 
 def _partitions(
@@ -204,7 +192,7 @@ def profiled_costs(
         recompute=settings.recompute,
     )
     costs = costs.with_partitions(partitions, {host: on.costs for host, on in profile_of_host.items()})
-    return _with_order(costs, settings, placement, profile)
+    return replace(costs, over_nccl=runs_over_nccl(settings, placement, profile))
 
 
 def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:

@@ -15,7 +15,6 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
@@ -104,8 +103,6 @@ def replay_throughput(
         for stage in range(stages)
     ]
     costs = StageCosts(blocks=blocks, counts=(1,) * stages, seconds={}, input_bytes=0)
-    early_backwards = sum(_has_early_backwards(history[pipelines[0], worker]) for worker in range(workers))
-    costs = replace(costs, early_backwards=early_backwards)
     places = {
         (number, worker): _costs(
             history[pipeline, worker], worker, stages, scenario.factors.get((pipeline, worker), 1.0)
@@ -115,12 +112,6 @@ def replay_throughput(
     }
     job = replace(build_job(settings, placement, costs, speed_between=speed_between), seconds_by_worker=places)
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
-
-
-def _has_early_backwards(entries: Sequence[TimedAction]) -> bool:
-    """Return whether an update follows a forward directly, which it does in no other order."""
-    ops = [entry.action.op for entry in entries if entry.action.op.traits.computes]
-    return (Op.FORWARD, Op.UPDATE) in pairwise(ops)
 
 
 def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: float) -> list[Costs]:

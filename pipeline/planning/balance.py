@@ -121,12 +121,6 @@ class LayoutCosts:
             return self.step_times.seconds(counts)
         return float(self._steady_times.seconds(np.array([counts]))[0])
 
-    def early_backwards(self, counts: Sequence[int]) -> int:
-        """Return the `PipelineSpec.early_backwards` with which a partition is fastest."""
-        if self._steady_times is None:
-            return 0
-        return int(self._steady_times.early_backwards(np.array([counts]))[0])
-
     @cached_property
     def _steady_times(self) -> SteadyTimes | None:
         if self._tables.strategy.definition.flushes:

@@ -77,7 +77,6 @@ class Strategy:
         in_waves: they do so once for every wave of updates.
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         nccl_duplex: on GPUs, each direction between two stages has its own communicator.
-        allows_early_backwards: a blocking round follows every backward, and the next backward may run beside it.
         shares_counts: replicas that average gradients first average their loss normalisers.
         fragments: the parts of the weights that are exchanged in turn.
         gathered: if not 0, each replica sends this share of its weights' bytes to every other one, in place of a ring.
@@ -107,7 +106,6 @@ class Strategy:
     uses_servers: bool = False
     in_waves: bool = False
     extra_in_flight: int = 0
-    allows_early_backwards: bool = False
     in_flight: int = 0
     predicts_weights: bool = False
     shares_counts: bool = False
@@ -190,8 +188,8 @@ class Problem:
         relay_host: under --relay, the host whose link all transfers between hosts share.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
-        ordered: the stages are GPUs that send over NCCL. Their hosts take time to launch, receive messages ahead of
-            their use, and run no early backwards.
+        ordered: the stages are GPUs that send over NCCL. Their hosts take time to launch, and receive messages ahead
+            of their use.
         max_workers: the most workers that a pipeline may have; by default the number of blocks.
         min_pipelines: the fewest pipelines that a plan may have.
     """

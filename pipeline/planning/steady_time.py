@@ -10,11 +10,6 @@ per stage of the trip, which leaves no time for the transfers. The slowest round
 A wait for the replicas after every micro-batch is part of the round trips that start at its stage. A rarer and longer
 one outlasts the micro-batches in flight, and holds up every trip through its stage.
 
-A stage with early backwards (`schedules/passes.py`) has a batch fewer in flight. In return, its wait for the replicas
-is part of no round trip, and delays only its forward. The owner of a tied weight cannot gain in this way, since it
-sends the averaged weight before its next backward. Nor can a stage that sends over NCCL, whose waiting host launches no
-receive.
-
 Over NCCL, a transfer also waits for what both ends have launched before it (`paces_over_nccl`).
 """
 
@@ -24,13 +19,10 @@ from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
-from pipeline.planning.problem import MIN_GAIN, Assignment, Strategy
-from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.planning.problem import Assignment, Strategy
 
-MAX_EARLY_BACKWARDS = 8  # stages; bounds the time of a search
 Seconds = TypeVar("Seconds", float, Floats)
 
 
@@ -86,10 +78,6 @@ class SteadyTimes:
         self._forwards = np.stack([tables.forwards[tables.kinds_of(row)].max(0) for row in assignment])
         self._is_ordered = tables.problem.ordered
         self._strategy = tables.strategy
-        self._most_early = 0
-        if tables.strategy.allows_early_backwards and len(assignment[0]) > 1 and not tables.problem.ordered:
-            self._most_early = min(stages - 1, MAX_EARLY_BACKWARDS)
-        self._ties = [tie for tie in tables.ties if not tie.frozen]
         self._updates, self._waits = tables.between_passes(assignment, replicas=replicas)
         batches_per_exchange = tables.strategy.updates_per_wave(stages, tables.problem.accumulate) / tables.exchanges
         self._waits_rarely = self._microbatches * batches_per_exchange > 1
@@ -97,21 +85,6 @@ class SteadyTimes:
 
     def seconds(self, counts: Indices) -> Floats:
         """Return the (partition,) seconds per batch of (partition, stage) numbers of blocks."""
-        seconds, _ = self._fastest(counts)
-        return seconds
-
-    def early_backwards(self, counts: Indices) -> Indices:
-        """Return each partition's `PipelineSpec.early_backwards`, which `seconds` assumes."""
-        _, early_backwards = self._fastest(counts)
-        return early_backwards
-
-    def _fastest(self, counts: Indices) -> tuple[Floats, Indices]:
-        """Return the seconds and the stages with early backwards; there are none unless they gain clearly."""
-        seconds = np.stack([self._seconds(counts, early) for early in range(self._most_early + 1)])
-        early_backwards = np.where(seconds.min(0) * MIN_GAIN < seconds[0], seconds.argmin(0), 0)
-        return seconds[early_backwards, np.arange(len(counts))], early_backwards
-
-    def _seconds(self, counts: Indices, early_backwards: int) -> Floats:
         ends = counts.cumsum(1).T
         starts = ends - counts.T
         stages = np.arange(len(ends))[:, None]
@@ -120,9 +93,6 @@ class SteadyTimes:
         updates_s = self._updates[stages, starts, ends]
         between_s = updates_s if self._waits_rarely else updates_s + waits_s
         entering_s = self._microbatches * self._messages[stages, starts]
-        spec = PipelineSpec(stages=len(ends), early_backwards=early_backwards)
-        is_early = [spec.has_early_backwards(stage) for stage in range(len(ends))]
-        in_flight = np.subtract(self._in_flight, is_early)
 
         slowest_s: Floats = entering_s.max(0)
         if self._is_ordered:
@@ -133,25 +103,12 @@ class SteadyTimes:
                 slowest_s = np.maximum(slowest_s, pace_s + own_s)
         for first in range(len(ends)):
             trip_s = between_s[first]  # the later stages update while the gradient travels on
-            if is_early[first]:
-                slowest_s = np.maximum(slowest_s, self._forwards[first, starts[first], ends[first]] + trip_s)
-                slowest_s[self._lends_a_weight(starts[first], ends[first])] = np.inf
-                trip_s = updates_s[first]
             for last in range(first, len(ends)):
                 trip_s = trip_s + passes_s[last]
                 if last > first:
                     trip_s = trip_s + 2 * entering_s[last]
-                batch_s = trip_s / sharing_a_trip(in_flight[first], in_flight[last])
+                batch_s = trip_s / sharing_a_trip(self._in_flight[first], self._in_flight[last])
                 if self._waits_rarely:
                     batch_s = batch_s + waits_s[first : last + 1].max(0)
                 slowest_s = np.maximum(slowest_s, batch_s)
         return slowest_s
-
-    def _lends_a_weight(self, starts: Indices, ends: Indices) -> NDArray[np.bool_]:
-        """Return for each range of blocks whether it owns a trained weight that a block outside it borrows."""
-        lends = np.zeros(len(starts), dtype=bool)
-        for tie in self._ties:
-            has_owner = (starts <= tie.owner) & (tie.owner < ends)
-            has_borrower = (starts <= tie.borrower) & (tie.borrower < ends)
-            lends |= has_owner & ~has_borrower
-        return lends

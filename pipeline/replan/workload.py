@@ -194,7 +194,9 @@ def _read_layout(raw: Any, *, blocks: int) -> Layout:
 
 
 def _read_strategy(raw: Any) -> Strategy:
-    strategy = JsonFields(raw, "strategy", [field.name for field in fields(Strategy)])
+    keys = [field.name for field in fields(Strategy)]
+    keys.append("allows_early_backwards")  # ignored; the stored jobs of 0.4.0 and 0.5.0 have it
+    strategy = JsonFields(raw, "strategy", keys)
     return Strategy(
         _schedule(strategy, "schedule"),
         _count(strategy, "microbatches"),
@@ -208,7 +210,6 @@ def _read_strategy(raw: Any) -> Strategy:
         combines_hosts="combines_hosts" in strategy and strategy["combines_hosts"] is True,
         extra_in_flight=strategy.optional_count("extra_in_flight") or 0,
         in_flight=min(strategy.optional_count("in_flight") or 0, MAX_IN_FLIGHT),
-        allows_early_backwards="allows_early_backwards" in strategy and strategy["allows_early_backwards"] is True,
         predicts_weights="predicts_weights" in strategy and strategy["predicts_weights"] is True,
         shares_counts="shares_counts" in strategy and strategy["shares_counts"] is True,
         nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,

@@ -76,45 +76,21 @@ def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first
     return _before_last_backward(_around_updates(order, after=(Op.WAIT, Op.MIX), due=due()), Op.JOIN, due=due())
 
 
-def with_early_backwards(order: Iterable[Action]) -> Program:
-    """Swap the forward that follows an update with the backward behind it, which can then run during a round of mixing.
-
-        B4 U4 F7 B5 U5  ->  B4 U4 B5 F7 U5
-
-    That backward has its stashed weights, and the forward still follows the same update, so no result changes. The next
-    worker gets each batch one backward later, as if this one had a batch fewer in flight.
-    """
-    forward: Action | None = None  # held back
-    follows_update = False
-    for action in order:
-        if forward is not None:
-            yield from (action, forward) if action.op is Op.BACKWARD else (forward, action)
-            forward = None
-        elif follows_update and action.op is Op.FORWARD:
-            forward = action
-        else:
-            yield action
-        follows_update = action.op is Op.UPDATE
-    if forward is not None:
-        yield forward
-
-
-def with_late_rounds(order: Iterable[Action], *, early_backwards: bool = False) -> Program:
+def with_late_rounds(order: Iterable[Action]) -> Program:
     """Wait for each round of mixing only before the first action that needs the newest weights.
 
     Transfers and loads do not need them, nor do the batches that use a kept version, as under 2BW:
 
         U5 W5 X5 RA9 L9 F9           ->  U5 W5 X5 RA9 L9 C9 F9
         K5 U5 W5 X5 F6 B6 K7 U7      ->  K5 U5 W5 X5 F6 B6 C7 K7 U7
-        U5 W5 X5 B6 F9 U6            ->  U5 W5 X5 B6 C9 F9 U6              with `early_backwards`
 
-    Without `early_backwards`, a backward on stashed weights waits too, since its gradients take the memory of the mean.
+    A backward on stashed weights waits too, since its gradients take the memory of the mean.
     """
     unfinished: Action | None = None
     keeps_version = False
     for action in order:
         op = action.op
-        uses_older_weights = (keeps_version and op in _PASSES) or (early_backwards and op is Op.BACKWARD)
+        uses_older_weights = keeps_version and op in _PASSES
         if unfinished is not None and op not in _BESIDE_A_ROUND and not uses_older_weights:
             yield Action(Op.PACE, action.microbatch)
             unfinished = None

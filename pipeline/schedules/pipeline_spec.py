@@ -53,7 +53,6 @@ class PipelineSpec:
         extra_in_flight: under PipeDream, the batches in flight beyond one per worker.
         in_flight: if not 0, the batches in flight on the first worker, in place of `extra_in_flight`.
         predicts_weights: under PipeDream, whether forwards that run ahead of an update use predicted weights.
-        early_backwards: under PipeDream, how many workers before the last run their backwards during rounds of mixing.
         accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
         first: the batch from which accumulation is counted in a resumed epoch or a segment.
         replicas: the pipelines that reduce gradients together.
@@ -77,7 +76,6 @@ class PipelineSpec:
     extra_in_flight: int = 0
     in_flight: int = 0
     predicts_weights: bool = False
-    early_backwards: int = 0
     accumulate: int = 1
     batches_per_epoch: int | None = None
     first: int = 0
@@ -126,12 +124,6 @@ class PipelineSpec:
     def predicts_weights_on(self, worker: int) -> bool:
         """Return whether a worker predicts weights; the last one never runs ahead of an update."""
         return self.predicts_weights and worker < self.workers - 1
-
-    def has_early_backwards(self, worker: int) -> bool:
-        """Return whether a worker follows each update with a backward instead of a forward (`with_early_backwards`)."""
-        if self.ordered:  # a host that waits for a round launches no receive, so its neighbours would lose more
-            return False
-        return 0 < self.workers - 1 - worker <= self.early_backwards
 
     def reserved_transfers(self, worker: int) -> dict[int, int]:
         """Return, by neighbour, how many NCCL transfers are reserved ahead in each direction (`reservations.py`).

@@ -26,7 +26,6 @@ from pipeline.schedules.orders import (
 from pipeline.schedules.passes import (
     with_borrowed_weights,
     with_delayed_weights,
-    with_early_backwards,
     with_lagged_norm,
     with_mixing,
     with_norm,
@@ -48,8 +47,6 @@ _PERIODIC_ORDERS = (gpipe, one_forward_one_backward, pipedream, zero_bubble, zer
 def updates_of(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Return one worker's forwards, backwards and updates, without any communication."""
     order = with_updates(schedule.order(worker, spec, feed), spec.ends_update, stages=spec.stages_per_worker)
-    if spec.has_early_backwards(worker):
-        order = with_early_backwards(order)
     if spec.predicts_weights_on(worker):
         return with_predicted_weights(order, spec.ends_update)
     return with_delayed_weights(order, spec.ends_update) if schedule.delayed else order
@@ -135,9 +132,7 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
         order = with_pacing(order)
     if not spec.mixing:
         return order
-    # A request before an early backward would have to wait for the last round.
-    first_come = spec.first_come or spec.has_early_backwards(worker)
-    return with_mixing(order, spec.mixing, spec.mixed, first_come=first_come)
+    return with_mixing(order, spec.mixing, spec.mixed, first_come=spec.first_come)
 
 
 def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:

@@ -219,7 +219,6 @@ class Executor:
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
-        self._early_backwards = spec.has_early_backwards(position)
         self._buffers = make_buffers(position, spec)
         self.flight_recorder = FlightRecorder(position, spec)
         self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
@@ -273,7 +272,7 @@ class Executor:
         if self._clock is not None:
             self._clock.begin()
         if self.mixer.overlaps:
-            program = with_late_rounds(program, early_backwards=self._early_backwards)
+            program = with_late_rounds(program)
         if hand_back is None:
             self._run(program, self._training)
         else:

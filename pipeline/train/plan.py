@@ -605,11 +605,6 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
     return _checked(replace(plan, spec=replace(plan.spec, ordered=ordered)))
 
 
-def with_early_backwards(plan: RunPlan, workers: int) -> RunPlan:
-    """Return the plan in which so many workers run backwards during rounds of mixing; it is checked again."""
-    return _checked(replace(plan, spec=replace(plan.spec, early_backwards=workers)))
-
-
 def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:
     """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast ones take over batches."""
     if task.order is not None:

@@ -34,7 +34,6 @@ def describe_setup(plan: RunPlan, task: Task, collectives: Collectives) -> dict[
         "devices": _describe_devices(plan, collectives),
         "precision": precision,
         "blocks_per_stage": format_partitions(plan.partitions),
-        "early_backwards": plan.spec.early_backwards,
     }
 
 

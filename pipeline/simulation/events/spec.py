@@ -67,7 +67,6 @@ class VirtualJob:
     numbers: Callable[[int, int, int], FakeWeights] = lambda *place: FakeWeights(*place)  # (seed, section, pipeline)
     schedule: str = "pipedream"
     microbatches: int = 1
-    early_backwards: int = 0
     samples: int = 48
     batch_size: int = 2
     epochs: int = 2
@@ -117,7 +116,6 @@ class VirtualJob:
             stages_per_worker=self.stages_per_worker,
             v_shaped=self.schedule in V_SHAPED,
             microbatches=self.microbatches,
-            early_backwards=self.early_backwards,
             accumulate=self.accumulate,
             norm=self.norm,
             lagged_norm=self.lagged_norm,

@@ -392,7 +392,7 @@ class VirtualWorker:
     def _min_overlapped_bytes(self) -> float:
         """The stand-in weights count as large if they are sliced, or if passes can run beside a round."""
         job = self.job
-        if schedule_of(job.schedule).delayed or job.shape(self.place.pipeline).has_early_backwards(self.place.stage):
+        if schedule_of(job.schedule).delayed:
             return 0
         return job.min_slice_bytes
 

@@ -216,9 +216,6 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
     case = case.but(host_pattern=HOST_PATTERNS[draw(seed, 21) % len(HOST_PATTERNS)])
     if case.job.schedule == "1f1b" and case.sync in SYNCS and not unequal and draw(seed, 22) % 2:
         case = case.but(schedule="2bw", microbatches=4)  # whole batches run beside a blocking round
-    blocks_on_a_mean = case.sync in ("preduce", "adpsgd, matched") and case.job.replica_transport == "tcp"
-    if blocks_on_a_mean and case.job.schedule == "pipedream" and case.job.accumulate == 1 and not unequal:
-        case = case.but(early_backwards=draw(seed, 23) % case.job.stages)
     if case.job.checkpoint_every is not None:
         case = case.but(interruptible=True)
         faults += tuple(_interrupt(case.job, number) for number in range(draw(seed, 12) % 4))

@@ -18,7 +18,6 @@ from pipeline.planning.problem import MIN_GAIN, SHORTEST_S, DeviceKind, Problem,
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SPARSELOCO_DENSITY
-from pipeline.sync.protocol import declares
 from pipeline.sync.registry import (
     ASYNCHRONOUS,
     GOSSIPING,
@@ -63,7 +62,6 @@ def strategy_of(settings: Settings) -> Strategy:
         predicts_weights=settings.predict_weights,
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,
-        allows_early_backwards=allows_early_backwards(settings),
         shares_counts=shares_counts(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
@@ -103,17 +101,6 @@ def runs_over_nccl(settings: Settings, placement: Placement, profile: Profile) -
     """Return whether each worker is a GPU of its own, or emulates one, and so follows NCCL's launch order."""
     devices = {worker.device for worker in placement.workers()}
     return allows_nccl(settings) and is_of_gpus(profile) and len(devices) == placement.size
-
-
-def allows_early_backwards(settings: Settings) -> bool:
-    """Return whether each backward is followed by a blocking average that can run on a thread, beside the next one."""
-    if settings.pipeline != "pipedream" or settings.accumulate > 1 or settings.sync_buffers:
-        return False
-    if settings.synchroniser not in MIXING or settings.replica_transport == "nccl":
-        return False
-    sync = make_synchroniser(settings)
-    blocks_every_update = sync.timing == "blocking" and sync.every == 1
-    return blocks_every_update and declares(sync, "mix_is_mean")
 
 
 def _streamed_share(settings: Settings) -> float:

@@ -174,11 +174,11 @@ def _agree_on_loss_scale(scaler: LossScaler, collectives: Collectives) -> None:
     scaler.scale, scaler.good_steps = collectives.from_last_stage([scaler.scale, scaler.good_steps])
 
 
-def _min_overlapped_bytes(plan: RunPlan, worker: int) -> float:
+def _min_overlapped_bytes(plan: RunPlan) -> float:
     """Return the size of weights from which a blocking round runs on a thread."""
     if plan.settings.sync_buffers:  # forwards change the statistics
         return inf
-    return 0 if plan.spec.has_early_backwards(worker) else MIN_SLICE_BYTES
+    return MIN_SLICE_BYTES
 
 
 def _make_builder(
@@ -229,7 +229,7 @@ def _make_builder(
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
             replans=current_attempt(os.environ) is not None,
-            min_overlapped_bytes=_min_overlapped_bytes(plan, collectives.world.stage),
+            min_overlapped_bytes=_min_overlapped_bytes(plan),
             consensus_every=settings.consensus_every,
             first_logs=plan.spec.last_worker == 0,
         ),

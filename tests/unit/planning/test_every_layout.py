@@ -103,7 +103,6 @@ def test_start_up_finds_a_partition_that_is_no_faster_than_its_busiest_worker(sc
             assert len(counts) == workers * settings.num_stages_per_worker, options
             assert sum(counts) == len(BLOCKS) and min(counts) > 0, options
             assert busiest_worker_s(settings, counts, workers) <= costs.batch_s(counts) < inf, options
-            assert costs.early_backwards(counts) < workers, options
             assert "b15" in costs.table(counts), options
 
 

@@ -1,4 +1,4 @@
-"""What start-up derives from the blocks' times: the early backwards, and the number of loader processes."""
+"""What start-up derives from the blocks' times: the number of loader processes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ import torch
 
 from bench.gpu_profiles import on_two_hosts, resnet50
 from pipeline.analysis import stage_costs
-from pipeline.analysis.simulate import predict
 from pipeline.errors import DamagedSample
 from pipeline.loading.loader_tuning import seconds_per_sample
-from pipeline.models.profile_file import TiedSize, read_profile_file, save_profile
-from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.models.profile_file import save_profile
 from pipeline.train.choices.measured_speed import with_measured_speed
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop import worker
@@ -24,8 +22,6 @@ from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.unit.planning.test_balance import world_of
 from tests.unit.planning.test_cuts_against_simulator import LAYOUT, settings_for
-
-STAGED = "--preduce --backend gloo"  # over NCCL there are no early backwards
 
 
 @pytest.fixture
@@ -41,51 +37,6 @@ def started(settings, task=None):
     counts = tuple(stage_costs.emulated_costs(settings, LAYOUT).counts)
     plan = plan_run(settings, task, counts, pipelines=4, elastic=True)
     return with_measured_speed(plan, MemoryModel(task, world), None, profile=ProfileCache(settings, task, world.device))
-
-
-@pytest.mark.parametrize(
-    ("flags", "is_early"),
-    [
-        ("", True),
-        ("--backend auto", False),
-        ("--overlap-sync", False),
-        ("--sync-buffers", False),
-        ("--accumulate 2", False),
-    ],
-)
-def test_training_and_simulate_choose_the_same_early_backwards(gpu, flags, is_early):
-    settings = settings_for(gpu, f"{STAGED} {flags}")
-    early_backwards = started(settings).spec.early_backwards
-    assert early_backwards == stage_costs.emulated_costs(settings, LAYOUT).early_backwards
-    assert (early_backwards > 0) == is_early
-
-
-@pytest.mark.parametrize(("has_buffer", "is_early"), [(False, True), (True, False)])
-def test_a_block_that_checkpoints_itself_and_has_buffers_keeps_its_order(gpu, has_buffer, is_early):
-    settings = settings_for(gpu, STAGED)
-    task = make_emulated(settings, stages=4, pipelines=4)
-    block = task.model.skeletons[0]
-    block.gradient_checkpointing = True
-    if has_buffer:
-        block.register_buffer("running_mean", torch.zeros(1))
-    assert (started(settings, task).spec.early_backwards > 0) == is_early
-
-
-def test_the_owner_of_a_tied_weight_runs_no_early_backward(gpu):
-    profile = read_profile_file(gpu)
-    settings = settings_for(gpu, STAGED)
-    counts = tuple(stage_costs.emulated_costs(settings, LAYOUT).counts)
-    third_stages_block = profile.costs[sum(counts[:2])].name
-    tie = TiedSize(owner=third_stages_block, borrower=profile.costs[-1].name, name="weight", nbytes=4)
-    assert layout_costs(settings, LAYOUT, profile, []).early_backwards(counts) > 0
-    assert layout_costs(settings, LAYOUT, profile, [tie]).early_backwards(counts) == 0
-
-
-def test_early_backwards_make_blocking_rounds_faster(gpu):
-    settings = settings_for(gpu, STAGED)
-    with_them = predict(settings, LAYOUT, profile=None).samples_per_s
-    with mock.patch("pipeline.planning.steady_time.MAX_EARLY_BACKWARDS", 0):
-        assert with_them > 1.05 * predict(settings, LAYOUT, profile=None).samples_per_s
 
 
 def test_the_peak_speed_is_that_of_four_busy_gpus(gpu):
