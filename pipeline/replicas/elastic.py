@@ -38,13 +38,15 @@ from pipeline.models.checksums import checksum
 from pipeline.replicas.collectives import Done
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
+from pipeline.replicas.hand_back import ElasticHandBack, HandBackTerms, Untrained
 from pipeline.replicas.health import ReplicaHealth
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sections import SectionMixer, SectionThreads
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.report.training_log import TrainingLog
-from pipeline.stage.executor import Reducer
+from pipeline.stage.executor import HandBack, Reducer
+from pipeline.stage.weight_average import WeightAverage
 from pipeline.sync.protocol import BaseSynchroniser
 
 
@@ -107,8 +109,6 @@ class ElasticReplicas:
 
     Attributes:
         k: the number of batches that this pipeline had done when the current segment began.
-        handed_back: after `final_sync`, the batches of the segment that a stop has left untrained.
-        log: that of a last stage. A pipeline that joins continues the log of the replica that it copies.
         sync: the first section's synchroniser, for the attributes that all have in common.
     """
 
@@ -138,9 +138,10 @@ class ElasticReplicas:
     ) -> None:
         self.segment = 0
         self.k = 0
-        self.handed_back: frozenset[int] = frozenset()
+        self._hand_back: ElasticHandBack | None = None  # of the current segment
+        self._handed_back: frozenset[int] = frozenset()  # after `final_sync`: the batches that a stop has left
         self.owes_batches = False
-        self.log: TrainingLog | None = None
+        self._log: TrainingLog | None = None
         self._reopenings = 0  # of the current segment
         self.writer_pipeline = 0
         self.reducer = reducer
@@ -176,6 +177,12 @@ class ElasticReplicas:
         self._live: Sequence[int] = ()
         self._local_weights: list[Tensor] | None = None  # by section, while the mean is swapped in
         self._writes_alone = False  # whether the coordinator is gone
+
+    def attach_weight_average(self, average: WeightAverage) -> None:
+        """Do nothing: the average is part of the `ReplicaState`, all of which `final_sync` averages."""
+
+    def attach_log(self, log: TrainingLog) -> None:
+        self._log = log
 
     # --- joining and rejoining
 
@@ -347,7 +354,7 @@ class ElasticReplicas:
     def _serve_state(self, position: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the state of a section for a replica that joins; called by a thread of the transport."""
         started = self._now()
-        log_state = None if self.log is None else self.log.running_state()
+        log_state = None if self._log is None else self._log.running_state()
         tensors, values = self._states[position].state_dict()
         paused_s = self._now() - started
         self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
@@ -386,8 +393,8 @@ class ElasticReplicas:
         for section, (_, values), asked in zip(self._sections, pulled, asked_at, strict=True):
             if "sync" in values:
                 section.sync.load_values(values["sync"])
-            if is_rejoining and self.log is not None and values.get("log"):
-                self.log.take_over(values["log"], age_s=self._now() - asked)
+            if is_rejoining and self._log is not None and values.get("log"):
+                self._log.take_over(values["log"], age_s=self._now() - asked)
         self._group.event_log.note_state("took", _without_sync_state(local), giver=source)
         segment: int = min(values["segment"] for _, values in pulled)
         return segment
@@ -459,7 +466,27 @@ class ElasticReplicas:
         segments = self._planned
         self._group.client.cut(self.segment, segments.pipelines * segments.step_schedule.accumulate)
 
-    def hand_back(self) -> None:
+    def make_hand_back(self, assignment: BatchAssignment, terms: HandBackTerms) -> HandBack | None:
+        shares_gradients = "gradients" in self.sync.acts_on  # others would apply a part of the update
+        if shares_gradients or terms.has_fixed_order:
+            return None
+        self._hand_back = ElasticHandBack(
+            first=assignment.first * terms.microbatches,
+            per_update=terms.accumulate * terms.microbatches,
+            depth=terms.depth,
+            is_out_of_time=terms.is_out_of_time,
+            on_decision=self._stop_taking_batches,
+        )
+        return self._hand_back
+
+    def untrained(self) -> Untrained | None:
+        if self._handed_back:
+            return Untrained(self._planned.end(self.segment), gaps=self._handed_back)
+        has_skipped = self._hand_back is not None and self._hand_back.has_skipped
+        assert not has_skipped, "a stage has received no tensors, although nothing was handed back"
+        return None
+
+    def _stop_taking_batches(self) -> None:
         """Take no more batches, and leave those that are not done to a resumed run; called on the first stage."""
         self.request_sync_point()
         self._dispatcher.is_stopped = True
@@ -526,9 +553,9 @@ class ElasticReplicas:
             if complete and common.conditions is not None:
                 members = tried[0].group.members
                 self.owes_batches = common.owes_batches and not common.hands_back
-                self.handed_back = frozenset()
+                self._handed_back = frozenset()
                 if common.hands_back:
-                    self.handed_back = frozenset(client.owed_batches().result().batch_indices)
+                    self._handed_back = frozenset(client.owed_batches().result().batch_indices)
                 if stop is not None:
                     self._end_segment_at(stop)
                 if lost and self._segments.has(segment + 1):

@@ -16,7 +16,10 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor
 
 from pipeline.loading.batch_assignment import BatchAssignment
-from pipeline.stage.executor import Reducer, WeightMixer
+from pipeline.replicas.hand_back import HandBackTerms, Untrained
+from pipeline.report.training_log import TrainingLog
+from pipeline.stage.executor import HandBack, Reducer, WeightMixer
+from pipeline.stage.weight_average import WeightAverage
 
 
 class ReplicaState(Protocol):
@@ -86,6 +89,12 @@ class Replicas(Protocol):
     @property
     def mixer(self) -> WeightMixer: ...
 
+    def attach_weight_average(self, average: WeightAverage) -> None:
+        """Have `final_sync` make the stage's moving average equal on all replicas too."""
+
+    def attach_log(self, log: TrainingLog) -> None:
+        """Take a last stage's log, which a pipeline that joins the job continues."""
+
     def initial_sync(self, state: ReplicaState) -> None:
         """Give all replicas the same weights; called by all."""
 
@@ -95,6 +104,9 @@ class Replicas(Protocol):
     def begin_segment(self) -> BatchAssignment:
         """Begin the current segment, and return this pipeline's batches in it."""
 
+    def make_hand_back(self, assignment: BatchAssignment, terms: HandBackTerms) -> HandBack | None:
+        """Return what decides which work of this segment a stop leaves undone; None if all of it must be done."""
+
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         """Record the optimiser step that ended with `microbatch`."""
 
@@ -103,6 +115,9 @@ class Replicas(Protocol):
 
     def final_sync(self) -> None:
         """Give all replicas the same weights, buffers and extra state at the end of a segment."""
+
+    def untrained(self) -> Untrained | None:
+        """After `final_sync`, return the batches that were handed back; None if there are none."""
 
     def next_segment(self) -> None:
         """Leave the sync point, and advance `segment`."""

@@ -21,10 +21,12 @@ from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.buffers import SharedBuffers
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.early_stop import BatchGate
+from pipeline.replicas.hand_back import HandBackTerms, StaticHandBack, Untrained
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer, ReducedSection
-from pipeline.stage.executor import NoMixer, NoReducer, Reducer
+from pipeline.report.training_log import TrainingLog
+from pipeline.stage.executor import HandBack, NoMixer, NoReducer, Reducer
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import floating_buffers
@@ -43,7 +45,6 @@ class StaticReplicas:
 
     Attributes:
         gate: gives the batches of the current segment, which may end early.
-        weight_average: of the stage, if it has one. Its buffers differ between replicas, and are averaged too.
         unaveraged: at a sync point that was not scheduled, the running statistics of all replicas by name, each
             (pipelines, ...). Training continues from them, so that its result does not depend on such an interruption.
     """
@@ -73,7 +74,7 @@ class StaticReplicas:
         self._segments = segments
         self._sampler = plan
         self.gate = BatchGate()
-        self.weight_average: WeightAverage | None = None
+        self._weight_average: WeightAverage | None = None
         world = collectives.world
         self._all_sections = sections if self._pipelines > 1 else Sections()
         for section in self._all_sections:
@@ -114,6 +115,13 @@ class StaticReplicas:
         group: dist.ProcessGroup = self._collectives.replica_group(local.section.workers)
         return group
 
+    def attach_weight_average(self, average: WeightAverage) -> None:
+        """Keep it, to average its buffers; its weights are the same on all replicas."""
+        self._weight_average = average
+
+    def attach_log(self, log: TrainingLog) -> None:
+        """Do nothing: no pipeline joins a static job."""
+
     def initial_sync(self, state: ReplicaState) -> None:
         """Copy only what a forward may change: all replicas were initialised with the same weights."""
         self.share_buffers()
@@ -142,6 +150,9 @@ class StaticReplicas:
             end=segments.step_schedule.total_batches * sampler.microbatches,
         )
 
+    def make_hand_back(self, assignment: BatchAssignment, terms: HandBackTerms) -> HandBack | None:
+        return StaticHandBack(self.gate, terms.microbatches)
+
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         self.share_buffers()
 
@@ -161,10 +172,16 @@ class StaticReplicas:
                 self._average_statistics(buffers, self._group(section), keeps_own=early)
                 if self._has_shares and not early:
                     self._copy_counters(section)
-            if self.weight_average is not None:
-                averaged_buffers = self.weight_average.of_section(section, only_buffers=True)
+            if self._weight_average is not None:
+                averaged_buffers = self._weight_average.of_section(section, only_buffers=True)
                 if averaged_buffers:
                     self._average_statistics(averaged_buffers, self._group(section), keeps_own=False)
+
+    def untrained(self) -> Untrained | None:
+        end = self.gate.end
+        if end < self.gate.stop:
+            return Untrained(end)
+        return None
 
     def _copy_counters(self, section: StageSection) -> None:
         """Take the first pipeline's `num_batches_tracked`, as a resumed run does."""

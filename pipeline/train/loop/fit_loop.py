@@ -5,8 +5,8 @@
                                      └─ Executor.run: forward, backward, reduce, optimizer.step(), after_update ...
 
 A segment is the training between two sync points of the step schedule (`loading/epochs.py`); the pipeline stays
-full throughout it, also across epochs. Every rank runs the same code. Static and elastic replicas share the interface
-`pipeline.replicas.protocol.Replicas`; the few other differences test `is_elastic`.
+full throughout it, also across epochs. Every rank runs the same code. It reaches static and elastic replicas
+only through the protocol `pipeline.replicas.protocol.Replicas`.
 """
 
 from __future__ import annotations
@@ -34,9 +34,8 @@ from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.loading.sampler import TrainSampler
 from pipeline.models.criterion import NO_LOG_LINES
-from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import skips_lost_shares
-from pipeline.replicas.static import StaticReplicas
+from pipeline.replicas.hand_back import HandBackTerms
 from pipeline.report.duration import DurationForecast
 from pipeline.report.live_batch import LiveBatch
 from pipeline.report.metrics_logger import run_name
@@ -49,7 +48,6 @@ from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixe
 from pipeline.train.evaluation.monitor import Monitor
 from pipeline.train.loop.averaged_weights import ForAverage, describe_average, make_weight_average
 from pipeline.train.loop.build_replicas import plan_segments
-from pipeline.train.loop.hand_back import ElasticHandBack, StaticHandBack
 from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.loop.run_lines import log_changed_options, log_export_command, log_schedule
 from pipeline.train.loop.session import Session, Vote
@@ -152,10 +150,9 @@ class FitLoop(Worker):
         in_memory = self.settings.load_best_model_at_end and (self.settings.checkpoint is None or may_move)
         self._best_weights: BestWeights | None = None
         self._average = make_weight_average(self.plan, self.stage, self.guard)
-        if isinstance(self.replicas, StaticReplicas):
-            self.replicas.weight_average = self._average
         states: list[Stateful] = [self.monitor]
         if self._average is not None:
+            self.replicas.attach_weight_average(self._average)
             states.append(self._average)
         if in_memory and not self.settings.evaluate:
             self._best_weights = BestWeights(self.stage, self.guard, self._average)
@@ -208,8 +205,8 @@ class FitLoop(Worker):
         """Record the run's setup; training time counts from the first segment. All ranks call it."""
         self.log.begin(self.batches, first_batch_index, describe_setup(self.plan, self.task, self.collectives))
         self.log.pause()
-        if isinstance(self.replicas, ElasticReplicas) and isinstance(self.log, TrainingLog):
-            self.replicas.log = self.log
+        if isinstance(self.log, TrainingLog):
+            self.replicas.attach_log(self.log)
 
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
@@ -259,8 +256,7 @@ class FitLoop(Worker):
             if self._is_first_loss_due:
                 self._is_first_loss_due = False
                 self._log_first_loss(batches_done, sums)
-            if self.collectives.is_elastic:
-                self.log.see_pipelines(batches_done, self.replicas.participants().live)
+            self.log.see_pipelines(batches_done, self.replicas.participants().live)
             self.log.updated(batches_done, batch_index, sums, self.stage.grad_norm)
             self._forecast.updated(batches_done)
 
@@ -353,28 +349,20 @@ class FitLoop(Worker):
     # --- a stop that cannot wait for the updates under way
 
     def _make_hand_back(self, assignment: BatchAssignment) -> HandBack | None:
-        replicas = self.replicas
-        microbatches = self.plan.microbatches
         if not self.settings.saves_state:
-            return None
-        if isinstance(replicas, StaticReplicas):
-            return StaticHandBack(replicas.gate, microbatches)
-        assert isinstance(replicas, ElasticReplicas)
-        shares_gradients = "gradients" in replicas.sync.acts_on  # others would apply a part of the update
-        has_fixed_order = is_stream(self.task.training_data) or batching_of(self.settings, self.task).sets_order
-        if shares_gradients or has_fixed_order:
             return None
         watch = current_watch()
         world = self.world
         may_leave_alone = world.launcher == "heturun" and not world.identity.threads and world.num_pipelines > 1
-        return ElasticHandBack(
-            first=assignment.first * microbatches,
-            per_update=self.step_schedule.accumulate * microbatches,
+        terms = HandBackTerms(
+            microbatches=self.plan.microbatches,
+            accumulate=self.step_schedule.accumulate,
             depth=world.num_stages,
+            has_fixed_order=is_stream(self.task.training_data) or batching_of(self.settings, self.task).sets_order,
             # If the job goes on, the other pipelines train the batches of one that has not left in time.
             is_out_of_time=lambda work_s: (watch.whole_job or not may_leave_alone) and watch.is_out_of_time(work_s),
-            on_decision=replicas.hand_back,
         )
+        return self.replicas.make_hand_back(assignment, terms)
 
     def _unless_handed_back(self, read: Inputs, microbatch: int) -> Tensors:
         if self._hand_back is None or not self._hand_back.skips_inputs(microbatch):
@@ -385,18 +373,15 @@ class FitLoop(Worker):
 
     def _stop_if_handed_back(self, segment: int) -> None:
         """If the segment has left batches untrained, save without validating, and raise `Preempted`."""
-        replicas = self.replicas
-        if isinstance(replicas, ElasticReplicas) and replicas.handed_back:
-            batches = self._leave_out(replicas.handed_back, segment)
-        elif isinstance(replicas, StaticReplicas) and replicas.gate.end < replicas.gate.stop:
-            batches = replicas.gate.end
-        else:
-            has_skipped = isinstance(self._hand_back, ElasticHandBack) and self._hand_back.has_skipped
-            assert not has_skipped, "a stage has received no tensors, although nothing was handed back"
+        untrained = self.replicas.untrained()
+        if untrained is None:
             return
+        batches = untrained.end
+        if untrained.gaps:
+            batches = self._leave_out(untrained.gaps, segment)
         self._advance_to(batches)
         self.log.info("the updates under way cannot finish within --grace; a resumed run trains their samples")
-        pipelines, _ = replicas.size_and_index()
+        pipelines, _ = self.replicas.size_and_index()
         vote = self.session.vote(Vote())
         vote = vote._replace(signal=vote.signal or SIGTERM, whole_job=True)
         self.session.snapshot(batches, background=False)

@@ -11,10 +11,43 @@ lists the samples that are missing (`DataPosition.handed_back`).
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 from time import monotonic
 
 from pipeline.replicas.early_stop import BatchGate
+
+
+@dataclass(frozen=True, kw_only=True)
+class HandBackTerms:
+    """What the replicas must know of the run to hand work back.
+
+    Attributes:
+        microbatches: per batch.
+        accumulate: batches per update.
+        depth: the number of micro-batches that the pipeline may still compute after it has decided to stop.
+        has_fixed_order: whether a resumed run can read the data only in their order, as with a stream.
+        is_out_of_time: seconds of further work -> whether they would leave too little time to save.
+    """
+
+    microbatches: int
+    accumulate: int
+    depth: int
+    has_fixed_order: bool
+    is_out_of_time: Callable[[float], bool]
+
+
+@dataclass(frozen=True)
+class Untrained:
+    """The batches of a segment that a stop has left to a resumed run.
+
+    Attributes:
+        end: the batches of the step schedule after which the segment has ended.
+        gaps: the global indices of the untrained batches before that end.
+    """
+
+    end: int
+    gaps: frozenset[int] = frozenset()
 
 
 class StaticHandBack:
