@@ -22,7 +22,7 @@
 # make compare      print which setting reaches a model soonest on 16 simulated GPUs (five minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
-# make bench        run the main benchmarks (docs/benchmarks.md has all commands)
+# make bench        measure fine-tuning's speed and the recovery from faults; needs idle cores (see bench/README.md)
 # make clean        remove .venv, .venv-floor, .venv-latest and caches; keeps runs/, out/ and checkpoints/
 #
 # PYTHON=python3.12   the interpreter for .venv
@@ -152,12 +152,11 @@ references: env
 
 bench: env
 	python3 bench/finetune.py
-	python3 bench/simulate.py --unequal
+	python3 bench/split.py
+	python3 bench/sft.py --methods lora
 	python3 bench/replan.py
 	python3 bench/recovery_time.py --only kill --only freeze --rounds 5
-	python3 bench/pipeline_throughput.py --rounds 3 --models mlp bert4
-	python3 bench/fault_soak.py
-	python3 bench/gpu.py
+	python3 -m bench.week --weeks 500 --rates 10
 
 env: $(STAMP)
 

@@ -1,14 +1,12 @@
-"""The models and data of `bench/time_to_accuracy.py`, as plug-ins of train_resnet.py."""
+"""The model and data of `bench/time_to_accuracy.py`, as plug-ins of train_resnet.py."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 from torch import Tensor, nn
-from torchvision.models.resnet import BasicBlock
 
 from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs, required_data_dir
 from pipeline.datasets.vision import fashion_mnist
@@ -42,26 +40,6 @@ def paced_perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
     return [
         lambda: Paced(nn.Flatten(), nn.Linear(28 * 28, 256), nn.ReLU()),
         lambda: Paced(_hidden_layer(256, 128), _hidden_layer(128, 100), nn.Linear(100, num_classes)),
-    ]
-
-
-def _downsample(in_channels: int, out_channels: int) -> nn.Module:
-    convolution = nn.Conv2d(in_channels, out_channels, 3, padding=1, bias=False)
-    return nn.Sequential(convolution, nn.MaxPool2d(2), nn.BatchNorm2d(out_channels), nn.ReLU())
-
-
-def _head(features: int, num_classes: int) -> nn.Module:
-    return nn.Sequential(nn.Flatten(), nn.Linear(features, 128), nn.ReLU(), nn.Linear(128, num_classes))
-
-
-def resnet(num_classes: int) -> list[Callable[[], nn.Module]]:
-    """A ResNet of eight layers, whose residual blocks work on 7x7 pixels so that a CPU trains it in minutes."""
-    return [
-        partial(_downsample, 1, 16),
-        partial(_downsample, 16, 32),
-        partial(BasicBlock, 32, 32),
-        partial(BasicBlock, 32, 32),
-        partial(_head, 32 * 7 * 7, num_classes),
     ]
 
 

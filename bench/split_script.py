@@ -50,6 +50,7 @@ def main():
     model = Gpt()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     seconds = defaultdict(list)
+    all_of_eight_s = []
     for update, accumulation in enumerate(ACCUMULATIONS):
         start = time.perf_counter()
         for _ in range(accumulation):
@@ -60,11 +61,14 @@ def main():
         optimizer.step()
         optimizer.zero_grad()
         model.embedding.weight[0, 0].item()  # so that the first stage's step is timed too
+        update_s = time.perf_counter() - start
         if update >= UNTIMED:
-            seconds[accumulation].append(time.perf_counter() - start)
+            seconds[accumulation].append(update_s)
+        if accumulation == 8:
+            all_of_eight_s.append(update_s)
     peaks = [resident_mib(stage.pid, "VmHWM") - imports_mib for stage in psutil.Process().parent().children()]
     figures = {"eight_s": statistics.mean(seconds[8]), "one_s": statistics.mean(seconds[1]), "memory_mib": max(peaks)}
-    print("RESULT", json.dumps(figures | {"loss": loss.item()}))
+    print("RESULT", json.dumps(figures | {"all_of_eight_s": all_of_eight_s, "loss": loss.item()}))
 
 
 if __name__ == "__main__":

@@ -1,15 +1,14 @@
 """Which synchroniser reaches a given quality first, with real arithmetic on 2 stages x 3 pipelines.
 
     apt-get install dataset-fashion-mnist
-    python bench/time_to_accuracy.py time
+    python bench/time_to_accuracy.py --main-only
 
-    time        a perceptron to Fashion-MNIST's published 88.3 %, on paced devices with and without a straggler
-    advice      a small ResNet under HetPipe and sign compression, with options that were tuned on the perceptron
+A perceptron trains to Fashion-MNIST's published 88.3 %, on paced devices with and without a straggler.
 
-Run it in the checkout. Each study is a `heturun compare --target`, and gets a report in --out.
-Repeating the command resumes it. Options after -- replace the study's model, data, layout and recipe:
+Run it in the checkout. It calls `heturun compare --target`, which writes its report to --out.
+Repeating the command resumes it. Options after -- replace the model, data, layout and recipe:
 
-    python bench/time_to_accuracy.py time -c config/w0_w1.yml --target acc=75% -- \\
+    python bench/time_to_accuracy.py -c config/w0_w1.yml --target acc=75% -- \\
         --preset resnet50-imagenet --data DIR --batch-size 64
 """
 
@@ -42,39 +41,15 @@ VARIANTS = {
 }
 MAIN_VARIANTS = {label: VARIANTS[label] for label in ("all-reduce", "partial reduce")}
 PLANNED_SHARES = "all-reduce, planned shares"
-SIGN = "--sync ef_sgd --compressor sign"
-LOW_MOMENTUM = "--momentum 0.5 --learning-rate 0.25"  # steps as long as with the ResNet's 0.9 and 0.05
-ADVICE = {
-    "sign": f"{SIGN} --learning-rate 0.05",
-    "sign, as advised": f"{SIGN} {LOW_MOMENTUM} --pipeline 1f1b --microbatches 2",
-    "HetPipe, as advised": f"--pipeline hetpipe {LOW_MOMENTUM}",
-}
 
-
-class Study(NamedTuple):
-    """A training script with its options, and the --target of its comparison."""
-
-    script: str
-    recipe: str
-    target: str
-
-
-# Six workers share two cores, so that a heartbeat can be late.
-LAYOUT = "--placement 2x3 --heartbeat-timeout 120"
-FASHION = f"{LAYOUT} --dataset bench/fashion_models.py:images"
-RESNET = (
-    f"{FASHION} --model bench/fashion_models.py:resnet --partition 2,3 --channels-last --batch-size 64 --epochs 5 "
-    "--nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 1e-3"
+SCRIPT = "train_resnet.py"
+TARGET = "acc=88.3%"
+RECIPE = (
+    "--placement 2x3 --heartbeat-timeout 120 "  # six workers share two cores, so that a heartbeat can be late
+    "--dataset bench/fashion_models.py:images --model bench/fashion_models.py:paced_perceptron --partition 1,1 "
+    "--batch-size 128 --epochs 6 --learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 "
+    "--weight-decay 0 --eval-steps 0.05"
 )
-STUDIES = {
-    "time": Study(
-        "train_resnet.py",
-        f"{FASHION} --model bench/fashion_models.py:paced_perceptron --partition 1,1 --batch-size 128 --epochs 6 "
-        "--learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 0 --eval-steps 0.05",
-        "acc=88.3%",
-    ),
-    "advice": Study("train_resnet.py", RESNET, "acc=91.6%"),
-}
 
 
 class Runs(NamedTuple):
@@ -86,7 +61,7 @@ class Runs(NamedTuple):
 
 
 def timed_runs(batch_size: int, pipelines: int, seeds: int, *, main_only: bool) -> list[Runs]:
-    """Return the runs of the study `time`. The planned shares follow the pipelines' speeds at the start."""
+    """Return the runs to compare. The planned shares follow the pipelines' speeds at the start."""
     variants = {label: f"{flags} --batch-size {batch_size}" for label, flags in VARIANTS.items()}
     main_variants = {label: variants[label] for label in MAIN_VARIANTS}
     scenarios = ("0", *STRAGGLERS)
@@ -102,30 +77,25 @@ def timed_runs(batch_size: int, pipelines: int, seeds: int, *, main_only: bool) 
     ]
 
 
-def compare_calls(name: str, options: argparse.Namespace, own_recipe: Sequence[str]) -> list[list[str]]:
-    """Return the arguments of each `heturun compare` of a study. They all add to one report."""
-    study = STUDIES[name]
-    script = [sys.executable, study.script]
+def compare_calls(options: argparse.Namespace, own_recipe: Sequence[str]) -> list[list[str]]:
+    """Return the arguments of each `heturun compare`. They all add to one report."""
+    script = [sys.executable, SCRIPT]
     launcher = ["-w", str(options.workers)]
     if options.cluster:
-        script = ["python3", study.script]
+        script = ["python3", SCRIPT]
         launcher = ["-c", str(options.cluster)]
-    recipe = list(own_recipe) or shlex.split(study.recipe)
-    target = options.target or study.target
+    recipe = list(own_recipe) or shlex.split(RECIPE)
+    target = options.target or TARGET
 
-    if name == "time":
-        _, plan = run.planned([*launcher, *script, *recipe])
-        batch_parser = argparse.ArgumentParser(allow_abbrev=False)
-        batch_parser.add_argument("--batch-size", type=int, default=128)
-        batch, recipe = batch_parser.parse_known_args(recipe)  # each variant gives its own
-        pipelines = plan.placement.num_pipelines
-        all_runs = timed_runs(batch.batch_size, pipelines, options.seeds, main_only=options.main_only)
-    else:
-        all_runs = [Runs(ADVICE)]
+    _, plan = run.planned([*launcher, *script, *recipe])
+    batch_parser = argparse.ArgumentParser(allow_abbrev=False)
+    batch_parser.add_argument("--batch-size", type=int, default=128)
+    batch, recipe = batch_parser.parse_known_args(recipe)  # each variant gives its own
+    all_runs = timed_runs(batch.batch_size, plan.placement.num_pipelines, options.seeds, main_only=options.main_only)
 
     calls = []
     for runs in all_runs:
-        arguments = [*launcher, "--target", target, "--rounds", str(runs.seeds), "--out", str(options.out / name)]
+        arguments = [*launcher, "--target", target, "--rounds", str(runs.seeds), "--out", str(options.out)]
         for label, flags in runs.variants.items():
             arguments += ["--run", f"{label}: {flags}"]
         for scenario in runs.scenarios:
@@ -136,13 +106,12 @@ def compare_calls(name: str, options: argparse.Namespace, own_recipe: Sequence[s
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("studies", nargs="+", choices=STUDIES)
     parser.add_argument("-c", "--cluster", type=Path, help="a cluster file, in place of workers on this machine")
     parser.add_argument("-w", "--workers", type=int, default=6, help="on this machine (default: 6)")
     parser.add_argument("--target", metavar="METRIC=VALUE", help="as for heturun compare; needed with options after --")
-    parser.add_argument("--seeds", type=int, default=3, help="of all-reduce and partial reduce, in time (default: 3)")
+    parser.add_argument("--seeds", type=int, default=3, help="of all-reduce and partial reduce (default: 3)")
     parser.add_argument("--main-only", action="store_true", help="compare only all-reduce and partial reduce")
-    parser.add_argument("--out", type=Path, default=Path("out/time-to-accuracy"), help="gets a report for each study")
+    parser.add_argument("--out", type=Path, default=Path("out/time-to-accuracy"), help="gets the report")
     parser.add_argument("--dry-run", action="store_true", help="print the training commands instead of running them")
     end = argv.index("--") if "--" in argv else len(argv)
     options = parser.parse_args(argv[:end])
@@ -150,7 +119,7 @@ def main(argv: Sequence[str]) -> int:
     if own_recipe and not options.target:
         parser.error("options after -- need a --target, such as acc=75%")
     try:
-        calls = [call for name in options.studies for call in compare_calls(name, options, own_recipe)]
+        calls = compare_calls(options, own_recipe)
     except UserError as error:
         parser.exit(2, f"{error}\n")
 

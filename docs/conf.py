@@ -18,7 +18,7 @@ project = "heturun"
 release = VERSION
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "docs/**.rst", "examples/*/README.md"]
+include_patterns = ["*.md", "docs/**.md", "docs/**.rst", "examples/*/README.md", "bench/README.md"]
 myst_heading_anchors = 4  # as on GitHub
 default_role = "literal"  # docstrings mark code with single backticks
 highlight_language = "none"
@@ -41,7 +41,7 @@ toc_object_entries_show_parents = "hide"
 
 
 def navigation() -> str:
-    """Return the sidebar's tables of contents: the groups and pages of the manual's index, and the examples."""
+    """Return the sidebar's tables of contents: the groups and pages of the manual's index, the examples and bench/."""
     trees = ["```{toctree}\n:hidden:\nAll pages <docs/README>\n```"]
     groups = re.split(r"^\| \*\*(.+?)\*\* \|.*$", (ROOT / "docs/README.md").read_text(), flags=re.MULTILINE)[1:]
     for caption, rows in zip(groups[::2], groups[1::2], strict=True):
@@ -49,6 +49,7 @@ def navigation() -> str:
         pages = [f"{title} <{(ROOT / 'docs' / path).resolve().relative_to(ROOT)}>" for title, path in links]
         trees.append("\n".join(["```{toctree}", ":hidden:", f":caption: {caption}", *pages, "```"]))
     trees.append("```{toctree}\n:hidden:\n:caption: Examples\n:glob:\nexamples/*/README\n```")
+    trees.append("```{toctree}\n:hidden:\n:caption: Scripts\nbench/README\n```")
     return "\n\n".join(trees)
 
 

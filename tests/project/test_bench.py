@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 
+from bench.split import comparisons_share
 from tests.conftest import thorough
 
 pytestmark = pytest.mark.forkable
@@ -67,6 +68,17 @@ def test_gpu_benchmark_runs_all_variants_on_small_models() -> None:
     assert "sequences/s" in text
     for way in ("plain PyTorch loop", "ours, one stage", "ours, two stages, 1f1b", "ours, two stages, pipedream"):
         assert re.search(rf"^{way} +\d+\.\d\d +\d+\.\d +\d+\.\d\d +\? +\d+\.\d{{3}}$", text, re.MULTILINE), text
+
+
+def test_the_cost_of_comparisons_is_that_of_ten_in_125_updates() -> None:
+    """Calls 16 and 32 end the second and the fourth update. Calls 2, 4, ..., 256, 512 and 768 make ten."""
+    assert comparisons_share([30.0, 2.4, 2.0, 2.6, 2.1, 1.9]) == pytest.approx(10 * 0.5 / (125 * 2.0))
+
+
+def test_the_readme_lists_exactly_the_scripts() -> None:
+    rows = re.findall(r"^\|.*", (BENCH / "README.md").read_text(), re.MULTILINE)
+    listed = set(re.findall(r"`(\w+\.py)`", "\n".join(rows)))
+    assert listed == {script.name for script in BENCH.glob("*.py")}
 
 
 def test_peak_flops_uses_the_best_matching_gpu_name(gpu: Any) -> None:

@@ -1,8 +1,7 @@
-"""The in-process studies of gossip in bench/convergence.py."""
+"""The gossip algorithms on the two problems of bench/consensus.py, whose solutions are known."""
 
 from __future__ import annotations
 
-from bench import convergence
 from bench.consensus import agree, regress
 from pipeline.cli import parse_resnet
 
@@ -25,9 +24,3 @@ def test_only_methods_that_correct_for_non_iid_data_reach_the_optimum() -> None:
     }
     assert 1e-4 < gaps["d_psgd"][-1] < gaps["d_psgd"][0] / 100
     assert gaps["d2"][-1] < 1e-7 and gaps["beer"][-1] < 1e-7
-
-
-def test_the_options_of_the_gossip_studies_parse() -> None:
-    for study in convergence.STUDIES.values():
-        for options in study.runs.values():
-            assert parse_resnet(options.split()).max_steps >= 600

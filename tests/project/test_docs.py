@@ -32,7 +32,7 @@ sys.path.append(str(ROOT / "docs"))
 from write_tables import TABLES, with_tables
 
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*/README.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*/README.md"), ROOT / "bench/README.md"])
 FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"^ {4}.*$|`[^`\n]+`", re.MULTILINE)
 LINK = re.compile(r"\]\(([^)\s]+)\)")

@@ -2,6 +2,7 @@
 
 The defaults are the paper's. Their momentum of 0.9 applies each round's change 7 times over, during about ten further
 rounds, and a short run ends before it has recovered from that. The advised options apply it twice.
+They were tuned with `bench/diloco.py bytes`, and checked with `bench/diloco.py lora`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pipeline.sync.registry import resolve_local_steps
 logger = get_logger(__name__, rank_zero_only=True)
 
 ADVISED_OUTER_OPTIONS = (("outer_momentum", 0.5), ("outer_learning_rate", 1))
-MEASUREMENTS = "docs/benchmarks.md#loss-on-a-slow-link"
+MEASUREMENTS = "docs/algorithms/local-sgd.md"
 FEW_ROUNDS = 100  # ten times the default momentum's memory; the measured runs have 24 and 48
 
 

@@ -263,7 +263,7 @@ def test_given_options_of_the_synchroniser_are_kept(planned):
     report, chosen, _ = planned(1e9, "--local-sgd", "--outer", "diloco", "--local-steps", "48", "--pipeline", "1f1b")
     assert (chosen.outer, chosen.local_steps, chosen.fragments, chosen.compressor) == ("diloco", 48, 8, "int8")
     assert (chosen.outer_momentum, chosen.outer_learning_rate) == (0.5, 1)
-    assert "docs/benchmarks.md#loss-on-a-slow-link" in report
+    assert "docs/algorithms/local-sgd.md" in report
     report, chosen, layout = planned(1e8, "--sync", "allreduce", "--pipeline", "1f1b")
     assert layout.num_pipelines == 1 and "left out" in report
 
