@@ -1,7 +1,7 @@
 """`make compare`: which setting reaches a model soonest, on 16 simulated GPUs of two hosts.
 
     python bench/comparison.py          the best setting for each situation, and then the whole matrix
-    python bench/comparison.py cards    the README's jobs on several cards and links, with and without the host's work
+    python bench/comparison.py cards    the presets' jobs on several cards and links, with and without the host's work
 
 The speeds are those of `heturun simulate`, for the profiles of bench/gpu_profiles.py, as shares of 16 GPUs that never
 communicate. Progress is speed times the estimated sample efficiency. A situation has one global batch.
