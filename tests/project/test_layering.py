@@ -1,11 +1,13 @@
 """The import layers, the modules that must stay pure, and the absence of import cycles.
 
-DESIGN.md shows the layers. A new package needs a line in LAYERS; a new module may import what its package may.
+A new package needs a line in LAYERS, and one in DESIGN.md's table of the core or of the extras. A new module may import
+what its package may.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -65,6 +67,8 @@ LAYERS: dict[str, str] = {
     "zoo": "core models",
     "replan": "core placement settings cluster schedules models stage checkpointing replicas planning",
 }
+# The only imports of an extra by the core, as (importer, imported), but for RENAMING. DESIGN.md names them too.
+EXTRAS_OF_THE_CORE = {("train", "replan"), ("train", "hetero"), ("settings", "hetero")}
 # The adapter reaches the other ranks and the worker only through `stepped`.
 NOT_FOR_THE_ADAPTER = ("pipeline.replicas", "pipeline.train.loop", "pipeline.stepped.rank", "torch.distributed")
 # `sync` imports these for the old names of its members, so they import no other module of `pipeline`.
@@ -210,6 +214,33 @@ def test_no_front_end_reaches_through_the_stepped_job() -> None:
 def test_packages_import_only_their_layers_and_pure_modules_stay_pure() -> None:
     found = violations(ROOT)
     assert not found, "\n" + "\n".join(found)
+
+
+def packages_in_design(heading: str) -> list[str]:
+    """Return the packages in the first column of the table under a heading of DESIGN.md, in their order."""
+    section = (ROOT / "DESIGN.md").read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    first_cells = re.findall(r"^\| (.*?) \|", section, re.MULTILINE)
+    return re.findall(r"`(\w+)`", " ".join(first_cells))
+
+
+def test_the_design_lists_every_package_once_as_core_or_extra() -> None:
+    assert sorted(packages_in_design("The core") + packages_in_design("The extras")) == sorted(LAYERS)
+
+
+def test_the_design_lists_each_package_after_those_that_it_may_import() -> None:
+    order = packages_in_design("The core") + packages_in_design("The extras")
+    for position, package in enumerate(order):
+        for later in order[position:]:
+            assert later not in names(LAYERS[package]) or (package, later) in EXTRAS_OF_THE_CORE, (package, later)
+
+
+def test_the_core_may_import_only_the_extras_that_the_design_names() -> None:
+    extras = packages_in_design("The extras")
+    allowed = set()
+    for package in packages_in_design("The core"):
+        assert LAYERS[package] != "*", package
+        allowed |= {(package, extra) for extra in extras if extra in names(LAYERS[package])}
+    assert allowed == EXTRAS_OF_THE_CORE
 
 
 def import_cycle(root: Path) -> list[str]:
