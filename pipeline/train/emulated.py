@@ -135,6 +135,7 @@ def emulated_profile(settings: Settings, *, parts: int | None = None) -> Profile
 
 
 def _trained_ties(profile: Profile) -> list[TiedSize]:
+    """Return the trained tied weights. A built-in model's profile lists none, so each is emulated as two weights."""
     if profile.data is None or profile.data.tied is None:
         return []
     return [tie for tie in profile.data.tied if not tie.frozen]

@@ -1,7 +1,7 @@
 """A cache of Parquet row groups that the ranks of a host share with each other and with their loader processes.
 
 Consecutive batches draw on the same row groups, and go to different pipelines and processes. With a `ShardCache` in
-each, every one of them would read and hold all groups.
+each, every one of them would read and hold all groups. Ranks in separate containers do not find each other's cache.
 
     memory    | end, start of each group | group 7 | group 2 | (free) | group 4 |     a ring: the oldest is overwritten
     a group   | start, size and checksum of each row | the rows' bytes |

@@ -6,6 +6,8 @@
 As on a GPU with queued work, host time between operations is hidden: updates without a time of their own,
 loading, oversleeping. The device is delayed by waiting for messages and partners, by mixing, which uses its memory,
 and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
+
+Under a zero-bubble schedule, each half of a backward takes half of its time.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@
 
 The slices of a GPU's vector are copied to pinned memory in batches, one batch ahead of the round. The host waits once
 per batch: for a short head, so that sending starts early, and for the rest, which has usually arrived by then.
+A batch has at most `MAX_PINNED_BYTES` and two are under way, so at most 256 MiB are being copied to the host at a time.
 """
 
 from __future__ import annotations

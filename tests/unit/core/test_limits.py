@@ -1,5 +1,6 @@
 """Input that exceeds a limit is rejected with a short one-line error, before anything large is allocated."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -112,7 +113,20 @@ def test_huge_value_is_abbreviated_in_error_messages(capsys):
 
 
 def test_the_docs_state_the_limits_that_a_large_job_may_meet():
-    page = " ".join((Path(__file__).parents[3] / "docs" / "reference" / "limits.md").read_text().split())
-    assert f"A job may have {limits.MAX_WORKERS:,} workers, and a host {limits.MAX_PROCESSES_PER_HOST:,}." in page
-    assert f"A YAML file may have {limits.MAX_YAML_BYTES // 10**6} MB" in page
-    assert f"or hostfile {limits.MAX_CONFIG_BYTES // 10**6} MB" in page
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "limits.md").read_text()
+    section = page.partition("## Input sizes")[2]
+    stated = dict(re.findall(r"^\| (.+) \| (\d.*) \|$", section, re.MULTILINE))
+    assert stated == {
+        "workers of a job": f"{limits.MAX_WORKERS:,}",
+        "workers of a host": f"{limits.MAX_PROCESSES_PER_HOST:,}",
+        "`--workers` of a training script": f"{limits.OPTION_LIMITS['workers']:,}",
+        "`--microbatches`": f"{limits.OPTION_LIMITS['microbatches']:,}",
+        "`--accumulate`": f"{limits.OPTION_LIMITS['accumulate']:,}",
+        "`--image-size`": f"{limits.OPTION_LIMITS['image_size']:,}",
+        "`--emulate-blocks`": f"{limits.OPTION_LIMITS['emulate_blocks']:,}",
+        "`--max-steps` times `--accumulate` in `heturun simulate`": f"{limits.MAX_SIMULATED_BATCHES:,}",
+        "a YAML file": f"{limits.MAX_YAML_BYTES // 10**6} MB",
+        "characters of a variable under `env:`": f"{limits.MAX_ENV_CHARACTERS:,}",
+        "a profile, speed trace, edge list or hostfile": f"{limits.MAX_CONFIG_BYTES // 10**6} MB",
+        "lines of a speed trace, edge list or hostfile": f"{limits.MAX_CONFIG_LINES:,}",
+    }
