@@ -11,6 +11,8 @@ updated weights u_i = x_i - lr d_i, this is D-PSGD with a correction c_i, the su
 
 In the paper's form a rounding error in x acts as a step and is repeated forever; this form only sums small differences.
 D-PSGD stalls at a distance from the optimum that grows with the heterogeneity of the data; D2 converges to it.
+
+Mixing with V is a difference from the D2 in RelaySGD's code.
 """
 
 from __future__ import annotations
