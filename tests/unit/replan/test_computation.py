@@ -269,8 +269,7 @@ def test_the_comparison_leaves_no_trace(tmp_path, monkeypatch):
     assert not any(module._forward_hooks or module._forward_pre_hooks for module in model.modules())
 
 
-def test_a_job_of_0_2_0_continues_although_its_labels_were_counted_otherwise(identity, tmp_path, monkeypatch):
-    monkeypatch.setattr(job_identity, "measure_newcomer", lambda *_, **__: [])
+def test_a_job_of_0_2_0_continues_although_its_labels_were_counted_otherwise(identity, tmp_path):
     job = identity(fit, llama())
     del job["format"]
     _, columns = job["data"]["training"]
