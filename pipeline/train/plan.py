@@ -413,7 +413,8 @@ def plan_run(
             step_schedule = replace(step_schedule, epochs=epochs)
         if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
             step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
-        check_data_partition(settings, task, elastic=elastic)
+        if pipelines > 1:
+            check_data_partition(settings, task, elastic=elastic)
     spec = _pipeline_spec(settings, counts, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
     spec = replace(spec, microbatches=settings.microbatches_of(pipeline), by_section=bool(unequal))
     _warn_of_barrier(schedule, spec)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +12,7 @@ from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.core.peers import COUNTS
+from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.criterion import Classification
@@ -89,9 +89,14 @@ def test_a_team_counts_labels_and_skips_parameters_together(tmp_path):
 
 def test_servers_skip_a_parameter_in_the_updates_that_do_not_use_it(tmp_path):
     x, labels = samples(48)
-    with mock.patch("pipeline.train.plan.check_data_partition"):  # a single pipeline keeps the order of the samples
-        weights = trained(tmp_path, x, labels, sync="dist_async", pipelines=1, slice_bytes=128)
+    weights = trained(tmp_path, x, labels, sync="dist_async", pipelines=1, slice_bytes=128)
     assert_same(weights, plain_loop(x, labels)[0])
+
+
+def test_ordered_data_are_refused_if_one_pipeline_could_take_the_batches_of_another(tmp_path):
+    x, labels = samples(48)
+    with pytest.raises(UserError, match="fast pipelines would train on the data of others"):
+        trained(tmp_path, x, labels, sync="dist_async", pipelines=2)
 
 
 def test_updates_without_labels_are_not_treated_as_divergence(tmp_path):
