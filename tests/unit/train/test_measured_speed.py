@@ -30,9 +30,9 @@ def gpu(tmp_path):
     return tmp_path / "gpu.json"
 
 
-def started(settings, task=None):
+def started(settings):
     """Return the plan of the leader, for the partition that `simulate` takes."""
-    task = task or make_emulated(settings, stages=4, pipelines=4)
+    task = replace(make_emulated(settings, stages=4, pipelines=4), imagenet_style=True)
     world = world_of(LAYOUT)
     counts = tuple(stage_costs.emulated_costs(settings, LAYOUT).counts)
     plan = plan_run(settings, task, counts, pipelines=4, elastic=True)
