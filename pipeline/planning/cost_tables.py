@@ -43,6 +43,9 @@ Link = tuple[str, str]  # from this host to that one
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
 HOPS_TO_FORM_A_GROUP = 2  # to the coordinator and back
 CONTENTION = 0.5  # the share of the other stages' exchanges that a stage's own queues behind, on a common link
+# The link never idles if all exchanges together take this many times a mean stage's work. The queue that a stage meets,
+# CONTENTION of that total, has then not cleared when its next backward ends.
+SATURATING_LOAD = 1 / CONTENTION
 EXPOSED_OF_A_WAVE = 0.75  # of its path through the host; in simulations, the batches in flight hide the rest
 
 
@@ -356,9 +359,10 @@ class CostTables:
         if self.problem.message_s is free_links or replicas == 1 or strategy.in_background:
             return np.zeros_like(busy)
         is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
-        link_s = self._exchange_times(hosts, CONTENTION)[:, None]
-        if self._saturates_link(link_s, busy):
-            link_s = self._exchange_times(hosts, 1.0)[:, None]
+        exchange_s = self._exchange_times(hosts, CONTENTION)
+        if self._saturates_link(_of_whole_model(exchange_s), work_s=_of_whole_model(busy), stages=len(hosts)):
+            exchange_s = self._exchange_times(hosts, contention=1.0)
+        link_s = exchange_s[:, None]  # the same in every pipeline
         if strategy.synchroniser != "allreduce" and not strategy.gathered:  # on a CPU, that path is part of the work
             path_s = np.stack([self._host_path_times(row, len(hosts)) for row in hosts])[:, None]
             link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
@@ -381,18 +385,20 @@ class CostTables:
         waits: Floats = np.maximum(exposed_s, link_s - work)
         return waits
 
-    def _saturates_link(self, link_s: Floats, busy: Floats) -> bool:
+    def _saturates_link(self, exchange_s: float, *, work_s: float, stages: int) -> bool:
         """Whether every stage's all-reduce queues behind all others, so that spreading the weights gains nothing.
 
-        In simulations that is so if one follows each backward, and even the usual queue outlasts a mean stage's work.
+        That needs an all-reduce after every backward, and no flush during which the link could catch up.
+
+        Args:
+            exchange_s, work_s: the whole model's seconds per batch, on the link and on one device.
         """
         strategy = self.strategy
         follows_each_backward = strategy.microbatches == self.exchanges == 1
         if strategy.synchroniser != "allreduce" or strategy.definition.flushes or not follows_each_backward:
             return False
-        whole_model_s = link_s[:, :, 0, -1].max()
-        mean_stage_s = busy[:, :, 0, -1].max() / len(busy)
-        return bool(CONTENTION * whole_model_s > mean_stage_s)
+        mean_stage_s = work_s / stages
+        return exchange_s > SATURATING_LOAD * mean_stage_s
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]], contention: float) -> Floats:
         """Return (stage, i, j) seconds per batch that a stage's exchange takes on the slowest link of its ring.
@@ -536,3 +542,10 @@ def speeds_of(pipelines: int, *, shared: bool) -> Callable[[Floats], Floats]:
         return batches_per_s
 
     return speeds
+
+
+def _of_whole_model(seconds: Floats) -> float:
+    """Return the longest time in a table (..., i, j) for a stage that holds all blocks."""
+    first_block = 0
+    after_last_block = -1
+    return float(seconds[..., first_block, after_last_block].max())
