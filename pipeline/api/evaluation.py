@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.columns import text_labels_remedy
@@ -22,6 +23,8 @@ from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, trial_of
 from pipeline.train.evaluation.callbacks import checked_callbacks
 from pipeline.train.plan import Evaluation
+
+logger = get_logger(__name__)
 
 
 def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any, callbacks: Any = None) -> Evaluation:
@@ -60,12 +63,7 @@ def named_sets(val: Any, train: Any) -> dict[str, Any]:
 
 def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
     """Return whether a dict holds the columns of one data set, rather than several data sets by name."""
-    train_sample = None
-    with suppress(Exception):  # the data are checked where they are read
-        if isinstance(train, Mapping):
-            train_sample = train
-        else:
-            train_sample = getattr(train, "dataset", train)[0]
+    train_sample = _first_sample(train)
     if any(isinstance(value, Tensor | np.ndarray) for value in val.values()):
         return True
     if train_sample is not None:
@@ -77,6 +75,17 @@ def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
     # The training data do not decide it. A data set's items are dicts or tuples, and a column's are plain values.
     first_items = (value[0] for value in val.values() if isinstance(value, list) and value)
     return any(not isinstance(item, Mapping | tuple) for item in first_items)
+
+
+def _first_sample(data: Any) -> Any:
+    """Return a data set's first sample, or its columns; None for a stream, or if that sample cannot be read."""
+    if isinstance(data, Mapping):
+        return data
+    try:
+        return getattr(data, "dataset", data)[0]
+    except Exception as error:  # training reports or skips a damaged sample
+        logger.debug("the training data have no first sample to tell their form by: %r", error)
+        return None
 
 
 def as_batch(batch: Any, batches: BatchFormat | None) -> Any:
@@ -155,13 +164,21 @@ def loss_without_labels(model: nn.Module, loss: Loss | None, batch: Any, conditi
     """Return a loss on which to cut the model for prediction, if `loss` cannot be computed for this batch."""
     loss = loss or default_loss
     if isinstance(batch, Mapping):
-        if Labels(batch).names:
-            return None
-        with suppress(Exception), trial_of(model, loss, conditions) as trial:  # a loss may need no labels
-            batches = BatchFormat(batch)
-            example = batches.unflatten(trial.on_device(batches.example))
-            loss_and_metrics(run_trial(trial, loss, example))
+        if Labels(batch).names or _needs_no_labels(model, loss, batch, conditions):
             return None
     elif not isinstance(batch, tuple | list) or len(batch) > 1:
         return None
     return partial(stand_in_loss, loss)
+
+
+def _needs_no_labels(model: nn.Module, loss: Loss, batch: Any, conditions: Conditions) -> bool:
+    """Return whether a trial computes the loss of this batch, which has no labels."""
+    try:
+        with trial_of(model, loss, conditions) as trial:
+            batches = BatchFormat(batch)
+            example = batches.unflatten(trial.on_device(batches.example))
+            loss_and_metrics(run_trial(trial, loss, example))
+    except Exception as error:  # if the model itself fails, it does so again when it is cut
+        logger.debug("the loss fails on a batch without labels: %r", error)
+        return False
+    return True

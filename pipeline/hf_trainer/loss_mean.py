@@ -173,7 +173,10 @@ class MeanTest:
         example = batch.subset(range(min(batch.size, 2))) if batch.is_divisible else batch
         once = _Setting(perturbation=0.0, is_late=True)
         first = self._whole_loss(example, once)
-        if not self._loss.recorded_in or not math.isfinite(first):
+        if not math.isfinite(first):
+            logger.info("could not check whether compute_loss depends on what it stores in the trainer: a trial fails")
+            return False
+        if not self._loss.recorded_in:
             return False
         return _difference(self._whole_loss(example, replace(once, runs=2)), first) > FLOAT32_TOLERANCE
 

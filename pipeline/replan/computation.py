@@ -188,7 +188,7 @@ class ModuleForward:
             loss, _ = loss_and_metrics(self.loss(model, batch))
         recorder.record(LOSS, loss)
         if head_outputs:
-            with suppress(Exception):  # further layers follow that one, or the loss does not use it
+            with suppress(Exception):  # further layers follow, or the loss does not use it; the job says so
                 recorder.record(GRADIENT, torch.autograd.grad(loss, head_outputs))
 
 

@@ -90,7 +90,7 @@ class LoopCheckpoints:
         self._data = stored_fingerprint(train) if worker.world.stage == 0 else None
         directory, stored = self._loaded
         self._loaded = "", None
-        if worker.world.rank == 0:
+        if directory and worker.world.rank == 0:
             check_resumed_data(stored, self._data, directory=directory, run="")
 
     def save(self, worker: SteppedWorker, directory: Path, scheduler: LRScheduler | None) -> None:

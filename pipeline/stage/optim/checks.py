@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from pipeline.errors import UserError
+from pipeline.errors import UserError, type_and_message
 from pipeline.models.global_rng import seeded
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 from pipeline.torch_internals import forcing_eager
@@ -23,7 +23,12 @@ PROBE_RATE = 1e-3
 ROUNDING_STEPS = 16  # enough steps for a compensated sum to reach the last digit
 SMALL_GRADIENT = 1e-3  # a usual size, whose share of Adam's second moment is 0 in float16
 OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
+KNOWN_LIBRARIES = ("torch.optim.", "bitsandbytes.")  # they update each parameter alone, and round to nearest
 REMEDY = "choose one that updates each parameter by itself, such as AdamW"
+
+
+class ProbeFailed(Exception):
+    """A copy of the optimiser fails on stand-in parameters, so nothing is known; it may need a GPU or its real ones."""
 
 
 def needs_closure(optimizer: Optimizer) -> UserError:
@@ -70,17 +75,17 @@ def _holds_parameters(value: Any) -> bool:
 def check_independent_updates(optimizer: Optimizer) -> None:
     """Raise `UserError` if the update of one parameter depends on others, as with a global norm or step size.
 
-    torch's own optimisers are known. Of any other, two copies step small stand-in parameters, half of which differ
-    between the two: the other half must come out the same. The caller holds the lock of the random generators.
+    Those of torch and bitsandbytes are known. Of any other, two copies step small stand-in parameters, half of which
+    differ between the two: the other half must come out the same. The caller holds the lock of the random generators.
+
+    Raises:
+        ProbeFailed: it cannot be told.
     """
-    if type(optimizer).__module__.startswith("torch.optim."):
+    if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
         return
-    try:
-        with without_global_hooks():
-            first = _probe(optimizer, 1.0)
-            second = _probe(optimizer, -300.0)
-    except Exception:  # it runs only on a GPU or on its real shapes; any other error comes again in the first step
-        return
+    with _probing():
+        first = _probe(optimizer, 1.0)
+        second = _probe(optimizer, -300.0)
     if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):
         raise UserError(
             f"{type(optimizer).__name__} needs all parameters at once (the update of one depends on the others), but "
@@ -92,21 +97,24 @@ def loses_small_updates(optimizer: Optimizer, dtype: torch.dtype, device: torch.
     """Return whether a copy leaves weights of `dtype` unchanged by steps of a quarter of their last digit.
 
     Stochastic rounding, compensated sums and float32 copies all move them. The caller holds the generators' lock.
+
+    Raises:
+        ProbeFailed: it cannot be told.
     """
-    if type(optimizer).__module__.startswith(("torch.optim.", "bitsandbytes.")):
+    if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
         return True
-    try:
-        with _probing():
-            largest = max(_steps(optimizer, torch.float32, device, PROBE_RATE))
-            return not any(_steps(optimizer, dtype, device, PROBE_RATE * torch.finfo(dtype).eps / 4 / largest))
-    except Exception:  # nothing shows that it keeps them
-        return True
+    with _probing():
+        largest = max(_steps(optimizer, torch.float32, device, PROBE_RATE))
+        return not any(_steps(optimizer, dtype, device, PROBE_RATE * torch.finfo(dtype).eps / 4 / largest))
 
 
 def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], device: torch.device) -> float:
     """Return how many times further a copy moves a float16 weight than a float32 one, with one group's options.
 
     The gradient is small and then zero, like that of a rare token's embedding. The caller holds the generators' lock.
+
+    Raises:
+        ProbeFailed: it cannot be told.
     """
     shape = [min(size, OVERSHOOT_WIDTH) for size in shape]
 
@@ -123,12 +131,9 @@ def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], de
             probe.step()
         return float(weight.detach().abs().max())
 
-    try:
-        with _probing():
-            expected = distance(torch.float32)
-            moved = distance(torch.float16)
-    except Exception:  # it runs only on its real parameters, and `loses_small_updates` then leads to a warning
-        return 1.0
+    with _probing():
+        expected = distance(torch.float32)
+        moved = distance(torch.float16)
     if not 0 < expected < math.inf:
         return 1.0
     return moved / expected if math.isfinite(moved) else math.inf
@@ -136,9 +141,16 @@ def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], de
 
 @contextmanager
 def _probing() -> Iterator[None]:
-    """Let copies of an optimiser step without global hooks, compilation or the run's random numbers."""
-    with without_global_hooks(), forcing_eager(), seeded(0):
-        yield
+    """Let copies of an optimiser step without global hooks, compilation or the run's random numbers.
+
+    Raises:
+        ProbeFailed: in place of any error in the body.
+    """
+    try:
+        with without_global_hooks(), forcing_eager(), seeded(0):
+            yield
+    except Exception as error:
+        raise ProbeFailed(f"a copy of it fails on small stand-in parameters ({type_and_message(error)})") from error
 
 
 def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate: float) -> list[float]:
@@ -168,7 +180,10 @@ def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
         for group in groups:
             shape = [min(size, PROBE_WIDTH) for size in max(group["params"], key=Tensor.dim).shape]
             pair = {nn.Parameter(torch.randn(shape) * size * 1e-3): torch.randn(shape) * size for size in (1.0, scale)}
-            group.update(params=list(pair), lr=float(group["lr"]) or 1e-2)  # a warm-up starts at 0
+            group["params"] = list(pair)
+            if group.get("lr") is not None:  # Adafactor may have none
+                rate = float(group["lr"]) or 1e-2  # a warm-up starts at 0
+                group["lr"] = torch.tensor(rate) if isinstance(group["lr"], Tensor) else rate
             gradients |= pair
         for step in range(PROBE_STEPS):
             for parameter, gradient in gradients.items():

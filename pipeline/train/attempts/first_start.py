@@ -146,11 +146,15 @@ def _compare(
         own = describe(lambda forward: _with_batch(forward, _decode(record.batch)) if record.batch else forward)
         if own is None or "failure" in own or is_same_batch(first, own):
             difference = computation_difference(first, own)
-            return _Comparison(UserError(difference) if difference else None, warning)
-    if program.edited_since(earlier):
-        unknown = "what the model computes cannot be compared"
-        if rejoins:  # two different networks might be averaged
-            return _Comparison(error=UserError(unknown, remedy="undo the edit"))
+            if difference is not None:
+                return _Comparison(error=UserError(difference), warning=warning)
+            return _Comparison(warning=warning)
+
+    unknown = "what the model computes cannot be compared"
+    is_edited = bool(program.edited_since(earlier))
+    if is_edited and rejoins:  # two different networks might be averaged
+        return _Comparison(error=UserError(unknown, remedy="undo the edit"))
+    if is_edited or "failure" in first:
         warning = unknown if warning is None else f"{warning}, and {unknown}"
     return _Comparison(warning=warning)
 

@@ -50,6 +50,7 @@ from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.trial import Conditions
 from pipeline.replan.computation import (
+    GRADIENT,
     BlocksForward,
     Computation,
     Forward,
@@ -63,7 +64,13 @@ from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
 from pipeline.train.attempts.differences import Identity, difference
 from pipeline.train.attempts.first_start import compare_with_first_start
-from pipeline.train.checks.data import SampleColumns, fingerprint, stored_fingerprint, summarise_samples
+from pipeline.train.checks.data import (
+    SampleColumns,
+    fingerprint,
+    stored_fingerprint,
+    summarise_samples,
+    warn_of_unread_samples,
+)
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer
@@ -113,7 +120,10 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     splits = {"training": task.training_data, **held_out}
     parts = {name: (split.inputs, split.targets) for name, split in splits.items() if split is not None}
     with whole_fingerprints(parts) as values:
-        columns = stored_fingerprint(task.training_data) or []
+        columns = stored_fingerprint(task.training_data)
+        if columns is None:
+            warn_of_unread_samples()
+            columns = []
         if job and "computation" not in job and isinstance(task.model, CutModel):
             # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
             columns = columns[:-1]
@@ -370,6 +380,10 @@ def _log_limits(identity: Identity) -> None:
         )
     elif computation and not computation["is_repeatable"]:
         logger.info("a host that joins is compared by what its model computes only if it reads the same first samples")
+    if "values" in computation and GRADIENT not in computation["values"]:
+        logger.info(
+            "a host that joins is compared by its model's outputs and loss, but not by the gradient of the loss"
+        )
     sampled = [name for name, values in identity["values"].items() if not values["is_whole"]]
     if sampled:
         logger.info(f"hosts and relaunches compare only a sample of the {' and '.join(sampled)} data")

@@ -245,6 +245,7 @@ def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> Stored
         values, text = _summarise_columns(size, read)
         values_again, text_again = _summarise_columns(size, read)
     except Exception as error:  # training reports it, if the error lasts
+        warn_of_unread_samples()
         logger.debug(f"the data have no fingerprint: {error!r}")
         return []
     if values != values_again:  # the samples are not repeatable
@@ -252,6 +253,14 @@ def summarise_samples(size: int, read: Callable[[int], SampleColumns]) -> Stored
     if text != text_again:  # such as an id that is drawn at each reading
         return [list(values)]
     return [list(values), list(text)]
+
+
+def warn_of_unread_samples() -> None:
+    """Say that the identity of a job lacks the fingerprint of a data set's samples."""
+    logger.warning(
+        "warning: the samples by which hosts and restarts are compared cannot all be read, so other data may go "
+        "unnoticed; give all of them the same data"
+    )
 
 
 def _summarise_columns(size: int, read: Callable[[int], SampleColumns]) -> tuple[DataFingerprint, DataFingerprint]:
@@ -285,12 +294,22 @@ def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
 def check_resumed_data(
     stored: StoredFingerprint | None, data: StoredFingerprint | None, *, directory: str, run: str
 ) -> None:
-    """Warn if the checkpoint `directory` of `run` was trained on other data; old checkpoints have no fingerprint.
+    """Warn if the checkpoint `directory` of `run` was trained on other data, or say that this cannot be told.
+
+    A fingerprint is None if its samples could not be read, and in old checkpoints.
 
     Raises:
         UserError: this process has trained it on those other data, as in a loop over folds.
     """
-    if stored is None or data is None or same_samples(stored, data):
+    if data is None:
+        logger.warning(
+            f"warning: the training data are not compared with those of {directory}: a sample cannot be read"
+        )
+        return
+    if stored is None:
+        logger.info(f"the training data are not compared with those of {directory}, which has no fingerprint of them")
+        return
+    if same_samples(stored, data):
         return
     if any(same_samples(stored, earlier) for earlier in _trained.get(run, ())):
         raise UserError(

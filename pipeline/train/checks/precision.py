@@ -16,10 +16,10 @@ from pipeline.models.dtypes import dtype_name
 from pipeline.models.quantised import quantised_layers
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.optim.bound import BoundOptimizer
-from pipeline.stage.optim.checks import float16_overshoot, loses_small_updates
+from pipeline.stage.optim.checks import ProbeFailed, float16_overshoot, loses_small_updates
 from pipeline.stage.optim.rounding import DROPPED_BITS
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.stage.weights import Weights
+from pipeline.stage.weights import Slot, Weights
 from pipeline.train.plan import AMP, Task
 
 logger = get_logger(__name__)
@@ -126,8 +126,20 @@ def check_16_bit_updates(bound: BoundOptimizer | None, weights: Weights, world: 
     narrow = next((slot for slot in trained if slot.dtype in DROPPED_BITS), None)
     if narrow is None:
         return
-    name = type(bound.optimizer).__name__
+    try:
+        _try_on_16_bits(bound, weights, narrow, world)
+    except ProbeFailed as failure:
+        if world.pipeline == 0:
+            logger.warning(
+                f"warning: could not check whether {type(bound.optimizer).__name__} diverges or loses small updates "
+                f"on {dtype_name(narrow.dtype)} weights such as {narrow.name}, since {failure}; to be safe, "
+                f"{_float32_remedy(narrow.dtype, world)}"
+            )
 
+
+def _try_on_16_bits(bound: BoundOptimizer, weights: Weights, narrow: Slot, world: World) -> None:
+    """Do the work of `check_16_bit_updates`, given a trained 16-bit weight; raises `ProbeFailed`."""
+    name = type(bound.optimizer).__name__
     with GENERATOR_LOCK:
         overshoot = _largest_overshoot(bound, weights)
     if overshoot > DIVERGING_OVERSHOOT:

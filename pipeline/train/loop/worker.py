@@ -407,7 +407,7 @@ class Worker(ABC):
             options=options,
             other_ties=self.plan.all_ties,
         )
-        check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths))
+        check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths), warns=self.world.pipeline == 0)
         check_16_bit_updates(stage.user_optimizer, stage.weights, self.world)
         if stage.weights.views and settings.synchroniser in SERVED:
             view_slot, base_slot = next(iter(stage.weights.views.items()))

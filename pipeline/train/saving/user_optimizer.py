@@ -27,7 +27,7 @@ from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
-from pipeline.stage.optim.checks import check_independent_updates
+from pipeline.stage.optim.checks import ProbeFailed, check_independent_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import STEP, allocate_state
 from pipeline.stage.optim.user import UserOptimizer, describe
@@ -92,11 +92,23 @@ def choose_optimizer(
     return make_optimizer_factory(settings, model)
 
 
-def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
-    """Raise `UserError` if a pipeline has several `workers`, and the user's optimiser needs all parameters at once."""
-    if bound is not None and workers > 1:
+def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool) -> None:
+    """Raise `UserError` if a pipeline has several `workers`, and the user's optimiser needs all parameters at once.
+
+    Args:
+        warns: whether this rank says so if that cannot be checked.
+    """
+    if bound is None or workers == 1:
+        return
+    try:
         with GENERATOR_LOCK:
             check_independent_updates(bound.optimizer)
+    except ProbeFailed as failure:
+        if warns:
+            logger.warning(
+                f"warning: could not check that {type(bound.optimizer).__name__} updates each parameter by itself, "
+                f"since {failure}; if it needs all of them, as for a global norm, each stage gives it only its own"
+            )
 
 
 def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, directory: str) -> None:

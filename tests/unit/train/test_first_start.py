@@ -76,6 +76,20 @@ def test_another_model_or_option_is_refused_whatever_the_data(start, edit, probl
     assert start({}) == []
 
 
+def test_a_restart_says_so_if_the_trial_forward_has_failed(start, monkeypatch):
+    forward = Layer.forward
+
+    def needs_its_own_weights(layer, x):
+        assert not layer.bias.any(), "made-up weights"
+        return forward(layer, x)
+
+    monkeypatch.setattr(Layer, "reset_parameters", lambda layer: [nn.init.zeros_(each) for each in layer.parameters()])
+    monkeypatch.setattr(Layer, "forward", needs_its_own_weights)
+    start({})
+    (warning,) = start({"activation": "relu"})
+    assert "what the model computes cannot be compared" in warning
+
+
 def test_other_data_cause_only_a_warning(start):
     start({})
     (warning,) = start({"data_seed": 1})
