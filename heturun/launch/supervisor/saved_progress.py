@@ -25,12 +25,13 @@ class SavedProgress(NamedTuple):
     def after(self, save: Save, *, is_restart: bool) -> SavedProgress:
         """Return the state after a report.
 
-        What the first attempt resumes is no progress. A restart may resume a checkpoint that was never reported.
+        A resume is no progress, unless a restart finds a later checkpoint than the job has reported in that directory:
+        the job has then saved, and failed before its report.
         """
         directory = str(PurePath(save.path).parent)
         if save.step <= self.steps.get(directory, 0):
             return self._replace(last=save)
         advances = self.advances
-        if is_restart or not save.is_resumed:
+        if not save.is_resumed or (is_restart and directory in self.steps):
             advances += 1
         return SavedProgress(save, advances, {**self.steps, directory: save.step})

@@ -219,6 +219,13 @@ def test_only_a_save_at_a_later_step_is_progress():
     assert advances == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("earlier", [None, Save("ck/step-50", 50)], ids=["failed-before-resuming", "from-the-journal"])
+def test_a_restart_that_only_resumes_has_made_no_progress(earlier):
+    resumed = SavedProgress(last=earlier).after(Save("ck/step-50", 50, is_resumed=True), is_restart=True)
+    assert resumed.advances == 0
+    assert resumed.after(Save("ck/step-51", 51), is_restart=True).advances == 1
+
+
 NO_DATA = Ending(Cause.USAGE_ERROR, "b", is_alone=True, error="no folder", lacks_resource=True, trained_hosts=AB)
 
 
