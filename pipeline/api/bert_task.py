@@ -36,9 +36,10 @@ def pretraining_task(settings: Settings, splits: Splits, criterion: Criterion) -
     Raises:
         UserError: as `recipe_task` and `find_vocabulary`; or an option lacks its vocabulary or its validation set.
     """
-    if settings.dataset == "wiki" and splits.val is None and settings.validate_every and settings.validation_options:
+    typed = [name for name in settings.validation_options if name not in settings.from_preset]
+    if settings.dataset == "wiki" and splits.val is None and settings.validate_every and typed:
         raise UserError(
-            f"{option(settings.validation_options[0])} needs a validation set, and no shard in {settings.data} has "
+            f"{option(typed[0])} needs a validation set, and no shard in {settings.data} has "
             "_test_ in its name; rename one, or give heturun prepare-wiki --test-shards 1"
         )
     vocabulary = find_vocabulary(settings)

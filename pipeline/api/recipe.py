@@ -16,13 +16,16 @@ from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import World, join_world, report_failures
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.loading.damaged import readable_samples
 from pipeline.models.criterion import Criterion
+from pipeline.precedence import FLAGS_BY_FIELD
 from pipeline.preset_defaults import describe_preset
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import options_of_earlier_attempts
+from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
@@ -93,7 +96,10 @@ def run_recipe(
                 settings = decisions.settings
             splits = with_image_options(splits, settings, dataset=settings.dataset)
         if not settings.test_io:
-            train(decisions, make_task(settings, splits), world, hooks=_KeepWeights())
+            task = make_task(settings, splits)
+            if task.val is None or not settings.validate_every:
+                decisions = _without_presets_validation(decisions, log_on_rank_zero(world))
+            train(decisions, task, world, hooks=_KeepWeights())
         elif world.rank == 0:
             datasets.test_io(
                 splits.train,
@@ -101,6 +107,17 @@ def run_recipe(
                 workers=settings.workers or 0,
                 disp_batches=settings.disp_batches,
             )
+
+
+def _without_presets_validation(decisions: Decisions, log: Callable[[str], None]) -> Decisions:
+    """Drop the options that need validations, if only the preset has set them. A typed one is refused later."""
+    settings = decisions.settings
+    defaults: dict[str, Any] = {}
+    for name in (*settings.validation_options, "early_stopping_threshold"):
+        if name in settings.from_preset:
+            log(f"preset {settings.preset}: dropped {option(name)}: this run makes no validations")
+            defaults[name] = FLAGS_BY_FIELD[name].default
+    return decisions.add(**defaults)
 
 
 def _why_no_fast_decode(settings: Settings, splits: datasets.Splits, world: World) -> str:

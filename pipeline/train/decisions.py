@@ -75,6 +75,11 @@ class Decided(TypedDict, total=False):
 
     # What a preset sets, and the data or the resumed job do not allow.
     fast_decode: bool
+    eval_steps: None
+    metric_for_best_model: None
+    load_best_model_at_end: bool
+    early_stopping_patience: None
+    early_stopping_threshold: float
 
 
 @dataclass(frozen=True)

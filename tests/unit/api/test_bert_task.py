@@ -199,6 +199,29 @@ def test_a_wrong_vocabulary_or_missing_input_is_refused(run, capsys, flags, mess
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("flags", ["--data bare --validate-every 1", "--data shards --validate-every 0"])
+def test_what_a_preset_says_of_validation_gives_way_in_a_run_without_any(run, capsys, flags):
+    Path("bare/wikicorpus_en_test_0.hdf5").unlink()
+    Path("best.yml").write_text("load-best-model-at-end: true\nearly-stopping-patience: 2\nearly-stopping-threshold: 1")
+    printed = run(f"--preset best.yml {flags} --checkpoint saved")
+    assert "dropped --early-stopping-patience: this run makes no validations" in printed
+    assert Path("saved/step-00000002").is_dir()
+    with pytest.raises(SystemExit, match="2"):
+        run(f"--preset best.yml {flags} --early-stopping-patience 2")
+    assert "--early-stopping-patience needs " in capsys.readouterr().err
+
+
+def test_the_bert_preset_trains_without_a_test_shard_unless_eval_steps_is_typed(run, capsys, monkeypatch):
+    Path("bare/wikicorpus_en_test_0.hdf5").unlink()
+    monkeypatch.setattr(f"{__name__}.COMMON", COMMON.replace("--validate-every 0", ""))
+    flags = "--preset bert-wikipedia --data bare --device cpu --global-batch 4"
+    assert "preset bert-wikipedia: dropped --eval-steps" in run(f"{flags} --checkpoint saved")
+    assert Path("saved/step-00000002").is_dir()
+    with pytest.raises(SystemExit, match="2"):
+        run(f"{flags} --eval-steps 2000")
+    assert "--eval-steps needs a validation set" in capsys.readouterr().err
+
+
 def test_measurements_and_runs_that_save_elsewhere_put_no_weights_into_out(run, monkeypatch):
     run("--dataset synthetic")
     run("--data shards --checkpoint saved")

@@ -455,3 +455,14 @@ def test_weights_of_all_classes_are_evaluated_on_some_by_following_the_advice(tm
     monkeypatch.setattr("sys.argv", [*command.split(), "val"])
     train_resnet.main()
     assert f"acc {4 / 7:.4f}" in capsys.readouterr().out
+
+
+def test_the_resnet_preset_trains_without_validation_images(tmp_path, monkeypatch, capsys):
+    forms.write_files(tmp_path / "train", forms.in_class_folders(TRAIN))
+    monkeypatch.chdir(tmp_path)
+    command = "train_resnet.py --preset resnet50-imagenet --model resnet18 --data . --image-size 72 --device cpu"
+    command += " --global-batch 2 --batch-size 2 --max-steps 1 --workers 0 --no-plots --checkpoint saved"
+    monkeypatch.setattr("sys.argv", command.split())
+    train_resnet.main()
+    assert "goes on without validation" in capsys.readouterr().out
+    assert (tmp_path / "saved/step-00000001").is_dir()
