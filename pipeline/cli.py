@@ -28,6 +28,7 @@ from pipeline.core.log import get_logger, muted, set_log_level
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.options.presets import read_preset
+from pipeline.core.options.value_parsers import InvalidValue
 from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.core.sections import are_unequal
 from pipeline.core.startup import resume_gc
@@ -354,8 +355,10 @@ def _converter(convert: Convert) -> Convert:
     def converted(text: str) -> Any:
         try:
             return convert(text)
+        except InvalidValue as error:
+            raise ArgumentTypeError(error.reason) from None  # argparse names the option
         except UserError as error:
-            raise ArgumentTypeError(str(error).partition(": ")[2]) from None  # argparse names the option
+            raise ArgumentTypeError(str(error)) from None
         except ValueError:
             kind = "a whole number" if convert is int else "a number"
             raise ArgumentTypeError(f"{text!r} is not {kind}") from None

@@ -324,7 +324,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 result = run_trial(trial, comparison, out, standby, printed=display.printed)
                 error = common_usage_error(result, trials, comparison)
                 if error is not None:
-                    raise UserError(error)
+                    raise error
                 comparison = comparison.with_result(result)
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []

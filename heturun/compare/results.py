@@ -64,6 +64,7 @@ class Result:
         why: the error message if it failed, else empty.
         folder: its output directory.
         idle: the run's warning that the --hetero scenario never took effect, if any.
+        usage_error: the launcher's last line, if it has ended with the status of one. It is not stored.
     """
 
     trial: Trial
@@ -71,6 +72,7 @@ class Result:
     why: str = ""
     folder: str = ""
     idle: str = ""
+    usage_error: str = field(default="", compare=False)
 
     @override
     def __str__(self) -> str:

@@ -17,6 +17,7 @@ from heturun.agent.main import die_with_parent
 from heturun.compare.metrics import IDLE, RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
+from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.standby.owner import Standby
 from pipeline.core.extra_arguments import TRIAL_PROFILES
 from pipeline.core.trials import CHECKPOINT
@@ -107,15 +108,20 @@ def run_trial(
         shutil.rmtree(directory / CHECKPOINT, ignore_errors=True)  # only a restart of this trial needed it
         shutil.rmtree(directory / COMPILED, ignore_errors=True)
     why = ""
+    usage_error = ""
     figures = RunMetrics()
     output = log.read_text(encoding="utf-8", errors="replace")
     if status:
         why = f"status {status}: {last_line(output)}"
+        if status == USER_STATUS:
+            usage_error = last_line(output)
     else:
         figures = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads, has_finished=True)
         why = "" if figures.samples_per_s else f"the run succeeded but reported no throughput; see {log}"
     idle = next(iter(IDLE.findall(output)), "")
-    return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(directory), idle=idle)
+    if why:
+        figures = RunMetrics()
+    return Result(trial=trial, figures=figures, why=why, folder=str(directory), idle=idle, usage_error=usage_error)
 
 
 def last_line(log: str) -> str:

@@ -7,29 +7,26 @@ from collections.abc import Sequence
 
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.variants import hetero_options
+from pipeline.errors import UserError
 
-USAGE_ERROR = "status 2: "  # how `Result.why` begins
 DEPENDS_ON_ANY_FLAG = re.compile(r"\bmemory\b|--nan\b")  # too little memory, and a diverged loss
 
 
-def common_usage_error(result: Result, trials: Sequence[Trial], comparison: Comparison) -> str | None:
+def common_usage_error(result: Result, trials: Sequence[Trial], comparison: Comparison) -> UserError | None:
     """Return a failed trial's error, if it is a usage error that names nothing by which the `trials` differ.
 
     A usage error names what was given, and its remedy the flags that could help.
     """
     has_worked = any(not earlier.why for earlier in comparison.results)
-    if has_worked or not result.why.startswith(USAGE_ERROR):
+    if has_worked or not result.usage_error or DEPENDS_ON_ANY_FLAG.search(result.usage_error):
         return None
-    error = result.why.removeprefix(USAGE_ERROR)
-    if DEPENDS_ON_ANY_FLAG.search(error):
-        return None
-    problem, _, _ = error.partition("; ")
+    error = UserError(result.usage_error)
     for trial in trials:
         for word in (*trial.variant.options, *hetero_options(trial.hetero)):
             if word.startswith("--"):
-                is_named = _names(error, word.partition("=")[0])
+                is_named = _names(result.usage_error, word.partition("=")[0])
             else:
-                is_named = any(map(str.isalpha, word)) and _names(problem, word)
+                is_named = any(map(str.isalpha, word)) and _names(error.problem, word)
             if is_named:
                 return None
     return error

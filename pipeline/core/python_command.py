@@ -92,8 +92,11 @@ def module_of(command: Sequence[str]) -> str | None:
     return command[start + 1]
 
 
-def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
+def with_trainer_entry(command: Sequence[str], *, python: str, option: str = "--trainer") -> list[str]:
     """Return the command that `heturun --trainer` runs. `python` starts one that names no interpreter.
+
+    Args:
+        option: the one that the user has given, for errors.
 
     Raises:
         UserError: the command is a launcher, or gives Python neither a script nor a module.
@@ -110,7 +113,7 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     program = list(command[start:])
     if program in ([], ["-m"]) or program[0] == "-c":
         raise UserError(
-            f"--trainer: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m MODULE"
+            f"{option}: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m MODULE"
         )
     return [*command[:start], "-m", TRAINER_ENTRY, *program]
 
@@ -132,10 +135,7 @@ def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
             f"--split: the command starts a launcher of its own ({launcher}), but heturun starts the stages; give it "
             "the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
         )
-    try:
-        words = with_trainer_entry(command, python=python)
-    except UserError as error:
-        raise UserError(str(error).replace("--trainer", "--split")) from None
+    words = with_trainer_entry(command, python=python, option="--split")
     position = words.index(TRAINER_ENTRY)
     return [*words[:position], SPLIT_ENTRY, shlex.join(words[position + 1 :])]
 

@@ -45,7 +45,7 @@ from pipeline.split.modes import Modes, generator_state, pack_generators, set_ge
 from pipeline.split.muting import Outputs
 from pipeline.split.operations import Operations
 from pipeline.split.rechecks import Rechecks
-from pipeline.split.refusal import as_refusal, lasting, raise_failure, reason_of, refusal, tentatively
+from pipeline.split.refusal import Refusal, as_refusal, lasting, raise_failure, reason_of, refusal, tentatively
 from pipeline.split.remote import GRAD, Remote, fetch, received_remote
 from pipeline.split.servers import Handle
 from pipeline.torch_internals import (
@@ -108,7 +108,7 @@ class Driver:
 
     Args:
         written: the names of the state that the model's forward changes.
-        evaluation_problem: why the stages differ from the whole model in evaluation mode, or "".
+        evaluation_problem: why the stages differ from the whole model in evaluation mode, if they do.
         outputs: mutes the hooks of the other stages' layers, which run here too; None lets them write.
 
     Attributes:
@@ -123,7 +123,7 @@ class Driver:
         rechecks: Rechecks,
         *,
         written: Collection[str],
-        evaluation_problem: str,
+        evaluation_problem: UserError | None,
         outputs: Outputs | None,
     ) -> None:
         self.division = division
@@ -215,8 +215,8 @@ class Driver:
         """Bring the stages up to date for a call, and return its inputs."""
         with _unless_refused():
             check_arguments(call)
-            if self._evaluation_problem and not self.division.model.training:
-                raise refusal(self._evaluation_problem)
+            if self._evaluation_problem is not None and not self.division.model.training:
+                raise as_refusal(self._evaluation_problem)
             inputs = flat_inputs(self.division, call)
             changed = self.agreement.changed()
         self._send_changes(changed)
@@ -271,7 +271,7 @@ class Driver:
         if "refusal" in message:
             for stage in message["effects"]:
                 self._servers.receive(stage, EFFECTS)
-            raise UserError(message["refusal"])
+            raise Refusal(*message["refusal"])
         set_generators(self._device, message["generators"], parcel)
         has_failed = message["error"] is not None
         division = self.division

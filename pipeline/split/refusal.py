@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn, TypeVar
@@ -11,13 +10,33 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.errors import UserError, first_line, problem_of
+from pipeline.models.replay.errors import CannotCut
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in
 from pipeline.torch_internals import DisableTorchFunctionSubclass
 
 E = TypeVar("E", bound=Exception)
 
-_OF_FIT = re.compile(r",? or (give )?((it|the model) as a list of blocks|check=False)")
 _failures: list[Exception] = []
+
+
+class Refusal(UserError):
+    """Something that --split would not do as one process does. Stages send it to the program as its `args`."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(reason, remedy)
+        self.reason = reason
+        self.problem = f"--split: {reason}"
+        self.remedy = remedy
+
+    @staticmethod
+    def of(error: UserError) -> Refusal:
+        """Return an error as a refusal, without the remedy that only `fit` offers."""
+        remedy = error.general_remedy if isinstance(error, CannotCut) else error.remedy
+        return Refusal(reason_of(error), remedy)
+
+    @override
+    def __str__(self) -> str:
+        return f"{self.problem}; {self.remedy}" if self.remedy else self.problem
 
 
 def lasting(error: E) -> E:
@@ -26,19 +45,19 @@ def lasting(error: E) -> E:
     return error
 
 
-def refusal(text: str) -> UserError:
+def refusal(text: str) -> Refusal:
     """Return the lasting error for something that would not be done as in one process."""
-    return lasting(UserError(f"--split: {text}"))
+    return as_refusal(UserError(text))
 
 
-def as_refusal(error: UserError) -> UserError:
-    """Return the splitter's error as a refusal, without the remedies that only `fit` offers."""
-    return refusal(_OF_FIT.sub("", str(error).removeprefix("--split: ")))
+def as_refusal(error: UserError) -> Refusal:
+    """Return any error as a lasting refusal."""
+    return lasting(Refusal.of(error))
 
 
 def reason_of(error: Exception) -> str:
-    """Return what a refusal says, without its remedy."""
-    return problem_of(error).removeprefix("--split: ")
+    """Return what a refusal or another error says, without its remedy."""
+    return error.reason if isinstance(error, Refusal) else problem_of(error)
 
 
 def describe_failure(error: BaseException) -> str:

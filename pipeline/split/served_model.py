@@ -33,7 +33,7 @@ from pipeline.split.forward import Call, StageForward
 from pipeline.split.link import CPU, EFFECTS, Link, Parcel, has_own_class
 from pipeline.split.modes import Modes, generator_state, pack_generators, set_generators
 from pipeline.split.muting import muted
-from pipeline.split.refusal import Unavailable, describe_failure, refusal, tentatively
+from pipeline.split.refusal import Refusal, Unavailable, describe_failure, refusal, tentatively
 from pipeline.split.stage_trial import try_later_call, unpack_inputs
 from pipeline.torch_internals import DisableTorchFunction
 
@@ -169,7 +169,7 @@ class ServedModel:
             with tentatively():
                 return self._forward(number, modes, sends_all, message, parcel)
         except UserError as error:
-            return {"refusal": str(error), "effects": message["effects"]}
+            return {"refusal": list(Refusal.of(error).args), "effects": message["effects"]}
 
     def try_call(self, nodes: list[Node], modes: list[Any], sends_all: bool) -> Node:
         """Return the `Results` of a trial of this stage's part of a call, or why it has failed."""

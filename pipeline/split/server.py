@@ -71,7 +71,7 @@ class Server:
             try:
                 return {"result": act()}
             except UserError as error:
-                self._failure = {"failure": str(as_refusal(error)), "kind": "refusal"}
+                self._failure = {"failure": list(as_refusal(error).args), "kind": "refusal"}
             except PeerLost as error:
                 self._failure = {"failure": str(error), "kind": "lost"}
             except Exception:

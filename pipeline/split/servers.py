@@ -11,15 +11,15 @@ from itertools import count
 from threading import RLock
 from typing import Any, Protocol
 
-from pipeline.errors import PeerLost, UserError
+from pipeline.errors import PeerLost
 from pipeline.models.nested import Node
 from pipeline.split.interrupts import signals_postponed
 from pipeline.split.link import COMMANDS, REPLIES, Link, Parcel
-from pipeline.split.refusal import lasting, raise_failure, refusal
+from pipeline.split.refusal import Refusal, lasting, raise_failure, refusal
 from pipeline.torch_internals import is_in_backward
 
 BATCH = 48  # commands in a message; they fit one frame
-_ERRORS = {"refusal": UserError, "lost": PeerLost, "error": RuntimeError}
+_ERRORS = {"lost": PeerLost, "error": RuntimeError}
 _OUTSIDE_PROGRAM = (
     "a forked process or an exit handler uses a tensor of another stage; do that in the program itself, or in a thread"
 )
@@ -123,6 +123,8 @@ class Servers:
         """Return a stage's message, or raise the failure that it reports."""
         message, parcel = self.link.receive(stage, channel)
         if "failure" in message:
+            if message["kind"] == "refusal":
+                raise lasting(Refusal(*message["failure"]))
             raise lasting(_ERRORS[message["kind"]](message["failure"]))
         return message["result"], parcel
 

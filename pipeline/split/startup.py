@@ -22,7 +22,7 @@ from pipeline.models.nested import Node
 from pipeline.models.partition import check_enough_blocks, choose_partition, stage_ranges
 from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.batch import BatchFormat
-from pipeline.models.replay.check import _tolerance
+from pipeline.models.replay.check import _tolerance, check_cut
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.models.replay.run import run_trial
@@ -53,7 +53,7 @@ from pipeline.split.modes import Modes
 from pipeline.split.muting import Outputs
 from pipeline.split.operations import Operations, is_shared
 from pipeline.split.rechecks import Rechecks
-from pipeline.split.refusal import reason_of, refusal, tentatively
+from pipeline.split.refusal import Refusal, reason_of, refusal, tentatively
 from pipeline.split.remote import Remote, become, received_remote
 from pipeline.split.sender import NotSent, Sender
 from pipeline.split.servers import Servers
@@ -93,7 +93,7 @@ class _Cut(NamedTuple):
     counts: Sequence[int]
     gain: float | None
     written: list[str]
-    evaluation_problem: str
+    evaluation_problem: UserError | None
     verdict: Verdict | None = None
 
 
@@ -203,7 +203,7 @@ class Startup:
             raise NotSent(f"looking through it fails with {error!r:.200}") from error
         cut = self._choose(cut_model, traced)
         sender.send_values(Division(traced, cut.counts, len(sender.lines)))
-        evaluates = traced.plan.evaluation_error == "" and not cut.evaluation_problem
+        evaluates = traced.plan.evaluation_error == "" and cut.evaluation_problem is None
         tolerance = _tolerance(cut_model.recipe)
         with self._outputs.silenced():
             verdict = sender.check_first_calls(traced, call, cut.counts, evaluates=evaluates, tolerance=tolerance)
@@ -247,7 +247,7 @@ class Startup:
         attributes = Attributes(model)
         with attributes.libraries_restored(), registered(model, traced.outside), self._outputs.silenced():
             counts, gain = self._choose_counts(cut_model)
-            problem = cut_model.check([first for first, _ in stage_ranges(counts)])
+            problem = check_cut(cut_model.recipe, [first for first, _ in stage_ranges(counts)])
             written = _written_by_forward(cut_model)
         division = Division(traced, counts, len(counts) - 1)
         tensors = named_tensors(model, attributes, traced.outside)
@@ -256,7 +256,9 @@ class Startup:
             if has_own_class(tensors[name]) and division.users(tensors[name]) != {division.last}:
                 raise refusal(f"the forward changes {name}, a {type(tensors[name]).__name__}; make it a plain tensor")
         was_traced_for_evaluation = traced.plan.evaluation_error == ""
-        return _Cut(counts, gain, written, problem if was_traced_for_evaluation else "")
+        if problem is None or not was_traced_for_evaluation:
+            return _Cut(counts, gain, written, None)
+        return _Cut(counts, gain, written, Refusal.of(problem))  # without the traceback, which holds activations
 
     def _choose_counts(self, cut_model: CutModel) -> tuple[Sequence[int], float | None]:
         """Return the blocks per stage, and their `expected_gain` if the blocks were timed."""

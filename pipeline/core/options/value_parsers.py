@@ -1,11 +1,26 @@
-"""Parsers for option values that are more than a name or a number. Each raises `UserError` for invalid text."""
+"""Parsers for option values that are more than a name or a number. Each raises `InvalidValue` for invalid text."""
 
 from __future__ import annotations
 
 import re
 
+from typing_extensions import override
+
 from pipeline.core.options.units import AmbiguousUnit, bytes_per_second
-from pipeline.errors import UserError
+from pipeline.errors import UserError, shorten_message
+
+
+class InvalidValue(UserError):
+    """The text of an option cannot be parsed. `reason` says why, without naming the option."""
+
+    def __init__(self, option: str, text: str, reason: str) -> None:
+        super().__init__(option, text, reason)
+        self._given = f"{option} {text}"
+        self.reason = shorten_message(reason)
+
+    @override
+    def __str__(self) -> str:
+        return shorten_message(f"{self._given}: {self.reason}")
 
 
 def parse_bandwidth(text: str) -> float:
@@ -13,9 +28,9 @@ def parse_bandwidth(text: str) -> float:
     try:
         return bytes_per_second(text)
     except AmbiguousUnit as error:
-        raise UserError(f"--bandwidth {text}: {error}") from None
+        raise InvalidValue("--bandwidth", text, str(error)) from None
     except ValueError:
-        raise UserError(f"--bandwidth {text}: expected bytes per second, as in 1e9, 12.3GB or 10Gbit") from None
+        raise InvalidValue("--bandwidth", text, "expected bytes per second, as in 1e9, 12.3GB or 10Gbit") from None
 
 
 def duration_s(text: str) -> float | None:
@@ -38,8 +53,8 @@ def parse_interval(text: str) -> int | str:
     try:
         return int(text)
     except ValueError:
-        raise UserError(
-            f"--checkpoint-every {text}: expected a number of steps, or a time above 0 such as 90s, 15m or 2h"
+        raise InvalidValue(
+            "--checkpoint-every", text, "expected a number of steps, or a time above 0 such as 90s, 15m or 2h"
         ) from None
 
 
@@ -58,14 +73,14 @@ def _one_or_each(option: str, text: str, *, example: str) -> int | tuple[int, ..
         numbers = tuple(int(word) for word in text.split(","))
     except ValueError:
         expected = f"whole numbers, one per pipeline, as in {example}" if "," in text else "a whole number"
-        raise UserError(f"{option} {text}: {text!r} is not {expected}") from None
+        raise InvalidValue(option, text, f"{text!r} is not {expected}") from None
     return numbers if len(numbers) > 1 else numbers[0]
 
 
 def parse_bool(text: str) -> bool:
     """Parse 'true' or 'false', in any case."""
     if text.lower() not in ("true", "false"):
-        raise UserError(f"--greater-is-better {text}: expected true or false")
+        raise InvalidValue("--greater-is-better", text, "expected true or false")
     return text.lower() == "true"
 
 
@@ -73,7 +88,7 @@ def parse_trackers(text: str) -> tuple[str, ...]:
     """Parse names such as 'wandb,mlflow'. TensorBoard is always written, so it may be named but is left out."""
     names = [name for name in dict.fromkeys(text.split(",")) if name not in ("none", "tensorboard")]
     if not set(names) <= {"wandb", "mlflow"}:
-        raise UserError(f"--report-to {text}: choose from wandb, mlflow, tensorboard and none, joined by commas")
+        raise InvalidValue("--report-to", text, "choose from wandb, mlflow, tensorboard and none, joined by commas")
     return tuple(names)
 
 
@@ -82,7 +97,7 @@ def parse_milestones(text: str) -> tuple[int, ...]:
     try:
         return tuple(int(word) for word in text.split(","))
     except ValueError:
-        raise UserError(f"--lr-milestones {text}: expected epochs separated by commas, as in 30,60,90") from None
+        raise InvalidValue("--lr-milestones", text, "expected epochs separated by commas, as in 30,60,90") from None
 
 
 def parse_wave(text: str) -> int | str:
@@ -90,14 +105,14 @@ def parse_wave(text: str) -> int | str:
     if text == "reference":
         return text
     if not text.isdecimal() or int(text) < 1:
-        raise UserError(f"--wave {text}: expected a number of updates, 1 or more, or reference")
+        raise InvalidValue("--wave", text, "expected a number of updates, 1 or more, or reference")
     return int(text)
 
 
 def parse_staleness(text: str) -> float:
     """Parse a number of waves, or "inf"."""
     if text != "inf" and not text.isdecimal():
-        raise UserError(f"--staleness {text}: expected a whole number of waves, 0 or more, or inf")
+        raise InvalidValue("--staleness", text, "expected a whole number of waves, 0 or more, or inf")
     return float(text)
 
 
@@ -106,7 +121,7 @@ def parse_stepsize(text: str) -> float | str:
     try:
         return text if text == "auto" else float(text)
     except ValueError:
-        raise UserError(f"--consensus-stepsize {text}: expected a number, or auto") from None
+        raise InvalidValue("--consensus-stepsize", text, "expected a number, or auto") from None
 
 
 def parse_betas(text: str) -> tuple[float, float]:
@@ -114,7 +129,7 @@ def parse_betas(text: str) -> tuple[float, float]:
     try:
         first, second = (float(word) for word in text.split(","))
     except ValueError:
-        raise UserError(f"--adam-betas {text}: expected two numbers separated by a comma, as in 0.9,0.999") from None
+        raise InvalidValue("--adam-betas", text, "expected two numbers separated by a comma, as in 0.9,0.999") from None
     return first, second
 
 
@@ -123,7 +138,7 @@ def parse_parts(text: str) -> tuple[float, ...]:
     try:
         return tuple(float(word) for word in text.split(","))
     except ValueError:
-        raise UserError(f"--compress-warmup-parts {text}: expected numbers, as in 0.25,0.0625") from None
+        raise InvalidValue("--compress-warmup-parts", text, "expected numbers, as in 0.25,0.0625") from None
 
 
 def is_path(given: str) -> bool:

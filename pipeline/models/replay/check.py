@@ -28,6 +28,7 @@ from pipeline.models.global_rng import seeded
 from pipeline.models.layered import block_seed
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.blocks import Instance, Recipe, Segment
+from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
 from pipeline.models.replay.units import COPY_REMEDY
@@ -42,8 +43,9 @@ FOLD = 251  # values compared per result; a prime, so that a row, which may sum 
 PRIME = 2**61 - 1  # paths are counted modulo this
 REMEDY = (
     "let its layers pass values only as arguments and results, and draw random numbers with torch; or give a "
-    "--partition that keeps these layers together, or the model as a list of blocks"
+    "--partition that keeps these layers together"
 )
+ALTERNATIVE = "the model as a list of blocks"
 
 
 @dataclass
@@ -62,24 +64,25 @@ class Outcome:
     paths: dict[str, int] = field(default_factory=dict)
 
 
-def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | None = None) -> str:
+def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | None = None) -> UserError | None:
     """Run the model whole, and in stages that begin with the blocks `starts`.
 
     Args:
         original: the module that the recipe's is a copy of; it is the reference.
 
     Returns:
-        Why the stages fail in evaluation mode, or "".
+        The error with which the stages fail in evaluation mode, if they do.
 
     Raises:
         UserError: they fail in training mode.
     """
     compare = partial(_compare, recipe, starts, original)
     compare(training=True)
-    if recipe.plan.evaluation_error != "":
-        return recipe.plan.evaluation_error or ""
-    problem = attempt(lambda: compare(training=False))
-    return str(problem) if isinstance(problem, UserError) else ""
+    if recipe.plan.evaluation_error is None:
+        return None
+    if recipe.plan.evaluation_error:
+        return UserError(recipe.plan.evaluation_error)
+    return attempt(lambda: compare(training=False))
 
 
 def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, *, training: bool) -> None:
@@ -88,7 +91,7 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
 
     def run(model: nn.Module, starts: Sequence[int]) -> list[Outcome]:
         what = "in stages" if len(starts) > 1 else "in a trial forward"
-        with explained(f"{name} cannot be cut: {what} it fails in {mode} mode", REMEDY):
+        with explained(f"{name} cannot be cut: {what} it fails in {mode} mode", REMEDY, ALTERNATIVE):
             return _run(recipe, model, starts, training=training)
 
     reference = recipe.module() if original is None else original
@@ -102,15 +105,16 @@ def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, 
     if (what := _difference(expected, actual, tolerance, mode)) is None:
         return
     if not noise <= tolerance:
-        raise UserError(
-            f"{name} gives other results each time it runs with the same seed, so its stages cannot be checked; draw "
-            "random numbers with torch, or give check=False"
+        raise CannotCut(
+            f"{name} gives other results each time it runs with the same seed, so its stages cannot be checked",
+            "draw random numbers with torch",
+            "give check=False",
         )
     if original is not None and (of_copy := _difference(expected, run(recipe.module(), [0]), tolerance, mode)):
         raise UserError(f"a hook or closure of {name} does not follow it into a copy, where {of_copy}; {COPY_REMEDY}")
     changed = sorted({**recipe.plan.changed, **recipe.plan.temporary})
     hint = f" (the forward changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""
-    raise UserError(f"{name} cannot be cut: in stages {what}{hint}; {REMEDY}")
+    raise CannotCut(f"{name} cannot be cut: in stages {what}{hint}", REMEDY, ALTERNATIVE)
 
 
 def _tolerance(recipe: Recipe) -> float:

@@ -37,7 +37,7 @@ from pipeline.models.shared import with_all_ties
 logger = get_logger(__name__, rank_zero_only=True)
 
 MAX_CHECKED_STAGES = 16  # while the partition is unknown; the stages that train are checked again
-REMEDY = "if a plain loop runs it, train it on one stage, or give it as a list of blocks"
+REMEDY = "if a plain loop runs it, train it on one stage"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,14 +97,14 @@ class CutModel(LayeredModel):
     @contextmanager
     @override
     def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
-        remedy = "give a --partition, so that nothing is measured, or give the model as a list of blocks"
+        remedy = "give a --partition, so that nothing is measured"
         what = f"{self.name} fails when its blocks are measured one by one"
-        with explained(what, remedy), self.recipe.scratch(device) as blocks:
+        with explained(what, remedy, "give the model as a list of blocks"), self.recipe.scratch(device) as blocks:
             yield blocks
 
     def check(self, starts: Sequence[int]) -> str:
         """Compare the stages that begin with these blocks with the whole model; see `check_cut`."""
-        return check_cut(self.recipe, starts)
+        return str(check_cut(self.recipe, starts) or "")
 
     @override
     def repeated_block(self, index: int) -> int | None:
@@ -208,10 +208,13 @@ def _cut(
     # One block needs a trial only for the names of the loss function's further values, and on a GPU but the first.
     if options.split or loss is not default_loss or options.conditions.device.index:
         what = f"{name} cannot be traced" + (" without its weights" if stored else "")
-        remedy = "build it with its weights, or give it as a list of blocks" if stored else REMEDY
-        remedy += "" if options.in_place else f"; {COPY_REMEDY}"
+        remedy = "build it with its weights" if stored else REMEDY
+        alternative = "give it as a list of blocks"
+        if not options.in_place:
+            alternative += f"; {COPY_REMEDY}"
+        is_explained = options.split or stored or not options.in_place
         phase = startup_phase("tracing the model") if options.split else nullcontext()
-        with phase, explained(what, remedy) if options.split or stored or not options.in_place else nullcontext():
+        with phase, explained(what, remedy, alternative) if is_explained else nullcontext():
             plan, example, conditions = _on_an_example(plan_of, batches, options)
     else:
         plan = single_block(template)
@@ -276,7 +279,7 @@ def _check_copy(recipe: Recipe, original: nn.Module, options: CutOptions) -> Non
     def check(conditions: Conditions) -> str:
         recipe.conditions = conditions
         check_copy_is_private(recipe, original, threads=options.threads)
-        return check_cut(recipe, starts, original=reference)
+        return str(check_cut(recipe, starts, original=reference) or "")
 
     with startup_phase("checking the copy of the model"):
         problem, _ = keeping_if_needed(check, recipe.conditions)

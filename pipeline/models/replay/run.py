@@ -22,6 +22,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.dtypes import dtype_name
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
+from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.outputs import outputs_are_needed, with_recording
 from pipeline.models.replay.plan import END, Origin, Plan
@@ -442,7 +443,8 @@ def _call_site() -> tuple[str, int]:
 
 
 def _other_path(what: str) -> UserError:
-    return UserError(
-        f"the forward takes another path than it was cut for: at {users_line(traceback.extract_stack())} it {what}; "
-        "make it call the same layers for every batch, or give the model as a list of blocks"
+    return CannotCut(
+        f"the forward takes another path than it was cut for: at {users_line(traceback.extract_stack())} it {what}",
+        "make it call the same layers for every batch",
+        "give the model as a list of blocks",
     )

@@ -22,6 +22,7 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
 from pipeline.models.modes import enter_training_mode
 from pipeline.models.probe import Probe
+from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.redirect import GpuRedirect
 
@@ -188,8 +189,11 @@ def users_line(stack: traceback.StackSummary) -> str:
 
 
 @contextmanager
-def explained(what: str, remedy: str) -> Iterator[None]:
-    """Turn whatever the model's code raises into a `UserError`: "`what` (the error, and where); `remedy`"."""
+def explained(what: str, remedy: str, alternative: str = "") -> Iterator[None]:
+    """Turn whatever the model's code raises into a `UserError`: "`what` (the error, and where); `remedy`".
+
+    With an `alternative`, that is a `CannotCut`.
+    """
     try:
         yield
     except UserError:
@@ -199,4 +203,7 @@ def explained(what: str, remedy: str) -> Iterator[None]:
             raise UserError(problem) from error
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         place = users_line(traceback.extract_tb(error.__traceback__))
-        raise UserError(f"{what} ({reason:.200}, at {place})", remedy=remedy) from error
+        failure = f"{what} ({reason:.200}, at {place})"
+        if alternative:
+            raise CannotCut(failure, remedy, alternative) from error
+        raise UserError(failure, remedy=remedy) from error

@@ -207,6 +207,7 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
         ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
         ("--resume", "--resume without a directory"),
         ("--bandwidth fast", "argument --bandwidth: expected bytes per second"),
+        ("--wave 0", "argument --wave: expected a number of updates, 1 or more"),
         ("--bandwidth 0", "--bandwidth 0: expected a number above 0"),
         ("--batch-size", "expected one argument"),
         ("stray", "unknown argument stray; --help lists the options"),
@@ -216,6 +217,10 @@ def test_invalid_value_gives_a_one_line_error_with_a_remedy(
     capsys: pytest.CaptureFixture[str], line: str, expected: str
 ) -> None:
     assert expected in usage_error(capsys, *line.split())
+
+
+def test_a_colon_in_an_invalid_value_does_not_garble_the_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "argument --lr-milestones: expected epochs" in usage_error(capsys, "--lr-milestones", "first: 30")
 
 
 def test_settings_are_checked_and_frozen_without_the_command_line() -> None:
