@@ -153,6 +153,7 @@ class Pipeline:
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world))
             set_up_device(settings, world)
+        self._has_checked_sharing = False
         self._passes = Passes(self._job, has_epochs="epochs" in resolved.given)
         self._inputs = LoopInputs(
             self._job, self._passes, loss=loss, count=count, collate=collate, example=example, evaluation=evaluation
@@ -371,6 +372,9 @@ class Pipeline:
         with self._job.call():
             self._passes.make_way_for("save")
             self._job.save(directory, scheduler)
+            if not self._has_checked_sharing:
+                self._has_checked_sharing = True
+                self._job.peers.warn_unless_shared(os.path.expanduser(directory), option="the checkpoint directory")
 
     def load(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Continue from the newest checkpoint in a directory, on any layout. `epoch` and `steps` say where that is.

@@ -1,9 +1,10 @@
-"""Find out whether all hosts see the same checkpoint directory, by a file that the leader puts there."""
+"""Find out whether all hosts see the same checkpoint directory, by a file that one rank puts there."""
 
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -25,39 +26,57 @@ def spans_hosts(world: World) -> bool:
     return not world.identity.threads and world.local_size < world.size
 
 
+@contextmanager
+def marker_in(directory: str | None) -> Iterator[str]:
+    """Context with the name of a new file in `directory`. With None, no file is made."""
+    name = f".shared-{secrets.token_hex(8)}"
+    if directory is None:
+        yield name
+        return
+    marker = Path(directory, name)
+    with suppress(OSError):  # the check of the outputs reports it
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
+    try:
+        yield name
+    finally:
+        with suppress(OSError):
+            marker.unlink()
+
+
+def hosts_without_marker(directory: str | None, name: str, collectives: Collectives) -> list[str]:
+    """Return the hosts that have no file of this name in their `directory`. All ranks call it."""
+    sees_marker = False
+    with suppress(OSError):
+        sees_marker = directory is not None and Path(directory, Path(name).name).exists()
+    own = _Hosts(frozenset() if sees_marker else frozenset({collectives.world.host}))
+    return sorted(collectives.agree(own, if_cut_off=own).names)
+
+
 def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
     """Return the hosts whose `directory` is not the leader's. A rank that joins late gets the answer of the start."""
     collectives.connect()
-    name = f".shared-{secrets.token_hex(8)}"
-    marker = None
-    if directory is not None and collectives.is_leader and not collectives.joined_late:
-        marker = Path(directory, name)
-        with suppress(OSError):  # the check of the outputs reports it
-            marker.parent.mkdir(parents=True, exist_ok=True)
-            marker.touch()
-    try:
-        name = Path(collectives.broadcast_from_zero(name)).name
+    makes_marker = collectives.is_leader and not collectives.joined_late
+    with marker_in(directory if makes_marker else None) as own_name:
+        name = collectives.broadcast_from_zero(own_name)
         hosts = None
         if not collectives.joined_late:
-            sees_marker = False
-            with suppress(OSError):
-                sees_marker = directory is not None and Path(directory, name).exists()
-            own = _Hosts(frozenset() if sees_marker else frozenset({collectives.world.host}))
-            hosts = sorted(collectives.agree(own, if_cut_off=own).names)
+            hosts = hosts_without_marker(directory, name, collectives)
         return list(collectives.broadcast_from_zero(hosts) or ())
-    finally:
-        if marker is not None:
-            with suppress(OSError):
-                marker.unlink()
 
 
 def warn_unless_shared(directory: str, collectives: Collectives, *, option: str) -> None:
-    """Warn if the job has several hosts, and they do not share the directory of `option`. All ranks call it."""
-    world = collectives.world
-    if not spans_hosts(world):
+    """Warn at the start if the job's hosts do not share the directory of `option`. All ranks call it."""
+    if not spans_hosts(collectives.world):
         return
     hosts = hosts_without(directory, collectives)
-    if not collectives.is_leader or collectives.joined_late or world.host in hosts:
+    if collectives.is_leader and not collectives.joined_late:
+        report_sharing(directory, hosts, collectives.world, option=option)
+
+
+def report_sharing(directory: str, hosts: Sequence[str], world: World, *, option: str) -> None:
+    """On the rank that has made the marker: warn of the `hosts` without it, or tell the launcher that all see it."""
+    if world.host in hosts:
         return
     if hosts:
         logger.warning(

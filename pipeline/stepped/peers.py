@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple
 
 import torch.distributed as dist
 
-from pipeline.checkpointing.sharing import spans_hosts, warn_unless_shared
+from pipeline.checkpointing.sharing import hosts_without_marker, marker_in, report_sharing, spans_hosts
 from pipeline.core.agreement import Fold, Record
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
@@ -147,12 +147,16 @@ class Peers:
                 )
 
     def warn_unless_shared(self, directory: str, *, option: str) -> None:
-        """Warn if a host does not see the main rank's `directory`."""
+        """Warn if a host does not see the main rank's `directory`. Any pipeline may have been lost by now."""
         if not spans_hosts(self._world):
             return
-        main_directory = self.of_main(directory)
-        with self._failing_if_cut_off():
-            warn_unless_shared(main_directory, self._collectives, option=option)
+        is_main = self._is_main()
+        with marker_in(directory if is_main else None) as own_name:
+            main_directory, name = self.of_main([directory, own_name])
+            with self._failing_if_cut_off():
+                hosts = hosts_without_marker(main_directory, name, self._collectives)
+        if is_main:
+            report_sharing(directory, hosts, self._world, option=option)
 
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""

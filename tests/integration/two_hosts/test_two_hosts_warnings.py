@@ -1,0 +1,75 @@
+"""Warnings of what would keep a job on two hosts from resuming: a directory of one host, and an ssh agent."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment, program
+from tests.helpers.netns import TwoHosts, two_hosts
+
+pytestmark = pytest.mark.timeout(900)
+
+HOSTS = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
+LAYOUT = 'from pipeline.placement import rcpu\ntwo = [[rcpu("w0", 0), rcpu("w1", 0)]]\n'
+SAVING = """
+import os, sys, heturun, torch, transformers
+private = sys.argv.pop(1)
+class Network(torch.nn.Linear):
+    def forward(self, inputs, labels):
+        return {"loss": torch.nn.functional.cross_entropy(super().forward(inputs), labels)}
+torch.manual_seed(0)
+rows = [{"inputs": torch.randn(4), "labels": number % 4} for number in range(32)]
+for directory in ("shared", private):
+    model = Network(4, 4)
+    pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=8)
+    for epoch in range(2):
+        for batch in pipe.batches(rows):
+            pipe.step(batch)
+        pipe.save(f"{directory}/loop")
+    pipe.close()
+    arguments = transformers.TrainingArguments(f"{directory}/trainer", max_steps=2, disable_tqdm=True, use_cpu=True)
+    heturun.Trainer(Network(4, 4), arguments, train_dataset=rows).train()
+"""
+
+
+def run_job(net: TwoHosts, folder: Path, words: list[str], *, prefix: tuple[str, ...] = ()) -> str:
+    (folder / "hosts.yml").write_text(HOSTS)
+    command = net.command("w0", [*prefix, *HETURUN, "-c", "hosts.yml", *words])
+    done = subprocess.run(
+        command, cwd=folder, env=clean_environment(), capture_output=True, text=True, timeout=4 * LIMIT_S
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@thorough
+def test_a_loop_and_a_trainer_warn_once_of_a_directory_that_one_host_does_not_see(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SAVING)
+    (tmp_path / "layout.py").write_text(LAYOUT)
+    with two_hosts(private=True) as net:
+        script = [sys.executable, "train.py", str(net.local), "--placement", "layout.py:two"]
+        output = run_job(net, tmp_path, ["-i", str(net.key), *script])
+    warned = re.findall(r"(\S+) is not shared: what w0 writes there is not seen on w1", output)
+    assert warned == [f"{net.local}/loop", f"{net.local}/trainer"], output
+    assert not list(tmp_path.glob("shared/*/.shared-*"))
+
+
+@thorough
+@pytest.mark.parametrize("passphrase", ["", "a passphrase"])
+def test_a_job_with_restarts_warns_if_its_key_works_only_through_an_agent(tmp_path: Path, passphrase: str) -> None:
+    with two_hosts() as net:
+        key = shutil.copy(net.key, tmp_path / "key")
+        shutil.copy(f"{net.key}.pub", tmp_path / "key.pub")
+        subprocess.run(["ssh-keygen", "-q", "-p", "-P", "", "-N", passphrase, "-f", key], check=True, timeout=LIMIT_S)
+        # An agent of the test's own, which ends with the launcher.
+        with_agent = ("ssh-agent", "sh", "-c", 'ssh-add -q "$0" && exec "$@"', str(net.key))
+        words = ["--launcher", "ssh", "-i", str(key), "--max-restarts", "1", *program("import time; time.sleep(8)")]
+        output = run_job(net, tmp_path, [*words, "--checkpoint", "ck"], prefix=with_agent)
+    assert output.count("logins to w1 need your ssh agent") == bool(passphrase), output
