@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from pipeline.checkpointing.directory import checkpoints, head_of
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.scripts.tiny_task import losses
@@ -92,9 +93,10 @@ def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: 
 
 @thorough
 def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_path: Path) -> None:
-    saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 5}
-    with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epochs=50, heartbeat_timeout=1.0, **saves) as job:
+    saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": "1h"}
+    with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epoch_s=250.0, heartbeat_timeout=1.0, **saves) as job:
         job.wait_for_updates(20, within_s=60)
+        assert checkpoints(tmp_path / "ck") == []
         (server,) = job.running("pipeline.replicas.parameter_server.main")
         os.kill(server, signal.SIGKILL)
         status = job.finish(within_s=60)
@@ -102,3 +104,5 @@ def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_p
         assert f"no other server had a replica of its weights; last checkpoint: {tmp_path / 'ck'}" in job.text()
         assert "no other has a replica of its weights" in job.text()  # the workers were told, and so had time to save
         assert not job.processes(), job.text()
+        (saved,) = checkpoints(tmp_path / "ck")
+        assert head_of(saved).step >= 20, job.text()

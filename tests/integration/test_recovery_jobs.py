@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from bench import all_faults
+from pipeline.checkpointing.directory import checkpoints, head_of
 from tests.conftest import thorough
+from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun, program
 from tests.helpers.local_hosts import local_hosts
 from tests.integration.test_elastic_launcher import needs_mpi
@@ -116,6 +118,22 @@ def test_a_job_waits_for_its_disk_saves_without_its_launcher_and_keeps_one_journ
         "command", "restart", "wait", "resume", "command", "resume", "end",
     ]  # fmt: skip
     assert json.loads((tmp_path / "out/summary.json").read_text())["totals"]["samples"] == 480
+
+
+@thorough
+@pytest.mark.parametrize("sync", ["preduce", "hetpipe"])
+def test_an_elastic_job_saves_without_its_launcher(tmp_path: Path, sync: str) -> None:
+    saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": "1h"}
+    with tiny_job(tmp_path, pipelines=2, sync=sync, epoch_s=250.0, **saves) as job:
+        job.wait_for_updates(20, within_s=200)
+        assert checkpoints(tmp_path / "ck") == []
+        job.process.kill()
+        deadline = time.monotonic() + 90
+        while job.processes():
+            assert time.monotonic() < deadline, job.processes()
+            time.sleep(0.2)
+    (saved,) = checkpoints(tmp_path / "ck")
+    assert head_of(saved).step >= 20
 
 
 def wait_for(condition: Callable[[], bool], launcher: subprocess.Popen[bytes], log: Path) -> None:
