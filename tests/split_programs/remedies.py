@@ -3,13 +3,14 @@
 import contextlib
 import functools
 import os
+import random
 
 import torch
 from torch import nn
 
 from tests.split_programs import habits, rechecked, side_effects  # noqa: F401  (they register the refused programs)
 from tests.split_programs.habit import HABITS, batch, habit, plain_loss, train
-from tests.split_programs.loops import CLASSES, WIDTH, Layer, Net
+from tests.split_programs.loops import CLASSES, WIDTH, Layer, Net, Tagged
 
 # A refused program -> one that follows the advice. `remedy` and `refused_unless_advised` add further ones.
 REMEDIES = {
@@ -20,6 +21,8 @@ REMEDIES = {
     "a_thread_local_changes_after_a_repeated_start": "an_attribute_of_the_model_changes",
     "a_setting_of_a_backward_changes": "a_backward_reads_a_global_and_the_last_stage_a_variable",
     "a_repeated_start_builds_another_model": "a_layer_uses_what_cannot_be_pickled",
+    "a_repeated_start_builds_another_layer": "a_layer_uses_what_cannot_be_pickled",
+    "a_layer_draws_from_the_system": "a_layer_draws_with_torch",
     "a_fork_saves": "threads_save_while_training_goes_on",
     "a_fork_evaluates": "validation_takes_another_path_midway",
     "only_later_backwards_record_a_norm": "every_backward_records_a_norm",
@@ -277,3 +280,184 @@ def the_program_reads_a_cache(is_advised):
         return output.logits.square().mean()
 
     return train(habits.llama(), loss_of)
+
+
+class Counting(Layer):
+    def forward(self, x):
+        self.counts["calls"] += self.increment
+        return super().forward(x)
+
+
+@refused_unless_advised("the layers of several stages change")
+def the_forwards_of_two_stages_count_in_one_table(is_advised):
+    first = {"calls": 0}
+    second = {"calls": 0} if is_advised else first
+    model = Net()
+    for index, counts in ((0, first), (2, second)):
+        model.layers[index] = Counting()
+        model.layers[index].counts = counts
+        model.layers[index].increment = 0
+    train(model)
+    model.layers[0].increment = 1
+    model.layers[2].increment = 2
+    return train(model), first, second
+
+
+class Probing(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, model):
+        ctx.model = model
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        if ctx.model.probes_in_backward:
+            probe(ctx.model)
+        return gradient, None
+
+
+def probe(model):
+    with torch.no_grad():
+        model(torch.arange(4), torch.ones(4, WIDTH))
+
+
+class Probed(Net):
+    probes_in_backward = False
+
+    def forward(self, tokens, features):
+        return Probing.apply(super().forward(tokens, features), self)
+
+
+@refused_unless_advised("call it before the backward")
+def a_backward_calls_the_model(is_advised):
+    def loss_of(model):
+        loss = plain_loss(model)
+        if is_advised:
+            probe(model)
+        return loss
+
+    model = Probed()
+    train(model)
+    model.probes_in_backward = not is_advised
+    return train(model, loss_of)
+
+
+class Scaled(Net):
+    def forward(self, tokens, features, scale):
+        return super().forward(tokens, features * next(iter(scale)))
+
+
+@refused_unless_advised("give tensors, numbers and strings")
+def an_argument_cannot_be_sent(is_advised):
+    model = Scaled()
+    train(model, lambda model: model(*batch(), [1.0]).square().mean())
+    return train(model, lambda model: model(*batch(), [0.5] if is_advised else iter([0.5])).square().mean())
+
+
+@refused_unless_advised("would see a gradient in two parts")
+def an_attribute_is_hooked_and_read_by_the_loss(is_advised):
+    class Keeping(Net):
+        def forward(self, tokens, features):
+            self.logits = super().forward(tokens, features)
+            return self.logits.tanh()
+
+    def loss_of(model):
+        loss = model(*batch()).square().mean() + model.logits.abs().mean()
+        if not is_advised:
+            model.logits.retain_grad()
+        return loss
+
+    return train(Keeping(), loss_of)
+
+
+class Recording(Layer):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("history", torch.zeros(20_000))
+
+    def forward(self, x):
+        self.history.add_(1)
+        return super().forward(x)
+
+
+@refused_unless_advised("make it a plain dense one")
+def a_sparse_tensor_is_added_to_a_weight(is_advised):
+    model = Net()
+    train(model)
+    change = torch.eye(CLASSES, WIDTH).to_sparse()
+    model.embedding.weight.data.add_(change.to_dense() if is_advised else change)
+    return train(model)
+
+
+class Dispatching(torch.Tensor):
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    @classmethod
+    def __torch_dispatch__(cls, operator, types, args=(), kwargs=None):
+        with torch._C._DisableTorchDispatch():
+            return operator(*args, **(kwargs or {}))
+
+
+@refused_unless_advised("a Dispatching cannot travel between stages; give the model plain tensors")
+def an_input_dispatches_its_own_operators(is_advised):
+    def loss_of(model):
+        tokens, features = batch()
+        if not is_advised:
+            features = torch.Tensor._make_subclass(Dispatching, features)
+        return model(tokens, features).square().mean()
+
+    model = Net()
+    train(model)
+    return train(model, loss_of)
+
+
+@refused_unless_advised("give the model one in its first call", alone=True)
+def an_input_is_of_a_local_class(is_advised):
+    class Marked(torch.Tensor):
+        pass
+
+    def loss_of(model):
+        tokens, features = batch()
+        return model(tokens, features.as_subclass(Marked)).square().mean().as_subclass(torch.Tensor)
+
+    model = Net()
+    train(model, loss_of if is_advised else plain_loss)
+    return train(model, loss_of)
+
+
+@refused_unless_advised("a Tagged; make it a plain tensor")
+def the_forward_changes_a_buffer_of_a_subclass(is_advised):
+    model = Net()
+    model.layers[0] = Recording()
+    if not is_advised:
+        model.layers[0].history = model.layers[0].history.as_subclass(Tagged)
+    return train(model)
+
+
+@habit(refusal="let it build the same every time")
+def a_repeated_start_builds_another_layer(folder):
+    model = rechecked.with_local_gain(0.5)
+    if "SERVING" in os.environ:
+        model.layers[1] = nn.Linear(WIDTH, WIDTH)
+    train(model)
+
+
+@refused_unless_advised("give each a copy with .clone()")
+def two_weights_begin_at_one_address(is_advised):
+    model = Net()
+    values = torch.randn(2 * WIDTH)
+    for layer, part in zip(model.layers, (values[:WIDTH], values[::2]), strict=False):
+        layer.down.bias = nn.Parameter(part.clone() if is_advised else part)
+    return train(model)
+
+
+class Restless(Layer):
+    def forward(self, x):
+        return super().forward(x) * random.SystemRandom().uniform(1, 100)
+
+
+@habit(refusal="so its stages cannot be checked; draw random numbers with torch")
+def a_layer_draws_from_the_system(folder):
+    model = Net()
+    model.layers[0] = Restless()
+    train(model)
