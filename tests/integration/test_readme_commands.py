@@ -99,7 +99,7 @@ def test_bert_base_exports_a_model_that_has_learnt_from_the_text(tmp_path):
     sizes = "--train-vocab 30522 --dup-factor 1 --shards 2 --test-shards 0"
     prepared = heturun("prepare-wiki", "--input", str(text), "--output", "shards", *sizes.split(), cwd=tmp_path)
     assert prepared.returncode == 0, prepared.stderr
-    flags = "--global-batch 8 --batch-size 2 --learning-rate 1e-4 --max-steps 8 --validate-every 0"
+    flags = "--global-batch 8 --batch-size 2 --learning-rate 1e-4 --max-steps 8"
     _, last = stop_and_resume(readme_command("train_bert.py", "shards", flags), tmp_path, steps=8)
     assert heturun("export", str(last), "exported", cwd=tmp_path).returncode == 0
 
