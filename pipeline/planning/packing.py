@@ -48,7 +48,7 @@ def candidates(times: LayoutTimes) -> Iterator[Pipelines]:
         yield from Packer(times).layouts()
 
 
-def fastest(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | None:
+def best_layout(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | None:
     """Return the best of these layouts that fits into memory, with its shares of micro-batches; the first of equals.
 
     Its pipelines are in the order of the devices, so that the first device's pipeline still writes the job's files.
@@ -110,7 +110,7 @@ def packed_proposal(problem: Problem, strategy: Strategy) -> Proposal | None:
     """Return the best layout whose pipelines have the strategy's micro-batches on average; None if none fits."""
     times = LayoutTimes(problem, replace(strategy, min_stages=1))
     deep = (layout for layout in candidates(times) if max(len(plan.devices) for plan in layout) >= strategy.min_stages)
-    best = fastest(times, deep)
+    best = best_layout(times, deep)
     return None if best is None else Proposal.of(strategy, best, times.speed(best) / strategy.microbatches)
 
 

@@ -21,7 +21,7 @@ from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import SAME_BENCHMARK, resized
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.links import CPU, message_time
-from pipeline.planning.packing import Packer, candidates, fastest, merit, rectangle
+from pipeline.planning.packing import Packer, best_layout, candidates, merit, rectangle
 from pipeline.planning.problem import DeviceKind, PipelinePlan, Problem
 from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
@@ -174,7 +174,7 @@ def _best_layout(workload: Workload, offers: Sequence[Offer], *, room: float, mi
                 break
             divided = template._replace(microbatches=(count,))
             model = _CostModel(workload, offers, divided, room=room, min_pipelines=min_pipelines)
-            pipelines = fastest(model.times, candidates(model.times))
+            pipelines = best_layout(model.times, candidates(model.times))
             if pipelines is None:
                 continue
             layout_merit = merit(model.times, pipelines) * model.microbatch_size
@@ -248,7 +248,7 @@ def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout,
         (units,) = _microbatch_counts(workload, current)
         template = current._replace(microbatches=(units,))
     model = _CostModel(workload, offers, template, room=room)
-    recut = fastest(model.times, model.recuts(_on_offers(offers, current)))
+    recut = best_layout(model.times, model.recuts(_on_offers(offers, current)))
     if recut is None:
         return unchanged
     return max(unchanged, model.forecast(recut), key=lambda option: option.progress)

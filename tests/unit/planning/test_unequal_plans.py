@@ -76,7 +76,7 @@ def test_packing_matches_brute_force(seconds, devices):
         groups = [[number for number, owner in enumerate(owners) if owner == each] for each in set(owners) - {-1}]
         best = max(best, sum(fastest(group, len(groups)) for group in groups))
     times = LayoutTimes(asked, FREE)
-    found = [packing.fastest(times, [layout]) for layout in packing.candidates(times)]
+    found = [packing.best_layout(times, [layout]) for layout in packing.candidates(times)]
     speed = max(map(times.speed, filter(None, found)), default=0.0)
     assert best / (MIN_GAIN * 3**DEVICE_COST) <= speed <= best * (1 + 1e-9)
 
