@@ -50,7 +50,6 @@ def split(shards):
 def run(shards, tmp_path, monkeypatch, capsys):
     """Run the script beside `shards` and beside `bare`, which has no vocabulary; return what it prints."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
     shutil.copytree(shards, "shards")
     shutil.copytree(shards, "bare", ignore=shutil.ignore_patterns("*.txt", "*.json"))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import tarfile
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -447,11 +446,12 @@ def test_weights_of_all_classes_are_evaluated_on_some_by_following_the_advice(tm
     model.fc.bias.data = torch.eye(4)[1]
     torch.save(model.state_dict(), tmp_path / "weights.pth")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pipeline.api.recipe.report_failures", nullcontext)
     command = "train_resnet.py --dataset imagenet --image-size 72 --workers 0 --evaluate --init weights.pth --data"
     monkeypatch.setattr("sys.argv", [*command.split(), "."])
-    with pytest.raises(UserError, match="such as DIR/val, and list all"):
+    with pytest.raises(SystemExit) as stop:
         train_resnet.main()
+    assert stop.value.code == 2
+    assert "such as DIR/val, and list all" in capsys.readouterr().err
     monkeypatch.setattr("sys.argv", [*command.split(), "val"])
     train_resnet.main()
     assert f"acc {4 / 7:.4f}" in capsys.readouterr().out
