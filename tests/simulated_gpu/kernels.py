@@ -188,8 +188,10 @@ class Call:
         """Count the bytes over PCIe and the host waits that the operation causes."""
         if self.name not in COPIES:
             masked = self.name != "index" or any(tensor.dtype is torch.bool for tensor, _ in self.operands[1:])
+            is_sized = any(argument.name == "output_size" and value is not None for argument, value in self.given)
             tags = self.op.tags
-            if torch.Tag.data_dependent_output in tags or (torch.Tag.dynamic_output_shape in tags and masked):
+            needs_shape = torch.Tag.dynamic_output_shape in tags and masked and not is_sized
+            if torch.Tag.data_dependent_output in tags or needs_shape:
                 streams.host_wait(stream.clock, self.name)
             return
         non_blocking = any(argument.name == "non_blocking" and value for argument, value in self.given)

@@ -140,6 +140,9 @@ def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_pat
         running.until(r"heturun: pipeline 1 is lost: .*SIGKILL.*; 1 pipeline continues")
         running.until(r"heturun: pipeline 1 starts again \(1 of 1 restarts\)")
         running.until(r"pipeline 1 is live again \(generation \d+\)")
+        journal = tmp_path / "out" / "journal.txt"
+        while "pipeline 1 trains again" not in journal.read_text():  # a kill before its first step uses no restart
+            running.until(r"^\[w0/0/0\] Epoch\[0\] Batch ")
         os.kill(worker_on(hosts, "w1"), signal.SIGKILL)
         running.until(r"heturun: pipeline 1 is lost: .*SIGKILL.*; 1 pipeline continues")
         lines = running.end()
