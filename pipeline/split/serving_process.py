@@ -9,6 +9,7 @@ program's ports are taken by then.
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import os
@@ -16,9 +17,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,6 +35,7 @@ from pipeline.split.muting import TENSORBOARD_WRITERS
 FIRST_VARIABLES = "HETURUN_SPLIT_FIRST_VARIABLES"  # checksums of those that the program was started with
 REPEAT = "HETURUN_SPLIT_REPEAT"  # a `Repeat`
 TO_REPEAT = "HETURUN_SPLIT_TO_REPEAT"  # the arguments of `repeat_start`, for a stage that has replaced its process
+LAST_OUTPUT_S = 1.0  # to wait for a repeated start's last output; a process that it leaves behind may hold the pipe
 _SILENT_TRACKERS = {
     "WANDB_MODE": "disabled",
     "SWANLAB_MODE": "disabled",
@@ -86,16 +89,11 @@ def take_on(surroundings: Mapping[str, Any]) -> None:
 
 
 class Repeat(NamedTuple):
-    """One attempt to repeat the start: its private directory, what the user has typed, and which files it hides.
-
-    Attributes:
-        stage_process: the id of the process that has started it.
-    """
+    """One attempt to repeat the start: its private directory, what the user has typed, and which files it hides."""
 
     root: str
     typed_answers: list[str]
     hidden_since: float
-    stage_process: int
 
     @staticmethod
     def of_this_process() -> Repeat | None:
@@ -107,10 +105,41 @@ class Repeat(NamedTuple):
         return Path(self.root, "arrived")
 
     def show_output(self) -> None:
-        """Write to the stage's own output from now on. A child that trains would not have inherited it."""
+        """Write to the stage's own output from now on."""
         for descriptor in (1, 2):
-            with suppress(OSError), open(f"/proc/{self.stage_process}/fd/{descriptor}", "ab") as output:
-                os.dup2(output.fileno(), descriptor)
+            pipe = os.open(self._pipe_to(descriptor), os.O_WRONLY)
+            os.dup2(pipe, descriptor)
+            os.close(pipe)
+
+    @contextmanager
+    def output_passed_on(self) -> Iterator[None]:
+        """Context in which the stage's own process writes what the repeated start shows.
+
+        The pipes have names, since a child that trains would inherit no descriptor, and Landlock bars /proc/PID/fd.
+        """
+        with ExitStack() as stack:
+            for descriptor in (1, 2):
+                path = self._pipe_to(descriptor)
+                os.mkfifo(path)
+                reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+                writer = os.open(path, os.O_WRONLY)  # without one, the reader would see the end at once
+                os.set_blocking(reader, True)
+                copier = threading.Thread(target=_copy_output, args=(reader, descriptor), daemon=True)
+                copier.start()
+                stack.callback(copier.join, LAST_OUTPUT_S)
+                stack.callback(os.close, writer)
+            yield
+
+    def _pipe_to(self, descriptor: int) -> Path:
+        return Path(self.root, f"to-{descriptor}")
+
+
+def _copy_output(reader: int, descriptor: int) -> None:
+    with open(reader, "rb", buffering=0) as pipe:
+        while data := pipe.read(io.DEFAULT_BUFFER_SIZE):
+            with suppress(OSError):  # nobody reads the stage's output any more, which must not block the writer
+                while data:
+                    data = data[os.write(descriptor, data) :]
 
 
 def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int:
@@ -120,9 +149,9 @@ def repeat_start(stage: int, typed_answers: list[str], started_at: float) -> int
     """
     for hidden_since in (inf, started_at):
         with tempfile.TemporaryDirectory(prefix="heturun.stage.", ignore_cleanup_errors=True) as root:
-            repeat = Repeat(root, typed_answers, hidden_since, os.getpid())
+            repeat = Repeat(root, typed_answers, hidden_since)
             log = Path(root, "output")
-            with log.open("wb") as output:
+            with log.open("wb") as output, repeat.output_passed_on():
                 status = subprocess.call(
                     [sys.executable, *sys.orig_argv[1:]],
                     env={**os.environ, REPEAT: json.dumps(repeat), "TMPDIR": root},
