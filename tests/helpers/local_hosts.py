@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from glob import glob
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,12 @@ from tests.helpers.ports import free_port
 LIMIT_S = 240.0
 RESUMED = r"resumed from a snapshot after (\d+) updates"
 STOPPED = r"the job stops after (\d+) updates"
+
+
+def snapshot_steps(disk: Path) -> list[int]:
+    """Return the step of each part of a snapshot on a running host's disk."""
+    parts = glob("heturun.*/snapshots/*/part-*.json", root_dir=disk)  # Path.glob raises if a snapshot is just deleted
+    return [int(re.findall(r"step-(\d+)", part)[0]) for part in parts]
 
 
 def wait_until(done: Callable[[], object], within_s: float = LIMIT_S) -> None:

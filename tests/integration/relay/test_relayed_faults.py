@@ -12,7 +12,7 @@ from torch.testing import assert_close
 from tests.conftest import search, thorough
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.link_delay import delayed
-from tests.helpers.local_hosts import RESUMED, wait_until
+from tests.helpers.local_hosts import RESUMED, snapshot_steps, wait_until
 from tests.helpers.nat_network import HOSTS
 from tests.helpers.relayed_job import script_of, three_hosts
 from tests.helpers.scripts import replan_script
@@ -29,8 +29,7 @@ def status_sum(pids, field):
 
 
 def newest_snapshot(job, host):
-    parts = job.net.private(host).glob("heturun.*/snapshots/*/part-*.json")
-    return max((int(re.search(r"step-(\d+)", part.parent.name)[1]) for part in parts), default=0)
+    return max(snapshot_steps(job.net.private(host)), default=0)
 
 
 @thorough

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +14,7 @@ from safetensors.torch import load_file
 from tests.conftest import thorough
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
-from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
+from tests.helpers.local_hosts import LIMIT_S, Command, snapshot_steps, wait_until
 from tests.helpers.netns import TwoHosts, two_hosts
 from tests.helpers.scripts import joining_script
 
@@ -38,8 +37,7 @@ def script(seed: int = 0, width: int = 8) -> list[str]:
 
 def copied_steps(net: TwoHosts) -> list[int]:
     """Return the steps of the snapshots of which w1 or w2 has a part."""
-    parts = [path for host in ("w1", "w2") for path in net.private(host).glob("heturun.*/snapshots/*/part-*.json")]
-    return [int(re.findall(r"step-(\d+)", path.parent.name)[0]) for path in parts]
+    return snapshot_steps(net.private("w1")) + snapshot_steps(net.private("w2"))
 
 
 @thorough
