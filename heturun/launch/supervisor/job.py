@@ -84,7 +84,7 @@ from heturun.launch.supervisor.split_program import ProgramGracePeriod, forward_
 from heturun.launch.supervisor.straggler_watch import StragglerWatch
 from heturun.replan.members import Members
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.launcher_client import COORDINATOR, FIRST_STEP, JOURNAL_VARIABLE, SERVER_LOST
+from pipeline.cluster.launcher_client import COORDINATOR, FIRST_STEP, JOURNAL_VARIABLE, SERVER_LOST, SERVER_RETURNED
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
@@ -418,10 +418,13 @@ class Job:
         elif event.key == ADVICE:
             journal.advice.append(event.value)
             journal.add_output(Topic.WARNING, event.value, where=self.plan.who(event.rank).where)
-        elif event.key == SERVER_LOST:
-            for helper in self.plan.helpers:
-                if helper.name == event.value:
-                    journal.add(Topic.FAULT, f"{helper} is lost", part=str(helper))
+        elif event.key in (SERVER_LOST, SERVER_RETURNED):
+            servers = [str(helper) for helper in self.plan.helpers if helper.name == event.value]
+            for server in servers:
+                if event.key == SERVER_LOST:
+                    journal.add(Topic.FAULT, f"{server} is lost", part=server)
+                else:
+                    journal.add(Topic.NOTE, f"{server} is back", part=server)
         elif event.key == FIRST_STEP:
             journal.file.settle()
             if before.began_at is None and self.job_state.began_at is not None:

@@ -115,8 +115,11 @@ def describe_losses(entries: Sequence[Entry]) -> str:
     """List what a job has lost since its last relaunch, by its journal's entries about parts; "" if nothing."""
     losses: list[_Loss] = []
     takeovers: list[str] = []
+    restarted: set[str] = set()
     for entry in entries:
         last = next((loss for loss in reversed(losses) if loss.part == entry.part), None)
+        if entry.topic is Topic.RESTART:
+            restarted.add(entry.part)
         if entry.topic is Topic.RELAUNCH:
             losses.clear()
             takeovers.clear()
@@ -128,6 +131,8 @@ def describe_losses(entries: Sequence[Entry]) -> str:
             is_known = last is not None and not last.is_back and not entry.cause  # a server's loss is told twice
             if not is_known:
                 losses.append(_Loss(entry.part, entry.cause))
+        elif last is not None and entry.topic is Topic.NOTE and entry.part not in restarted:
+            losses.remove(last)  # a server that was only cut off is back
         elif last is not None:
             last.is_back = entry.topic is not Topic.WAIT
 

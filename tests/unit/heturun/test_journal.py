@@ -121,6 +121,8 @@ def test_the_closing_line_names_the_losses_of_all_attempts():
         (Topic.FAULT, "pipeline 1", "ECC"),
         (Topic.RESTART, "pipeline 1", ""),
         (Topic.WAIT, "pipeline 1", "no GPU"),
+        (Topic.FAULT, "server1 (w1)", ""),
+        (Topic.NOTE, "server1 (w1)", ""),
     ]:
         journal.add(topic, "", part=part, cause=cause)
     assert describe_losses(journal.about_parts()).split("; ") == [
