@@ -77,6 +77,8 @@ LAST = (
     PRESETS._replace(sync="preduce", updates_per_round=3, slowdown=3),
     PRESETS._replace(sync="adpsgd", updates_per_round=1, slowdown=3),
     Setting(sync="ef_sgd", replicas=16),
+    Setting(sync="local_sgd", replicas=4, updates_per_round=16),
+    PRESETS._replace(sync="local_sgd", updates_per_round=16),
 )
 COLUMNS = ("model", *Setting._fields, "efficiency", "lowest", "highest", "seeds", "updates", "learning_rate", "loss")
 
