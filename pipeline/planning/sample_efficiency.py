@@ -31,6 +31,9 @@ INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact 
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
 MEASURED_EXTRA_IN_FLIGHT = 2
+STEPS_OF_VARIANTS = (
+    4  # DiLoCo and its like are made for rare averages, so plain local SGD's loss from those is no guide
+)
 LONGEST_ROUND = 2  # times the longest measured one; the efficiency of longer rounds counts as unmeasured
 
 
@@ -93,10 +96,11 @@ def estimate_efficiency(
         speeds: of the pipelines, if they are known.
     """
     setting = setting_of(strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds)
-    efficiency = _estimate(setting)
-    if strategy.is_variant and len(depths) > 1:
-        return efficiency._replace(is_exact=False, is_measured=False)
-    return efficiency
+    if not strategy.is_variant or len(depths) == 1:
+        return _estimate(setting)
+    if strategy.local_steps > STEPS_OF_VARIANTS:
+        setting = setting._replace(round_updates=STEPS_OF_VARIANTS)
+    return _estimate(setting)._replace(is_exact=False, is_measured=False)
 
 
 def setting_of(

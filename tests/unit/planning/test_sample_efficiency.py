@@ -86,7 +86,8 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         (PRESET, [4] * 4, {"schedule": "pipedream", "predict_weights": 1, "sync": "allreduce"}),
         (f"{PRESET} --preduce", [4] * 4, {"schedule": "pipedream", "sync": "preduce", "updates_per_round": 1}),
         (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
-        (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd"}),
+        (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd", "updates_per_round": 4}),
+        ("--pipeline dp --local-sgd --local-steps 16", [1] * 16, {"replicas": 16, "updates_per_round": 16}),
         (f"{PRESET} --pipeline hetpipe", [4] * 4, {"schedule": "hetpipe"}),
         ("--pipeline dp --sync powersgd", [1] * 2, {"sync": "powersgd"}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
@@ -128,6 +129,12 @@ def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
 
 
 # --- start-up
+
+
+def test_rare_averages_warn_under_plain_local_sgd_but_not_under_diloco():
+    flags = "--pipeline dp --local-sgd --local-steps 32"
+    assert "--sync local_sgd on 16 pipelines" in efficiency_warning(settings_with(flags), stages=1, pipelines=16)
+    assert not efficiency_warning(settings_with(f"{flags} --outer diloco"), stages=1, pipelines=16)
 
 
 def test_start_up_warns_of_2bw_with_its_figure():
