@@ -52,6 +52,6 @@ def test_surviving_pipeline_writes_the_last_checkpoint_and_the_export(tmp_path: 
     assert all(bool((loaded[name] == tensor).all()) for name, tensor in expected.items())
     left = {str(path.relative_to(folder)) for path in (*folder.iterdir(), *folder.glob("replica-*/*"))}
     own = {name for name in left if name.startswith("replica-")}
-    assert left - own == {"latest", "journal.txt", saved.name}, "nothing half written, no lock"
+    assert left - own == {"latest", saved.name}, "nothing half written, no lock"
     assert {name.rpartition("/")[2] for name in own if "/" in name} == {"latest", saved.name}, "nor of replicas alone"
     assert not (tmp_path / "w.safetensors.parts").exists()
