@@ -98,9 +98,9 @@ class SteadyTimes:
         if self._is_ordered:
             forwards_s = self._microbatches * self._forwards[stages, starts, ends]
             paces = paces_over_nccl(self._in_flight, [*passes_s], [*forwards_s], [*entering_s[1:]], self._strategy)
-            for stage, pace_s in paces:
-                own_s = 0.0 if stage is None else updates_s[stage] + waits_s[stage]
-                slowest_s = np.maximum(slowest_s, pace_s + own_s)
+            for stage, pace_s in paces:  # without the wait for the replicas, which overlaps that for the neighbours
+                update_s = 0.0 if stage is None else updates_s[stage]
+                slowest_s = np.maximum(slowest_s, pace_s + update_s)
         for first in range(len(ends)):
             trip_s = between_s[first]  # the later stages update while the gradient travels on
             for last in range(first, len(ends)):
