@@ -31,9 +31,8 @@ INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact 
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
 MEASURED_EXTRA_IN_FLIGHT = 2
-STEPS_OF_VARIANTS = (
-    4  # DiLoCo and its like are made for rare averages, so plain local SGD's loss from those is no guide
-)
+# DiLoCo is made for rare averages, so variants of local SGD are estimated as if they had at most this many local steps.
+STEPS_OF_VARIANTS = 4
 LONGEST_ROUND = 2  # times the longest measured one; the efficiency of longer rounds counts as unmeasured
 
 
