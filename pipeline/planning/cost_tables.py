@@ -46,6 +46,8 @@ CONTENTION = 0.5  # the share of the other stages' exchanges that a stage's own 
 # The link never idles if all exchanges together take this many times a mean stage's work. The queue that a stage meets,
 # CONTENTION of that total, has then not cleared when its next backward ends.
 SATURATING_LOAD = 1 / CONTENTION
+# Without a flush, the stages reach a synchronous server in turn, so that one's push crosses beside another's pull.
+CONTENTION_IN_TURN = CONTENTION / 2
 EXPOSED_OF_A_WAVE = 0.75  # of its path through the host; in simulations, the batches in flight hide the rest
 
 
@@ -359,7 +361,8 @@ class CostTables:
         if self.problem.message_s is free_links or replicas == 1 or strategy.in_background:
             return np.zeros_like(busy)
         is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
-        exchange_s = self._exchange_times(hosts, CONTENTION)
+        is_served_in_turn = strategy.uses_servers and strategy.shared and not strategy.definition.flushes
+        exchange_s = self._exchange_times(hosts, CONTENTION_IN_TURN if is_served_in_turn else CONTENTION)
         if self._saturates_link(_of_whole_model(exchange_s), work_s=_of_whole_model(busy), stages=len(hosts)):
             exchange_s = self._exchange_times(hosts, contention=1.0)
         link_s = exchange_s[:, None]  # the same in every pipeline
