@@ -83,6 +83,7 @@ class Strategy:
         allows_shares: pipelines may have different numbers of micro-batches.
         allows_unequal: pipelines may have different depths and partitions, as far as the synchroniser is concerned.
         is_variant: the synchroniser has options under which its sample efficiency was not measured.
+        has_outer_optimiser: such as DiLoCo's, which is one of those options.
         options: the settings for slow links that the planner has chosen, as (field, value).
     """
 
@@ -112,6 +113,7 @@ class Strategy:
     nccl_duplex: bool = False
     waits_for_transfers: bool = False
     is_variant: bool = False
+    has_outer_optimiser: bool = False
 
     @cached_property
     def definition(self) -> Schedule:

@@ -31,8 +31,8 @@ INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact 
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
 MEASURED_EXTRA_IN_FLIGHT = 2
-# DiLoCo is made for rare averages, so variants of local SGD are estimated as if they had at most this many local steps.
-STEPS_OF_VARIANTS = 4
+# Outer optimisers are made for rare averages, so they are estimated as local SGD with at most this many local steps.
+STEPS_OF_OUTER_OPTIMISERS = 4
 LONGEST_ROUND = 2  # times the longest measured one; the efficiency of longer rounds counts as unmeasured
 
 
@@ -97,8 +97,8 @@ def estimate_efficiency(
     setting = setting_of(strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds)
     if not strategy.is_variant or len(depths) == 1:
         return _estimate(setting)
-    if strategy.local_steps > STEPS_OF_VARIANTS:
-        setting = setting._replace(round_updates=STEPS_OF_VARIANTS)
+    if strategy.has_outer_optimiser and strategy.local_steps > STEPS_OF_OUTER_OPTIMISERS:
+        setting = setting._replace(round_updates=STEPS_OF_OUTER_OPTIMISERS)
     return _estimate(setting)._replace(is_exact=False, is_measured=False)
 
 

@@ -215,6 +215,7 @@ def _read_strategy(raw: Any) -> Strategy:
         nccl_duplex="nccl_duplex" in strategy and strategy["nccl_duplex"] is True,
         waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,
         is_variant="is_variant" in strategy and strategy["is_variant"] is True,
+        has_outer_optimiser="has_outer_optimiser" in strategy and strategy["has_outer_optimiser"] is True,
         fragments=_count(strategy, "fragments"),
         gathered=strategy.number("gathered", most=LARGEST_COUNT),
         allows_shares=strategy["allows_shares"] is True,

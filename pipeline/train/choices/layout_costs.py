@@ -66,6 +66,7 @@ def strategy_of(settings: Settings) -> Strategy:
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
         is_variant=_is_variant(settings),
+        has_outer_optimiser=settings.outer != "none",
     )
     if registered is None or not registered.streams:
         return strategy

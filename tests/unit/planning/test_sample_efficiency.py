@@ -131,8 +131,9 @@ def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
 # --- start-up
 
 
-def test_rare_averages_warn_under_plain_local_sgd_but_not_under_diloco():
-    flags = "--pipeline dp --local-sgd --local-steps 32"
+@pytest.mark.parametrize("variant", ["", "--sync-momentum average"])
+def test_rare_averages_warn_under_local_sgd_but_not_under_diloco(variant):
+    flags = f"--pipeline dp --local-sgd --local-steps 32 {variant}"
     assert "--sync local_sgd on 16 pipelines" in efficiency_warning(settings_with(flags), stages=1, pipelines=16)
     assert not efficiency_warning(settings_with(f"{flags} --outer diloco"), stages=1, pipelines=16)
 
