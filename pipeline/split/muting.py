@@ -12,6 +12,7 @@ import gc
 import io
 import logging
 import os
+import pathlib
 import sys
 import threading
 import warnings
@@ -70,6 +71,9 @@ class Outputs:
                 gate(file.buffer, "write", _drop_bytes)
             gate(builtins, "open", _open_without_appending)
             gate(io, "open", _open_without_appending)
+            accessor = getattr(pathlib, "_normal_accessor", None)  # of Python 3.10, which keeps its own `io.open`
+            if accessor is not None:
+                gate(accessor, "open", _open_without_appending)
             gate(logging.Logger, "callHandlers", self._handle_record)
             if self._keeps_warnings:
                 gate(warnings, "showwarning", _pass_on)
