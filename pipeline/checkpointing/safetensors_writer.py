@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,7 +41,13 @@ def save_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[st
             on_host[name] = tensor.clone()
         else:
             end = tensor.data_ptr() + tensor.nbytes
+
+    # safetensors 0.8 puts a file in its place that only the owner can read, whatever the umask.
+    path.touch()
+    usual_mode = stat.S_IMODE(path.stat().st_mode)
     safetensors.torch.save_file(on_host, path, metadata=dict(metadata))
+    with suppress(OSError):  # some file systems have no permissions
+        path.chmod(usual_mode)
 
 
 def stream_file(
