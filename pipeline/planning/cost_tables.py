@@ -361,7 +361,8 @@ class CostTables:
         if self.problem.message_s is free_links or replicas == 1 or strategy.in_background:
             return np.zeros_like(busy)
         is_cpu = np.array([kind.is_cpu for kind in self.problem.kinds])[kinds]
-        is_served_in_turn = strategy.uses_servers and strategy.shared and not strategy.definition.flushes
+        has_synchronous_servers = strategy.uses_servers and strategy.shared and not strategy.in_waves
+        is_served_in_turn = has_synchronous_servers and not strategy.definition.flushes
         exchange_s = self._exchange_times(hosts, CONTENTION_IN_TURN if is_served_in_turn else CONTENTION)
         if self._saturates_link(_of_whole_model(exchange_s), work_s=_of_whole_model(busy), stages=len(hosts)):
             exchange_s = self._exchange_times(hosts, contention=1.0)
