@@ -83,7 +83,7 @@ class Strategy:
         allows_shares: pipelines may have different numbers of micro-batches.
         allows_unequal: pipelines may have different depths and partitions, as far as the synchroniser is concerned.
         is_variant: the synchroniser has options under which its sample efficiency was not measured.
-        has_outer_optimiser: such as DiLoCo's, which is one of those options.
+        has_outer_optimiser: a second optimiser, such as DiLoCo's, applies the replicas' mean change.
         options: the settings for slow links that the planner has chosen, as (field, value).
     """
 
