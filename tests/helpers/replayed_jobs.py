@@ -185,11 +185,20 @@ def largest_difference(weights, expected):
 
 def from_all_ranks(name, text):
     """Return every rank's text."""
+    announce(name, text)
+    return wait_for_all(name)
+
+
+def announce(name, text=""):
     own = Path(f"{name}-{os.environ['RANK']}")
     own.write_text(text)
     own.rename(own.with_suffix(".txt"))
+
+
+def wait_for_all(name):
+    """Return the text that every rank announces under this name."""
     deadline = time.monotonic() + 60
     while len(paths := sorted(Path().glob(f"{name}-*.txt"))) < RANKS:
-        assert time.monotonic() < deadline
+        assert time.monotonic() < deadline, f"only {[path.stem for path in paths]} after 60 s"
         time.sleep(0.02)
     return [path.read_text() for path in paths]

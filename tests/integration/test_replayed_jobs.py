@@ -19,10 +19,20 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.train.saving.stateful import LossScaleState
 from tests.conftest import quick, thorough
 from tests.helpers.plugins.scenarios import scenario
-from tests.helpers.replayed_jobs import PAUSES, Job, OverflowingAdditive, from_all_ranks, largest_difference
+from tests.helpers.replayed_jobs import (
+    PAUSES,
+    RANKS,
+    Job,
+    OverflowingAdditive,
+    announce,
+    from_all_ranks,
+    largest_difference,
+    wait_for_all,
+)
 from tests.helpers.scripts.algorithms_script import ScaledSign
 
 ROUNDING = 1e-6
+WAVE = 12
 AVERAGING = {
     "preduce": "--preduce",
     "overlapped_preduce": "--preduce --overlap-sync",
@@ -135,20 +145,54 @@ def test_hetpipes_servers_get_the_mean_of_the_updates_that_did_not_overflow(stag
         assert_follows(result, job, lambda: algorithms.HetPipe(wave=2, accumulate=job.accumulate, staleness=1))
 
 
+class HetPipeEndingTogether(algorithms.HetPipe):
+    """A worker that has pushed a wave makes its last push when all have finished."""
+
+    def __init__(self):
+        super().__init__(wave=WAVE, accumulate=1, staleness=0)
+        self.finished = 0
+
+    def finish(self, worker):
+        self.finished += 1
+        if worker.updates >= WAVE:
+            yield lambda: self.finished == RANKS
+        yield from super().finish(worker)
+
+
 @scenario("2x2")
-def test_hetpipe_pulls_the_wave_of_both_pipelines_and_keeps_its_unpushed_updates():
-    """The batches suffice for one wave each. The last pushes wait for all pulls, so that these contain nothing else."""
+@pytest.mark.parametrize("pause_s", [0, 0.1], ids=["equal", "share_ends_within_a_wave"])
+def test_hetpipe_pulls_the_wave_of_both_pipelines_and_keeps_its_unpushed_updates(pause_s):
+    """What a pull contains is not recorded, so the first pushes follow all first pulls, and the last ones all pulls.
+
+    The batches do not suffice for a second wave of both pipelines. One that falls behind may get less than a wave; the
+    other's pull then waits for its last push.
+    """
+    adopted = HetPipe.adopted
+    mix = HetPipe.mix
     flush = HetPipe.flush
 
-    def flush_together(*arguments, **keywords):
-        from_all_ranks("finished", "")
-        return flush(*arguments, **keywords)
+    def adopted_and_announced(sync):
+        announce("pulled")
+        adopted(sync)
 
-    job = Job(batches=35, momentum=0.5)
-    with mock.patch.object(HetPipe, "flush", flush_together):
-        result = job.train("--pipeline hetpipe --wave 12 --staleness 0")
+    def mix_after_first_pulls(*arguments, **keywords):
+        wait_for_all("pulled")
+        return mix(*arguments, **keywords)
+
+    def flush_together(sync, x, step, **keywords):
+        announce("finished")
+        if step >= WAVE:
+            wait_for_all("finished")
+        return flush(sync, x, step, **keywords)
+
+    job = Job(batches=3 * WAVE - 1, momentum=0.5)
+    flags = f"--pipeline hetpipe --wave {WAVE} --staleness 0"
+    if pause_s:
+        flags += f" --hetero random:pipeline=1,probability=1,seconds={pause_s}"
+    with mock.patch.multiple(HetPipe, adopted=adopted_and_announced, mix=mix_after_first_pulls, flush=flush_together):
+        result = job.train(flags)
     if result.is_main:
-        assert_follows(result, job, lambda: algorithms.HetPipe(wave=12, accumulate=1, staleness=0))
+        assert_follows(result, job, HetPipeEndingTogether)
         assert largest_difference(result.weights, job.replay(algorithms.Synchroniser())) > 10 * ROUNDING
 
 
