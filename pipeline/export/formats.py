@@ -18,7 +18,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -284,6 +284,7 @@ def write_directory(
         save(unfinished)
         if processing_class not in (None, False):
             save_processing_class(processing_class, unfinished)
+        _follow_umask(unfinished)
         for file in filter(Path.is_file, unfinished.rglob("*")):
             with open(file, "rb") as opened:
                 os.fsync(opened.fileno())
@@ -298,6 +299,15 @@ def write_directory(
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
     return target
+
+
+def _follow_umask(directory: Path) -> None:
+    """Give the weights in a new directory a new file's permissions; safetensors 0.8 lets only their owner read them."""
+    usual_mode = directory.stat().st_mode & 0o666
+    for file in directory.rglob("*.safetensors"):
+        if file.is_file() and not file.is_symlink():
+            with suppress(OSError):  # some file systems have no permissions
+                file.chmod(usual_mode)
 
 
 def tolerate_bad_configs(model: nn.Module) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import stat
 import threading
 from pathlib import Path
 
@@ -80,6 +82,17 @@ def test_an_export_replaces_an_earlier_one_of_any_kind_and_no_other_file(make, e
     assert files("tuned") == files("fresh") | OWN.keys()
     assert all(Path("tuned", name).read_bytes() == Path("fresh", name).read_bytes() for name in files("fresh"))
     assert all(Path("tuned", name).read_text() == text for name, text in OWN.items())
+
+
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o077, 0o600)])
+@pytest.mark.parametrize("make", [gpt2, adapter])
+def test_all_files_of_a_directory_get_the_permissions_that_the_umask_leaves(make, umask, mode):
+    before = os.umask(umask)
+    try:
+        export(make(), "tuned")
+    finally:
+        os.umask(before)
+    assert {stat.S_IMODE(Path("tuned", name).stat().st_mode) for name in files("tuned")} == {mode}
 
 
 def test_an_edited_model_card_and_a_foreign_config_are_kept():
