@@ -20,7 +20,7 @@ from pipeline.replicas.early_stop import BatchGate
 from pipeline.stage.stage import Stage
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers.local_hosts import local_hosts
+from tests.helpers.local_hosts import local_hosts, wait_until
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
 
@@ -92,6 +92,9 @@ def test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample
 
     def signalling_forward(stage, microbatch, *args, **kwargs):
         if microbatch == 8 * ELASTIC[name].get("microbatches", 1):
+            # A signal ends the segment, so a pipeline that lags would never get this far.
+            Path(f"reached-{int(os.environ['RANK']) // 2}").touch()
+            wait_until(lambda: Path("reached-0").exists() and Path("reached-1").exists())
             signals.current_watch().request(signal.SIGTERM)
         return forward(stage, microbatch, *args, **kwargs)
 

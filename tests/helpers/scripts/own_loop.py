@@ -147,6 +147,9 @@ def elastic():
     rows = make_rows(160)
     seen["before"] = pipe.evaluate(HELD_OUT)
     for batch in pipe.batches(rows):
+        if pipe.stage == 0:  # or a pipeline that starts late may get no batch
+            Path(f"pipeline {pipe.pipeline} has a batch").touch()
+            wait_for_file(f"pipeline {1 - pipe.pipeline} has a batch")
         time.sleep(0.1 if pipe.pipeline else 0.0)
         seen["progress"].append(pipe.progress)
         seen["losses"].append(pipe.step(batch))
