@@ -22,6 +22,7 @@ pytest_plugins = (
     "tests.helpers.plugins.cpu_shares",
     "tests.helpers.plugins.tiers",
     "tests.helpers.plugins.skips",
+    "tests.helpers.plugins.large_files",
     "tests.helpers.plugins.forking.plugin",
     "tests.helpers.plugins.scenarios",
 )

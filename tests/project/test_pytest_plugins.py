@@ -22,6 +22,7 @@ from tests.helpers.local_hosts import wait_until
 from tests.helpers.nat_network import nat_hosts
 from tests.helpers.plugins.costs import read_recorded_costs
 from tests.helpers.plugins.forking.plugin import ENABLED, ROOT, SITE, start_servers
+from tests.helpers.plugins.large_files import LARGE_BYTES
 from tests.helpers.ports import free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="forks only on Linux")]
@@ -184,6 +185,24 @@ def test_a_resumed_run_repeats_only_failures(tmp_path):
     assert reported("PASSED", first) == [f"test_{n}" for n in (0, 1, 2, 4, 5)]
     resumed = run_pytest(tmp_path, tests.replace("!= 3", "!= 9"), "--resume", "passed")
     assert reported("PASSED", resumed) == ["test_3"]
+
+
+def test_only_a_failed_test_keeps_its_large_files(tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/shard").write_bytes(bytes(LARGE_BYTES))
+    tests = f"""
+@pytest.mark.parametrize('outcome', ['passes', 'fails'])
+def test_job(tmp_path, outcome):
+    (tmp_path / 'saved').mkdir()
+    (tmp_path / 'saved' / f'{{outcome}}.weights').write_bytes(bytes({LARGE_BYTES}))
+    (tmp_path / f'{{outcome}}.log').write_text('step 1')
+    (tmp_path / 'data').symlink_to(os.path.abspath('data'))
+    assert outcome == 'passes'
+"""
+    run_pytest(tmp_path, tests, "--basetemp", "base")
+    kept = {name for _, _, names in os.walk(tmp_path / "base") for name in names}
+    assert kept == {"passes.log", "fails.log", "fails.weights"}
+    assert (tmp_path / "data/shard").exists()
 
 
 @thorough
