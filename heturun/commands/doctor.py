@@ -22,7 +22,7 @@ def main(argv: Sequence[str]) -> int:
     add("--train", action="store_true", help="also train tiny models, and compare with plain PyTorch and Trainer")
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file (default: this machine alone)")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
-    add("--timeout", type=float, default=6.0, metavar="S", help="seconds for a host to answer (default: 6)")
+    add("--timeout", type=float, default=60.0, metavar="S", help="seconds for a host to answer (default: 60)")
     options = parser.parse_args(argv)
     if not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")

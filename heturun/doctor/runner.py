@@ -32,7 +32,7 @@ from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
 CONNECT_S = 5  # for ssh
-LINK_S = 6.0  # for one link: two connections, the echoes and the bandwidth test
+ANSWER_S = 60.0  # enough for a busy host, and for the echoes of a distant link; a blocked link fails sooner
 CLOCKS = 3
 NCCL_TIMEOUT_S = 120  # includes importing torch once per GPU
 INVENTORY_TIMEOUT_S = 120  # includes importing torch
@@ -188,11 +188,10 @@ def check_nccl(
         variables = {"NCCL_SOCKET_IFNAME": interface, **env} if interface else dict(env)
         request = {"ranks": list(ranks), "size": size, "init_method": init_method, "env": variables}
         try:
-            return str(
-                probes[host].ask("nccl", within_s=NCCL_TIMEOUT_S + LINK_S, timeout_s=NCCL_TIMEOUT_S, **request)["error"]
-            )
+            reply = probes[host].ask("nccl", within_s=NCCL_TIMEOUT_S + ANSWER_S, timeout_s=NCCL_TIMEOUT_S, **request)
         except ProbeError as error:
             return str(error)
+        return str(reply["error"])
 
     def within_host(host: str) -> NcclResult:
         gpus = len(infos[host].gpus)
@@ -200,7 +199,7 @@ def check_nccl(
 
     def between_hosts(group: tuple[str, ...]) -> NcclResult:
         try:
-            port = probes[group[0]].ask("port", within_s=LINK_S)["port"]
+            port = probes[group[0]].ask("port", within_s=ANSWER_S)["port"]
         except ProbeError as error:
             return NcclResult(group, len(group), f"{group[0]}: {error}")
         address = str(infos[group[0]].address)
@@ -269,7 +268,7 @@ def _with_inventory(report: HostReport, probes: Mapping[str, Probe], cluster: Cl
         env |= {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
     request = {"env": env, "directory": directory, "timeout_s": INVENTORY_TIMEOUT_S}
     try:
-        reply = probes[report.node.host].ask("inventory", within_s=INVENTORY_TIMEOUT_S + LINK_S, **request)
+        reply = probes[report.node.host].ask("inventory", within_s=INVENTORY_TIMEOUT_S + ANSWER_S, **request)
     except ProbeError as error:
         reply = {"problem": str(error)}
     return replace(report, inventory=Inventory(**reply))
@@ -296,7 +295,7 @@ def _measure_links(
         facts = known[source].facts
         assert facts is not None
         try:
-            reply = probes[to].ask("link", within_s=LINK_S, address=facts.address, port=known[source].port)
+            reply = probes[to].ask("link", within_s=ANSWER_S, address=facts.address, port=known[source].port)
         except ProbeError as error:
             return LinkResult(source, to, None, str(error))
         return (

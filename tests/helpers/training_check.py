@@ -19,14 +19,14 @@ ON_CPUS = {**dict.fromkeys(SCENARIOS, "passed"), "fp16": "not tried", "channels-
 def check_command(*only: str) -> list[str]:
     """Return the command, with these scenarios alone if any are named."""
     if not only:
-        return [sys.executable, "-m", "heturun", "doctor", "--train", "--timeout", "60"]
+        return [sys.executable, "-m", "heturun", "doctor", "--train"]
     code = (
         "from heturun.__main__ import main\n"
         "from pipeline.selfcheck.scenarios import SCENARIOS\n"
         f"for name in SCENARIOS.keys() - {only!r}: del SCENARIOS[name]\n"
         "raise SystemExit(main())"
     )
-    return [sys.executable, "-c", code, "doctor", "--train", "--timeout", "60"]
+    return [sys.executable, "-c", code, "doctor", "--train"]
 
 
 def run_check(directory: Path, *only: str, prepare: str = "") -> subprocess.CompletedProcess[str]:

@@ -196,12 +196,24 @@ def test_link_responder_requires_its_token() -> None:
         measure("127.0.0.1", responder.port, b"x" * 32)
 
 
+@thorough
+@pytest.mark.integration
+def test_a_host_that_is_slow_to_answer_is_not_called_unreachable(tmp_path: Path) -> None:
+    mpirun = tmp_path / "mpirun"
+    mpirun.write_text("#!/bin/sh\nsleep 8\necho 'mpirun (Open MPI) 4.1.6'\n")
+    mpirun.chmod(0o755)
+    environment = clean_environment(PATH=f"{tmp_path}:{os.environ['PATH']}")
+    command = [sys.executable, "-m", "heturun", "doctor"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
+    assert "not reached" not in done.stdout and "Open MPI 4" in done.stdout, done.stdout + done.stderr
+
+
 @pytest.mark.integration
 def test_doctor_checks_two_hosts_and_names_an_unreachable_third(tmp_path: Path) -> None:
     nodes = ("{host: w0, workers: 1, chief: true}", "{host: w1, workers: 1}", "{host: nowhere.invalid, workers: 1}")
     (tmp_path / "three.yml").write_text("nodes:\n" + "".join(f"  - {node}\n" for node in nodes))
     with two_hosts() as net:
-        command = [sys.executable, "-m", "heturun", "doctor", "-c", "three.yml", "-i", str(net.key), "--timeout", "60"]
+        command = [sys.executable, "-m", "heturun", "doctor", "-c", "three.yml", "-i", str(net.key)]
         environment = clean_environment(PATH=f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}")
         done = net.run_in(
             "w0", command, cwd=tmp_path, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
