@@ -39,6 +39,7 @@ DEADLINES = {"left_out_s": 2, "host_retry_s": 2}
 TEST_SAMPLES = 517
 STALL_S = 35.0
 LIMIT_S = 240.0
+FINISH_S = 600.0  # for the rest of the training, which may be all of its 900 steps
 TOLERANCE = 0.015  # of the accuracy; two standard errors of a test set of this size
 
 
@@ -76,7 +77,7 @@ class DigitsJob(FaultyJob):
     def final_accuracy(self) -> float:
         """Let the job finish, and evaluate its export with plain PyTorch."""
         (self.folder / "hurry").touch()
-        assert self.finish(within_s=LIMIT_S) == 0, self.tail()
+        assert self.finish(within_s=FINISH_S) == 0, self.tail()
         assert "relu" not in (self.folder / "updates").read_text()
         weights = load_file(self.folder / "weights.safetensors")
         values, labels = (tensor[-TEST_SAMPLES:] for tensor in torch.load(self.folder / "digits.pt"))

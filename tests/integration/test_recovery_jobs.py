@@ -42,6 +42,7 @@ def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path
 
 @thorough
 @pytest.mark.forkable
+@pytest.mark.timeout(1800)
 def test_two_hosts_reach_the_accuracy_of_an_undisturbed_job_through_all_faults(tmp_path: Path) -> None:
     undisturbed = all_faults.run(tmp_path / "undisturbed", disturbed=False)
     assert all_faults.run(tmp_path / "disturbed", disturbed=True) >= undisturbed - all_faults.TOLERANCE > 0.9
