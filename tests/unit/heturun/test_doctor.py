@@ -196,16 +196,24 @@ def test_link_responder_requires_its_token() -> None:
         measure("127.0.0.1", responder.port, b"x" * 32)
 
 
+SLOW_SSH = """#!/bin/sh
+case " $* " in *" -G "*) exec echo hostname 127.0.0.1;; esac
+for command; do :; done
+sleep 8
+exec sh -c "$command"
+"""
+
+
 @thorough
 @pytest.mark.integration
 def test_a_host_that_is_slow_to_answer_is_not_called_unreachable(tmp_path: Path) -> None:
-    mpirun = tmp_path / "mpirun"
-    mpirun.write_text("#!/bin/sh\nsleep 8\necho 'mpirun (Open MPI) 4.1.6'\n")
-    mpirun.chmod(0o755)
+    (tmp_path / "ssh").write_text(SLOW_SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    (tmp_path / "hosts.yml").write_text("nodes:\n  - {host: slow.invalid, workers: 1, chief: true}\n")
     environment = clean_environment(PATH=f"{tmp_path}:{os.environ['PATH']}")
-    command = [sys.executable, "-m", "heturun", "doctor"]
+    command = [sys.executable, "-m", "heturun", "doctor", "-c", "hosts.yml"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
-    assert "not reached" not in done.stdout and "Open MPI 4" in done.stdout, done.stdout + done.stderr
+    assert re.search(r"ok +hosts +reached slow\.invalid", done.stdout), done.stdout + done.stderr
 
 
 @pytest.mark.integration
