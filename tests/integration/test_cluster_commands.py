@@ -7,7 +7,6 @@ import shlex
 import subprocess
 import sys
 
-import h5py
 import pytest
 import torch
 import torchvision
@@ -15,12 +14,10 @@ import transformers
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from pipeline.datasets.nlp.sentence_splitter import articles
 from tests.conftest import ROOT, large_model, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, RunningJob, clean_environment, end
 from tests.helpers.imagenet_forms import Photo, into_hub_cache, opened, parquet
 from tests.project.test_docs import code_lines
-from tests.unit.datasets.test_text_sources import as_parquet
 
 pytestmark = [pytest.mark.timeout(900), large_model]
 # Measuring the blocks, or saving, would take longer than this training.
@@ -159,29 +156,3 @@ def test_resnet_50_from_the_hubs_cache_stops_resumes_and_gives_torchvision_its_l
     labels = torch.tensor([photo.label for photo in photos[-8:]])
     loss = torch.nn.functional.cross_entropy(scores, labels, label_smoothing=0.1)
     assert validation["loss"] == pytest.approx(float(loss), rel=1e-3)
-
-
-@thorough
-@pytest.mark.forkable(transformers=True)
-def test_bert_base_from_the_hubs_cache_stops_resumes_and_gives_transformers_its_loss(tmp_path):
-    with shared_data("wiki/wiki.test.raw").open(encoding="utf-8") as file:
-        records = [{"title": "", "text": "\n".join(article[:2])} for article in articles(file)]
-    download = tmp_path / "download/20231101.en"
-    download.mkdir(parents=True)
-    (download / "train-00000-of-00001.parquet").write_bytes(as_parquet(records))
-    cache = tmp_path / "datasets--wikimedia--wikipedia"
-    into_hub_cache(download.parent, cache)
-    shards = tmp_path / "shards"
-    options = f"--input {cache} --output {shards} --train-vocab 2000 --shards 9 --test-shards 1 --dup-factor 1"
-    run([*HETURUN, "prepare-wiki", *options.split()])
-    validation = train_stop_resume_and_export("train_bert.py", shards, tmp_path, tmp_path / "model", partition="7,7")
-
-    with h5py.File(shards / "wikicorpus_en_test_0.hdf5") as file:
-        shard = {key: torch.from_numpy(values[:]).long() for key, values in file.items()}
-    labels = torch.full_like(shard["input_ids"], -100).scatter(1, shard["masked_lm_positions"], shard["masked_lm_ids"])
-    labels[:, 0] = -100
-    model = transformers.BertForMaskedLM.from_pretrained(tmp_path / "model")
-    with torch.no_grad():
-        loss = model(shard["input_ids"], shard["input_mask"], shard["segment_ids"], labels=labels).loss
-    assert validation["lm"] == pytest.approx(float(loss), rel=1e-4)
-    assert transformers.AutoTokenizer.from_pretrained(tmp_path / "model").tokenize("The") == ["the"]

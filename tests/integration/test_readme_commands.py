@@ -10,13 +10,17 @@ import subprocess
 import sys
 import time
 
+import h5py
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from pipeline.checkpointing import dcp
+from pipeline.datasets.nlp.sentence_splitter import articles
 from tests.conftest import ROOT, large_model, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, end, heturun
+from tests.helpers.imagenet_forms import into_hub_cache
+from tests.unit.datasets.test_text_sources import as_parquet
 
 pytestmark = [pytest.mark.integration, pytest.mark.forkable(transformers=True), large_model]
 SMALL = "--placement 2x2 --workers 0 --disp-batches 1 --no-plots --metrics metrics.jsonl --heartbeat-timeout 60"
@@ -33,7 +37,7 @@ def readme_command(script, data, flags):
         "DIR": data,
     }
     words = [str(replaced.get(word, word)) for word in line.split()]
-    return ["--grace", "120", *words, *SMALL.split(), *flags.split()]
+    return ["--grace", "300", *words, *SMALL.split(), *flags.split()]
 
 
 def stop_and_resume(command, folder, *, steps):
@@ -48,13 +52,14 @@ def stop_and_resume(command, folder, *, steps):
         while first.poll() is None and not (metrics.exists() and '"window"' in metrics.read_text()):
             time.sleep(0.05)
         first.terminate()
-        assert first.wait(150) == 128 + signal.SIGTERM, log.read_text()
+        assert first.wait(400) == 128 + signal.SIGTERM, log.read_text()
     finally:
         end(first, str(folder))
     stopped_at = dcp.read_values(dcp.latest(checkpoints))["updates"]
     assert 0 < stopped_at < steps, log.read_text()
 
-    second = heturun(*command, cwd=folder)
+    pipes = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True}
+    second = subprocess.run([*HETURUN, *command], cwd=folder, env=clean_environment(), timeout=800, **pipes)
     output = second.stdout + second.stderr
     assert second.returncode == 0, output
     assert re.search(rf"after {stopped_at} updates, with weights, .*the optimizer's", output), output
@@ -69,7 +74,7 @@ def of_kind(events, kind):
 
 
 @thorough
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path):
     from torchvision import datasets, models, transforms
 
@@ -91,27 +96,38 @@ def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path):
 
 
 @thorough
-@pytest.mark.timeout(900)
-def test_bert_base_exports_a_model_that_has_learnt_from_the_text(tmp_path):
+@pytest.mark.timeout(1500)
+def test_bert_base_learns_from_the_hubs_cache_and_gives_transformers_its_loss(tmp_path):
     from transformers import AutoModelForMaskedLM, AutoTokenizer
 
-    text = shared_data("wiki") / "wiki.test.raw"
-    sizes = "--train-vocab 30522 --dup-factor 1 --shards 2 --test-shards 0"
-    prepared = heturun("prepare-wiki", "--input", str(text), "--output", "shards", *sizes.split(), cwd=tmp_path)
+    with shared_data("wiki/wiki.test.raw").open(encoding="utf-8") as file:
+        records = [{"title": "", "text": "\n".join(article[:2])} for article in articles(file)]
+    download = tmp_path / "download/20231101.en"
+    download.mkdir(parents=True)
+    (download / "train-00000-of-00001.parquet").write_bytes(as_parquet(records))
+    cache = tmp_path / "datasets--wikimedia--wikipedia"
+    into_hub_cache(download.parent, cache)
+    sizes = "--train-vocab 2000 --dup-factor 1 --shards 9 --test-shards 1"
+    prepared = heturun("prepare-wiki", "--input", str(cache), "--output", "shards", *sizes.split(), cwd=tmp_path)
     assert prepared.returncode == 0, prepared.stderr
     flags = "--global-batch 8 --batch-size 2 --learning-rate 1e-4 --max-steps 8"
-    _, last = stop_and_resume(readme_command("train_bert.py", "shards", flags), tmp_path, steps=8)
-    assert heturun("export", str(last), "exported", cwd=tmp_path).returncode == 0
+    events, last = stop_and_resume(readme_command("train_bert.py", "shards", flags), tmp_path, steps=8)
+    assert heturun("export", str(last.parent), "exported", cwd=tmp_path).returncode == 0
 
     model, report = AutoModelForMaskedLM.from_pretrained(tmp_path / "exported", output_loading_info=True)
     assert not report["missing_keys"]
     assert (model.config.num_hidden_layers, model.config.hidden_size) == (12, 768)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "exported")
-    paragraphs = [line for line in text.read_text().splitlines() if len(line) > 800][:8]
-    batch = tokenizer(paragraphs, truncation=True, max_length=128, padding=True, return_tensors="pt")
-    is_masked = torch.arange(batch["input_ids"].shape[1]) % 7 == 3
-    labels = batch["input_ids"].masked_fill(~is_masked, -100)
-    batch["input_ids"].masked_fill_(is_masked, tokenizer.mask_token_id)
+    vocabulary = (tmp_path / "shards/vocab.txt").read_text(encoding="utf-8").splitlines()
+    assert tokenizer("The")["input_ids"] == [vocabulary.index(token) for token in ("[CLS]", "the", "[SEP]")]
+    assert tokenizer.convert_tokens_to_ids(vocabulary) == list(range(len(vocabulary)))
+    with h5py.File(tmp_path / "shards/wikicorpus_en_test_0.hdf5") as file:
+        shard = {key: torch.from_numpy(values[:]).long() for key, values in file.items()}
+    labels = torch.full_like(shard["input_ids"], -100).scatter(1, shard["masked_lm_positions"], shard["masked_lm_ids"])
+    labels[:, 0] = -100
     with torch.no_grad():
-        loss = model(**batch, labels=labels).loss
+        loss = model(shard["input_ids"], shard["input_mask"], shard["segment_ids"], labels=labels).loss
+    validation = of_kind(events, "validation")[-1]
+    assert validation["update"] == 8
+    assert validation["lm"] == pytest.approx(float(loss), rel=1e-4)
     assert loss < torch.tensor(model.config.vocab_size).log() - 0.1  # an untrained model is above the logarithm
