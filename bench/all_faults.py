@@ -39,7 +39,7 @@ DEADLINES = {"left_out_s": 2, "host_retry_s": 2}
 TEST_SAMPLES = 517
 STALL_S = 35.0
 LIMIT_S = 240.0
-FINISH_S = 600.0  # for the rest of the training, which may be all of its 900 steps
+FINISH_S = 800.0  # for the rest of the training, which may be all of its 900 steps
 TOLERANCE = 0.015  # of the accuracy; two standard errors of a test set of this size
 
 

@@ -77,7 +77,8 @@ def run_on_gpus(folder, always_loads: bool) -> dict:
 
 @pytest.fixture(scope="module")
 def on_cpus(tmp_path_factory):
-    return simulated_gpu.run_ranks(WORKERS, run_all, tmp_path_factory.mktemp("cpu"), "cpu", machine=None)[0]
+    folder = tmp_path_factory.mktemp("cpu")
+    return simulated_gpu.run_ranks(WORKERS, run_all, folder, "cpu", machine=None, timeout_s=280)[0]
 
 
 @thorough

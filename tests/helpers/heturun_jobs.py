@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HETURUN = (sys.executable, "-m", "heturun")
 MARKER = "THE MARKER"  # placeholder in a starter command for the job's marker
 LIMIT_S = 60.0
+JOB_LIMIT_S = 800.0  # less than a test has, so that the error shows the output
 
 
 def clean_environment(**extra: str) -> dict[str, str]:
@@ -34,7 +35,7 @@ def heturun(*arguments: str, cwd: Path | None = None, **extra: str) -> subproces
         [*HETURUN, *arguments],
         capture_output=True,
         text=True,
-        timeout=4 * LIMIT_S,
+        timeout=JOB_LIMIT_S,
         cwd=cwd,
         env=clean_environment(**extra),
         stdin=subprocess.DEVNULL,

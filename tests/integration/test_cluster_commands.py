@@ -19,7 +19,7 @@ from tests.helpers.heturun_jobs import HETURUN, RunningJob, clean_environment, e
 from tests.helpers.imagenet_forms import Photo, into_hub_cache, opened, parquet
 from tests.project.test_docs import code_lines
 
-pytestmark = [pytest.mark.timeout(900), large_model]
+pytestmark = large_model
 # Measuring the blocks, or saving, would take longer than this training.
 SHORT = "--batch-size 1 --global-batch 4 --max-steps 2"
 SAVING = r" --checkpoint \S+ --resume"

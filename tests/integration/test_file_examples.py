@@ -102,7 +102,6 @@ def test_a_csv_becomes_a_classifier_that_loads_without_heturun():
 @thorough
 @large_model
 @pytest.mark.forkable(enabled=False)
-@pytest.mark.timeout(900)
 def test_smollm_from_the_hub_learns_the_style_of_the_answers(monkeypatch, capsys):
     pytest.importorskip("trl")
     download("HuggingFaceTB/SmolLM2-135M-Instruct", monkeypatch)

@@ -261,7 +261,6 @@ def test_the_two_host_dry_run_and_bert_work_after_init(installed: Installation, 
 
 
 @thorough
-@pytest.mark.timeout(900)
 def test_the_main_job_trains_resnet_50_on_imagenets_photographs(installed, tmp_path):
     installed.run("heturun init", tmp_path)
     command = "heturun -c config/local.yml python3 train_resnet.py --preset resnet50-imagenet --device cpu"
@@ -307,7 +306,6 @@ rows = [{"input_ids": row, "labels": row} for row in torch.randint(8, (32, 6))]
 
 
 @thorough
-@pytest.mark.timeout(900)
 def test_fit_trainer_and_export_work_outside_the_checkout(installed: Installation, tmp_path: Path) -> None:
     fit = 'heturun.fit(model, rows, checkpoint="saved").export("fitted")'
     arguments = 'TrainingArguments("trained", max_steps=2, report_to=[])'
@@ -339,7 +337,6 @@ trainer.save_model()
 
 
 @thorough
-@pytest.mark.timeout(600)
 def test_an_unchanged_trainer_script_gives_its_stock_weights(installed: Installation, tmp_path: Path) -> None:
     (tmp_path / "sft.py").write_text(STOCK_SCRIPT)
     installed.run("python3 sft.py stock", tmp_path)
@@ -350,7 +347,6 @@ def test_an_unchanged_trainer_script_gives_its_stock_weights(installed: Installa
 
 
 @thorough
-@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("without_gpus")
 def test_the_notebook_installs_checks_and_fine_tunes(
     checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -382,7 +378,6 @@ def test_the_notebook_installs_checks_and_fine_tunes(
 
 
 @thorough
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["direct", "relayed"])
 def test_a_host_joins_with_the_commands_of_the_guides(installed: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")

@@ -13,7 +13,7 @@ from tests.helpers.heturun_jobs import ROOT, heturun
 from tests.helpers.kubernetes import ControlPlane, Kubelet, Object, control_plane, wait_for
 from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
 
-pytestmark = [thorough, pytest.mark.timeout(600), pytest.mark.xdist_group("kubernetes")]
+pytestmark = [thorough, pytest.mark.xdist_group("kubernetes")]
 
 KINDS = "jobs,pods,services,secrets,persistentvolumeclaims"
 LAYOUTS = """

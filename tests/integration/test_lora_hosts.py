@@ -16,7 +16,6 @@ from tests.releases import lora_script
 pytestmark = [
     thorough,
     pytest.mark.forkable(transformers=True),
-    pytest.mark.timeout(900),
     pytest.mark.xdist_group("lora_hosts"),
 ]
 

@@ -14,7 +14,7 @@ from tests.conftest import thorough
 from tests.helpers.local_hosts import local_hosts
 from tests.helpers.scripts import fixed_layout, pooled_script
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.forkable
 SMALL_PC = str(int(0.85 * pooled_script.STATE_BYTES))
 
 

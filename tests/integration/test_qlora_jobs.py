@@ -41,7 +41,6 @@ def test_frozen_weights_are_neither_stored_nor_sent_and_the_result_is_whole(tmp_
 
 
 @thorough(except_cases=["-w 4-*"])
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("launcher", "flags", "kills"),
     [

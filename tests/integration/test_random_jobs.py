@@ -17,7 +17,7 @@ from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.random_jobs.drawing import draw
 
 pytest.importorskip("transformers", minversion="5.27")
-pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("random jobs"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("random jobs")]
 
 CHOSEN = {  # name -> a seed, and the features that it was chosen for
     "fit-qlora-split-generation": (

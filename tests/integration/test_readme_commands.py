@@ -58,8 +58,7 @@ def stop_and_resume(command, folder, *, steps):
     stopped_at = dcp.read_values(dcp.latest(checkpoints))["updates"]
     assert 0 < stopped_at < steps, log.read_text()
 
-    pipes = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True}
-    second = subprocess.run([*HETURUN, *command], cwd=folder, env=clean_environment(), timeout=800, **pipes)
+    second = heturun(*command, cwd=folder)
     output = second.stdout + second.stderr
     assert second.returncode == 0, output
     assert re.search(rf"after {stopped_at} updates, with weights, .*the optimizer's", output), output

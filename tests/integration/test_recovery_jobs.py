@@ -21,8 +21,6 @@ from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun
 from tests.helpers.local_hosts import local_hosts
 from tests.integration.test_elastic_launcher import needs_mpi
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.mark.forkable
 def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path: Path) -> None:

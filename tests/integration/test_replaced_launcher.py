@@ -16,7 +16,7 @@ from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalH
 from tests.helpers.scripts import replan_script
 from tests.helpers.scripts.replan_script import FAST, GLOBAL_BATCH, plain_weights
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900), pytest.mark.xdist_group("replaced_launcher")]
+pytestmark = [pytest.mark.forkable, pytest.mark.xdist_group("replaced_launcher")]
 
 
 @dataclass

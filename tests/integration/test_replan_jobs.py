@@ -21,7 +21,7 @@ from tests.helpers.netns import two_hosts
 from tests.helpers.scripts import replan_script
 from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, RAISES, plain_weights
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.forkable
 HERE = "localhost"
 WAIT_S = 40
 

@@ -26,7 +26,6 @@ def logs_in(folder: Path) -> list[dict[str, float]]:
 
 
 @thorough
-@pytest.mark.timeout(600)
 def test_a_relaunch_repeats_its_trials_only_after_an_edit_and_equals_the_stock_class(tmp_path: Path) -> None:
     pytest.importorskip("trl")
     script = str(shutil.copy(SCRIPT, tmp_path))

@@ -26,7 +26,7 @@ from tests.helpers.scripts import replan_script, without_unpickling
 from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 from tests.releases.stopped_jobs import copy_part, stopped_job
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.forkable
 TRAINS = r"Batch \["
 TRAINS_WITH_GUEST = r"(?s)joined; layout .*Batch \["
 

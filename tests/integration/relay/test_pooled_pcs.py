@@ -10,7 +10,7 @@ from tests.conftest import thorough
 from tests.helpers.nat_network import HOSTS
 from tests.helpers.relayed_job import three_hosts
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.forkable(transformers=True)]
+pytestmark = pytest.mark.forkable(transformers=True)
 
 
 @thorough

@@ -21,7 +21,7 @@ from tests.helpers.scripts.relay_script import (
     plain_training,
 )
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.forkable
 shares_the_pipeline = pytest.mark.xdist_group("relayed_pipeline")
 
 

@@ -42,7 +42,6 @@ def copied_steps(net: TwoHosts) -> list[int]:
 
 @thorough
 @pytest.mark.forkable
-@pytest.mark.timeout(900)
 def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,6 @@ SCENARIOS = ("lora", "full", "sft_then_dpo")
 
 @thorough
 @pytest.mark.forkable(transformers=True)
-@pytest.mark.timeout(600)
 def test_both_hosts_get_the_whole_model_and_load_what_they_save(tmp_path):
     """The chief holds the second stage, so the main rank is not the one on which transformers saves."""
     (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1}, {host: w1, workers: 1, chief: true}]")

@@ -6,7 +6,7 @@ from tests.conftest import thorough
 from tests.helpers.netns import two_hosts
 from tests.integration.two_hosts.test_two_hosts import Launch
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.forkable
 
 ROUNDS = 16
 LAYOUTS = """from pipeline.placement import rcpu

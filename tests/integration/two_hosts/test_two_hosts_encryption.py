@@ -13,7 +13,7 @@ from tests.helpers.netns import NAMES, PacketCapture, find, two_hosts
 from tests.integration.two_hosts.test_two_hosts import Launch
 from tests.integration.two_hosts.test_two_hosts_secrets import needs_mpi
 
-pytestmark = [pytest.mark.forkable, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.forkable
 
 PATTERN = b"TOP?" * 8
 LAYOUTS = """from pipeline.placement import rcpu

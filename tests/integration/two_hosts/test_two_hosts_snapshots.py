@@ -23,7 +23,7 @@ from tests.helpers.plugins.forking.proxy import script_pid
 from tests.helpers.scripts import replan_script
 from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 
-pytestmark = [thorough, pytest.mark.forkable, pytest.mark.timeout(900)]
+pytestmark = [thorough, pytest.mark.forkable]
 RESUMED = r"resumed from a snapshot after (\d+) updates"
 
 

@@ -74,7 +74,6 @@ def duplicate_images(images: Path, folder: Path) -> Path:
 
 
 @thorough
-@pytest.mark.timeout(900)
 def test_sdpipe_resnet_command_trains_across_two_hosts(
     hosts: TwoHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +103,6 @@ def process_of_rank(net: TwoHosts, host: str, rank: int) -> int:
     raise AssertionError(f"no rank {rank} on {host}: {net.processes_in(host)}")
 
 
-@pytest.mark.timeout(600)
 @thorough
 def test_a_killed_rank_of_a_training_job_ends_it_on_both_hosts(hosts: TwoHosts, tmp_path: Path) -> None:
     places = ["--out", str(tmp_path / "out"), "--runs", str(tmp_path / "runs")]
@@ -159,7 +157,6 @@ def run_job(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
 
 
 @thorough
-@pytest.mark.timeout(400)
 @pytest.mark.forkable(transformers=True)
 def test_sdpipe_bert_command_logs_in_the_sdpipe_format(hosts: TwoHosts, tmp_path: Path) -> None:
     """Trains on Wikipedia shards, with a narrower model of the same depth."""

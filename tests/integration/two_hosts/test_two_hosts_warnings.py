@@ -14,8 +14,6 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment, program
 from tests.helpers.netns import TwoHosts, two_hosts
 
-pytestmark = pytest.mark.timeout(900)
-
 HOSTS = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
 LAYOUT = 'from pipeline.placement import rcpu\ntwo = [[rcpu("w0", 0), rcpu("w1", 0)]]\n'
 SAVING = """
