@@ -20,6 +20,7 @@ _EVERYWHERE = [
     "no browser here *",
     "no chromium here *",
     "no systemd-analyze here",
+    "this torch has no TorchScript",
     "* is out of reach: *",  # the Hugging Face Hub
     "no model to be had: *",  # likewise
     "needs the whole suite to be collected",
