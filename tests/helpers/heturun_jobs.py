@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HETURUN = (sys.executable, "-m", "heturun")
 MARKER = "THE MARKER"  # placeholder in a starter command for the job's marker
 LIMIT_S = 60.0
-JOB_LIMIT_S = 800.0  # less than a test has, so that the error shows the output
+JOB_LIMIT_S = 800.0  # less than the default timeout of a test
 
 
 def clean_environment(**extra: str) -> dict[str, str]:
