@@ -359,6 +359,32 @@ def grid(stages: int, pipelines: int, device: Callable[[int], Device] = cpu) -> 
     return Placement(f"{stages}x{pipelines}", rows)
 
 
+def spread(shape: Placement, workers: Mapping[str, int]) -> Placement:
+    """Return a shape on hosts with these numbers of workers, which it fills in order.
+
+    Each pipeline stays on one host, unless the shape fits only without that.
+
+    Raises:
+        UserError: the hosts have too few workers.
+    """
+    if shape.size > sum(workers.values()):
+        raise UserError(
+            f"layout {shape.name}: needs {shape.size} workers, and the cluster file's hosts have "
+            f"{sum(workers.values())}; give a smaller --placement, or add hosts or workers there"
+        )
+    slots = [rcpu(host, index) for host, number in workers.items() for index in range(number)]
+    devices: list[Device] = []
+    used = Counter[str]()
+    for depth in shape.depths:
+        with_room = [host for host in workers if used[host] + depth <= workers[host]]
+        if not with_room:
+            return shape.with_devices(slots)
+        host = with_room[0]
+        devices += [rcpu(host, used[host] + stage) for stage in range(depth)]
+        used[host] += depth
+    return shape.with_devices(devices)
+
+
 def shape_gpu_index(option: str, local_rank: int, *, workers: int, gpus: int) -> int | None:
     """Return the GPU that `--device option` gives one of a host's `workers` in a shape, or None for the CPU.
 

@@ -41,6 +41,7 @@ from pipeline.placement import (
     grid,
     load_placement,
     rgpu,
+    spread,
 )
 from pipeline.sync.registry import SERVED, is_elastic
 
@@ -317,7 +318,11 @@ def on_cluster(
 ) -> Placement:
     """Rename a layout's hosts to the cluster's names, matching aliases of this machine and w0 to w0.example.org.
 
-    `here` lists the cluster's hosts that are this machine.
+    `here` lists the cluster's hosts that are this machine. A shape that this machine cannot hold spreads over the
+    cluster, from the chief on.
+
+    Raises:
+        UserError: a shape exceeds a cluster of several hosts.
     """
     hosts = [node.host for node in cluster.nodes]
 
@@ -333,6 +338,11 @@ def on_cluster(
     def move(device: Device) -> Device:
         return replace(device, host=name(device.host))
 
+    if placement.is_shape and len(hosts) > 1:
+        chief_first = sorted(cluster.nodes, key=lambda node: not node.chief)
+        workers = {node.host: node.workers for node in chief_first}
+        if placement.size > workers.get(name(LOCAL), 0):
+            return spread(placement, workers)
     return replace(placement, rows=tuple(tuple(map(move, row)) for row in placement.rows)).on_cluster(hosts)
 
 

@@ -190,6 +190,35 @@ def test_a_layout_may_name_hosts_without_their_domain() -> None:
     assert moved.hosts == ("w0.example.org", "w1.example.org")
 
 
+def shape_on_three_hosts(shape, here):
+    cluster = Cluster((Node(host="a", workers=3), Node(host="b", workers=3, chief=True), Node(host="c", workers=2)))
+    placement = on_cluster(load_placement(shape, directory=Path()), cluster, local_names=["localhost"], here=here)
+    return plan_job(cluster, placement, ["true"], directory=".", env={})
+
+
+@pytest.mark.parametrize(
+    ("shape", "here", "expected"),
+    [
+        ("1x3", ["a"], "a0 a1 a2"),
+        ("1x3", [], "b0 b1 b2"),
+        ("1x4", ["a"], "b0 b1 b2 a0"),
+        ("2x3", ["b"], "b0 b1 a0 a1 c0 c1"),
+        ("2x4", ["b"], "b0 b1 b2 a0 a1 a2 c0 c1"),
+        ("1+3+2", [], "b0 a0 a1 a2 b1 b2"),
+    ],
+)
+def test_a_shape_that_this_machine_cannot_hold_spreads_over_the_cluster(shape, here, expected) -> None:
+    plan = shape_on_three_hosts(shape, here)
+    assert " ".join(f"{process.host}{process.local_rank}" for process in plan.processes) == expected
+    assert all(process.device == f"cpu{process.local_rank}" for process in plan.processes)
+    assert plan.placement.name == shape
+
+
+def test_a_shape_that_exceeds_the_whole_cluster_is_refused() -> None:
+    with pytest.raises(UserError, match="3x3: needs 9 workers, and the cluster file's hosts have 8; give a smaller"):
+        shape_on_three_hosts("3x3", ["a"])
+
+
 def test_layout_comes_from_the_option_or_the_device_list_beside_the_script(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     text = "from pipeline.placement import cpu\nmy_device = one = [[cpu(0)]]\ntwo = [[cpu(0), cpu(1)]]\n"
