@@ -243,7 +243,7 @@ MOVED_MODULES = {
     "pipeline.replicas.early_gradients": "pipeline.replicas.comm_overlap",
     "pipeline.replicas.fixed": "pipeline.replicas.static",
     "pipeline.replicas.flat_state": "pipeline.replicas.flat_params",
-    "pipeline.replicas.gradients": "pipeline.replicas.reducer",
+    "pipeline.replicas.gradients": "pipeline.replicas.synchroniser_reducer",
     "pipeline.replicas.loop": "pipeline.replicas.protocol",
     "pipeline.replicas.mesh": "pipeline.replicas.p2p",
     "pipeline.replicas.mesh.allreduce": "pipeline.replicas.p2p.allreduce",

@@ -37,9 +37,9 @@ from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import MomentumPolicy
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
-from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.replicas.sections import InTurnMixer, SectionMixer, SectionReducer, SectionThreads, UntimedStats
 from pipeline.replicas.sync_driver import CommContext, MixStats
+from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.weights import Weights

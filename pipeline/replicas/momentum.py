@@ -21,7 +21,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.reducer import SynchroniserReducer
+from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
 

@@ -2,7 +2,7 @@
 
 Pipelines can have different scales, so no synchroniser may see one. Weights are mixed after the update, whether it was
 skipped or not. Before a compressor gets gradients, they are unscaled and the group votes on overflow
-(`replicas/reducer.py`).
+(`replicas/synchroniser_reducer.py`).
 """
 
 from __future__ import annotations

@@ -36,8 +36,8 @@ from pipeline.replicas.momentum import (
 )
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES, NUM_SLICES
 from pipeline.replicas.protocol import Replicas
-from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
+from pipeline.replicas.synchroniser_reducer import SynchroniserReducer, averages_gradients
 from pipeline.stage.executor import Reducer
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.sections import StageSection, split_stage

@@ -23,8 +23,8 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer, ReceivingMixer
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
-from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.replicas.sync_driver import CommContext, MixStats
+from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks, NoMixer, NoReducer

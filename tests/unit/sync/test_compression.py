@@ -19,7 +19,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import Fenced, GroupBroken, UserError
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.p2p.packing import pack, unpack
-from pipeline.replicas.reducer import SynchroniserReducer
+from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import NoMixer
@@ -140,8 +140,8 @@ def test_non_finite_gradient_is_reported_by_parameter_name() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"compressor": "sign"}, "--compressor needs --local-sgd or --sync ef_sgd"),
-        ({"sync": "preduce", "compressor": "sign"}, "--compressor needs --local-sgd or --sync ef_sgd"),
+        ({"compressor": "sign"}, "--compressor sign with all-reduce, which takes bf16 or int8; give one of these"),
+        ({"sync": "preduce", "compressor": "sign"}, "--compressor needs --sync allreduce.ef_sgd"),
         ({"sync": "ef_sgd", "compressor": "sing"}, "--compressor sing: choose from none, .*; did you mean sign?"),
         ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign has no number; give sign"),
         ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; give one as in"),
