@@ -13,6 +13,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from pipeline.core.all_reduce_codecs import CODECS
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.flags import NAMES, as_typed, flag, flags_of, option
 from pipeline.core.options.needs import Need
@@ -390,7 +391,8 @@ class CompressionConfig(ReplicaConfig):
     compressor: str | None = flag(
         None,
         f"compressor for gradients or weight differences: {NAMES} (default: sign; powersgd, dgc, ecd_psgd and "
-        "--outer sparseloco have their own; parameter servers and --outer diloco: none)",
+        "--outer sparseloco have their own; all-reduce, parameter servers and --outer diloco: none). All-reduce takes "
+        "bf16 or int8",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,
@@ -444,7 +446,20 @@ class CompressionConfig(ReplicaConfig):
             text = ",".join(f"{part:g}" for part in parts)
             raise UserError(f"--compress-warmup-parts {text}: expected numbers above 0 and up to 1, as in 0.25,0.0625")
 
+    @property
+    def all_reduce_codec(self) -> str | None:
+        """The compressor of all-reduce: "bf16" or "int8"; None if it is exact, or under another synchroniser."""
+        if self.synchroniser == ALLREDUCE and self.compressor in CODECS:
+            return self.compressor
+        return None
+
     def _check_compressor(self) -> None:
+        if self.synchroniser == ALLREDUCE and self.compressor not in (None, "none", *CODECS):
+            raise UserError(
+                f"--compressor {self.compressor} with all-reduce, which takes {' or '.join(CODECS)}",
+                remedy="give one of these, or add --sync ef_sgd",
+                options=("compressor", "synchroniser"),
+            )
         if self.compressor is None or is_plugin(self.compressor):
             return
         name, _ = read_compressor(self.compressor)

@@ -44,6 +44,7 @@ class SynchroniserEntry(RegistryEntry):
         servers: it uses parameter servers.
         gossips: it communicates with neighbours in a `--topology`.
         compresses: it takes a `--compressor`.
+        codecs: it is exact by default, and takes `--compressor bf16` or `int8`.
         streams: with an `--outer` optimiser, it takes `--fragments`, `--overlap-steps` and a `--compressor`.
         buckets: it compresses per parameter, or per bucket under `--compress-together`.
         local: it takes `--local-steps`.
@@ -70,6 +71,7 @@ class SynchroniserEntry(RegistryEntry):
     servers: bool = False
     gossips: bool = False
     compresses: bool = False
+    codecs: bool = False
     streams: bool = False
     buckets: bool = False
     local: bool = False
@@ -99,7 +101,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ALLREDUCE: SynchroniserEntry(
         entry_point="pipeline.sync.factory:allreduce",
         help="synchronous data parallelism (Li et al., 2020), the default: all-reduce of gradients before every "
-        "update, at the speed of the slowest replica",
+        "update, at the speed of the slowest replica; on a slow link, `--compressor int8` or `bf16`",
+        codecs=True,
         elastic=False,
         mixes=False,
         sectioned=True,
@@ -374,7 +377,7 @@ APPLYING_MOMENTUM = FilteredNames(SYNCHRONISERS, lambda sync: sync.applies_momen
 REPLANNING = FilteredNames(SYNCHRONISERS, lambda sync: sync.replans)
 SERVED = FilteredNames(SYNCHRONISERS, lambda sync: sync.servers)
 GOSSIPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.gossips)
-COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers or sync.streams)
+COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers or sync.streams or sync.codecs)
 BUCKETING = FilteredNames(SYNCHRONISERS, lambda sync: sync.buckets)
 LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
 LOCAL_STEPS = 4  # default of the algorithms that do not gossip

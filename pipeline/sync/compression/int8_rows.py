@@ -1,0 +1,64 @@
+"""The int8 messages of the compressed all-reduce: one row of bytes for each block of 256 gradients.
+
+    | 256 levels, int8 | scale, float32 |        level = round(x / u)      u = max |x| / 127 of the block
+
+Any range of rows is a message too, so a bucket can be divided between ranks without changing a result. Unlike `Int8`,
+this does not saturate: an infinity or a NaN enters its block's scale, and so reaches every replica.
+
+The caller provides all large tensors. `scratch` is float32, with at least as many blocks as are encoded or decoded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from pipeline.core.all_reduce_codecs import BLOCK
+from pipeline.sync.compression.int8 import MAX_LEVEL
+
+
+def is_quantised(shape: Sequence[int], dtype: torch.dtype) -> bool:
+    """Return whether a parameter's gradient travels as int8.
+
+    Vectors do not. They are small, and their elements differ so much in size that many would always round to zero.
+
+    >>> [is_quantised(shape, torch.float32) for shape in [(8, 4), (8, 4, 1, 1), (8,), (1, 1, 8), ()]]
+    [True, True, False, False, False]
+    """
+    return dtype.is_floating_point and sum(size > 1 for size in shape) > 1
+
+
+def encode(blocks: Tensor, rows: Tensor, scratch: Tensor, *, divisor: int = 1) -> None:
+    """Write `blocks / divisor`, of shape (n, 256), into n rows."""
+    values = scratch[: len(blocks)]
+    units = values.copy_(blocks).abs_().amax(dim=1, keepdim=True).div_(MAX_LEVEL)
+    torch.div(units, divisor, out=_scales(rows))
+    torch.div(blocks, units.clamp_(min=torch.finfo(units.dtype).tiny), out=values)
+    _levels(rows).copy_(values.round_())
+
+
+def decode(rows: Tensor, scratch: Tensor) -> Tensor:
+    """Return the values of rows of shape (..., 260), in the memory of `scratch`."""
+    levels = _levels(rows)
+    values = scratch[: levels.numel() // BLOCK].view(levels.shape)
+    return torch.mul(levels, _scales(rows), out=values)
+
+
+def decode_sum(messages: Sequence[Tensor], blocks: Tensor, scratch: Tensor) -> None:
+    """Write the sum of the messages into `blocks`, with the same bits on any device.
+
+    Each product and each sum is an operation of its own, since only some processors would fuse them.
+    """
+    torch.mul(_levels(messages[0]), _scales(messages[0]), out=blocks)
+    for message in messages[1:]:
+        blocks.add_(decode(message, scratch))
+
+
+def _levels(rows: Tensor) -> Tensor:
+    return rows[..., :BLOCK]
+
+
+def _scales(rows: Tensor) -> Tensor:
+    return rows[..., BLOCK:].view(torch.float32)
