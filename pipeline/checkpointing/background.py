@@ -164,6 +164,7 @@ class BackgroundWrite:
         directory = dcp.prepare(
             request.directory,
             request.step,
+            tensors=request.tensors,
             group=request.group,
             writer=request.writer,
             ask=request.ask,

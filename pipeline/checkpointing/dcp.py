@@ -20,7 +20,7 @@ import shutil
 import socket
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -41,12 +41,14 @@ from pipeline.checkpointing.directory import (
     Writer,
     begin,
     checkpoints,
+    has_checkpoint_of,
     next_number,
     publish,
     temporary_writer,
 )
 from pipeline.checkpointing.directory import find_latest as find_latest
 from pipeline.checkpointing.disk import Disk
+from pipeline.checkpointing.disk_space import SpaceForSave, check_keep_fits, stored_bytes
 from pipeline.checkpointing.export_metadata import export_metadata
 from pipeline.checkpointing.frozen_weights import restore_frozen
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
@@ -116,6 +118,7 @@ def save(
         ranks.each(lambda: check_finite(tensors, finite))
         folder = None
         try:
+            _make_room(directory, step, tensors, writer, ranks, disk, is_optional=is_optional)
             folder = _begin_together(directory, step, writer, ranks, disk, is_optional=is_optional)
             write_tensors = partial(_write_tensors, folder, tensors, ranks.rank)
             sums = ranks.each(lambda: disk.call(write_tensors, size_bytes=size_bytes))
@@ -137,6 +140,7 @@ def prepare(
     directory: Path,
     step: int,
     *,
+    tensors: Mapping[str, Tensor],
     group: dist.ProcessGroup | None,
     writer: Callable[[], Writer],
     ask: Callable[[], object],
@@ -159,6 +163,7 @@ def prepare(
         if not all(ranks.each(lambda: able)):
             return None
         ranks.check_all(ask)
+        _make_room(directory, step, tensors, writer, ranks, disk, is_optional=is_optional)
         return _begin_together(directory, step, writer, ranks, disk, is_optional=is_optional, on_folder=on_folder)
 
 
@@ -452,6 +457,28 @@ def check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
             raise UserError(f"{name} has values that are not finite; the last good weights are kept")
 
 
+def _make_room(
+    directory: Path,
+    step: int,
+    tensors: Mapping[str, Tensor],
+    writer: Callable[[], Writer],
+    ranks: WriterGroup,
+    disk: Disk,
+    *,
+    is_optional: bool,
+) -> None:
+    """Have the first rank delete what may go, if the disk is too full for the tensors of all ranks."""
+    size_bytes = sum(ranks.each(lambda: stored_bytes(tensors)))
+
+    def make_room() -> None:
+        space = SpaceForSave(directory, step, disk.call(writer, is_optional=is_optional), size_bytes)
+        with suppress(OSError):  # the save reports what is wrong with the directory
+            if disk.call(space.is_short, is_optional=is_optional):
+                disk.call(space.make_room, is_optional=is_optional, size_bytes=size_bytes)
+
+    ranks.from_first(make_room)
+
+
 def _begin(directory: Path, step: int, writer: Writer) -> Path:
     try:
         return begin(directory, step, writer)
@@ -563,9 +590,14 @@ def _write_manifest(
 
 def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     try:
-        return publish(folder, directory, step, writer, keep=keep)
+        is_first = not has_checkpoint_of(directory, writer.job)
+        name = publish(folder, directory, step, writer, keep=keep)
     except OSError as error:
         raise UserError(describe_write_error(error, directory)) from error
+    if is_first:
+        with suppress(OSError):  # the checkpoint is safe
+            check_keep_fits(directory / name, writer, keep=keep)
+    return name
 
 
 def _read_manifest(checkpoint: Path) -> Manifest:

@@ -44,6 +44,9 @@ class Writer(NamedTuple):
     `generations` are the newest known generations of all pipelines; older ones no longer write. `keep_every` makes it
     spare every Nth checkpoint of a directory from rotation; 0 for none. Of the steps in `best`, it spares the first
     that has a checkpoint.
+
+    To make room on a full disk, it knows whether what it writes `is_per_replica`, the number of `pipelines`, the name
+    of the checkpoint that the job has `resumed`, and whether an earlier save has found that it `is_over_quota`.
     """
 
     job: str
@@ -53,6 +56,10 @@ class Writer(NamedTuple):
     generations: Mapping[int, int] = MappingProxyType({})
     keep_every: int = 0
     best: tuple[int, ...] = ()
+    is_per_replica: bool = False
+    pipelines: int = 1
+    resumed: str = ""
+    is_over_quota: bool = False
 
     @property
     def mark(self) -> str:
@@ -87,8 +94,7 @@ def is_abandoned(name: str, writer: Writer) -> bool:
 
 def sweep(directory: Path, writer: Writer) -> None:
     """Remove abandoned unfinished files, also from the per-replica directories."""
-    replica_pattern = replica_folder(Path(), "*").name
-    for folder in (directory, *directory.glob(replica_pattern)):
+    for folder in (directory, *replica_folders(directory)):
         for path in folder.iterdir():
             if not is_abandoned(path.name, writer):
                 continue
@@ -206,6 +212,24 @@ def replica_folder(directory: Path, pipeline: int | str) -> Path:
     return directory / f"replica-{pipeline}"
 
 
+def replica_folders(directory: Path) -> list[Path]:
+    """Return the per-replica directories of all pipelines that have one."""
+    return sorted(directory.glob(replica_folder(Path(), "*").name))
+
+
+def has_checkpoint_of(directory: Path, job: str) -> bool:
+    return any(head_of(path).job == job for path in checkpoints(directory))
+
+
+def find_shared_checkpoint(per_replica: Path) -> Path | None:
+    """Return the shared checkpoint of the sync point at which a per-replica one was written, if any."""
+    header = head_of(per_replica)._replace(number=0)
+    for path in sorted(per_replica.parent.parent.glob(f"step-{header.step:08d}*")):
+        if head_of(path)._replace(number=0) == header:
+            return path
+    return None
+
+
 def find_replica_checkpoint(checkpoint: Path, pipeline: int | str) -> Path | None:
     """Return the per-replica checkpoint that `pipeline` wrote at the same sync point as `checkpoint`, if any."""
     shared_header = head_of(checkpoint)._replace(number=0)  # every directory numbers its own checkpoints
@@ -217,9 +241,8 @@ def find_replica_checkpoint(checkpoint: Path, pipeline: int | str) -> Path | Non
 
 def find_replica_checkpoints(checkpoint: Path) -> list[Path]:
     """Return the per-replica checkpoints that all pipelines wrote at the same sync point as `checkpoint`."""
-    replica_pattern = replica_folder(Path(), "*").name
     paths = []
-    for directory in sorted(checkpoint.parent.glob(replica_pattern)):
+    for directory in replica_folders(checkpoint.parent):
         pipeline = directory.name.partition("-")[2]
         path = find_replica_checkpoint(checkpoint, pipeline)
         if path is not None:
@@ -236,6 +259,27 @@ def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -
 def next_number(directory: Path) -> int:
     """Return the sequence number of the next checkpoint."""
     return 1 + max((head_of(path).number for path in checkpoints(directory)), default=0)
+
+
+def rotating_checkpoints(directory: Path, writer: Writer) -> list[Path]:
+    """Return the run's checkpoints that rotation will remove in time, oldest first: not the best or spared ones."""
+    best = None
+    for step in writer.best:
+        best = find_step(directory, step)
+        if best is not None:
+            break
+    same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
+    return [path for path in same_run if path != best and not _is_spared(path)]
+
+
+def remove(checkpoint: Path, writer: Writer) -> None:
+    """Remove a checkpoint, so that nobody reads half of it."""
+    unfinished = checkpoint.with_name(_unfinished_name(checkpoint.name, writer))
+    try:
+        os.rename(checkpoint, unfinished)
+    except FileNotFoundError:  # another pipeline has made room
+        return
+    shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _unfinished_name(name: str, writer: Writer) -> str:
@@ -287,16 +331,10 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
     """Remove the run's checkpoints, except the newest `keep`, the best, those that are spared, and that named `but`."""
     same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
-    best = None
-    for step in writer.best:
-        best = find_step(directory, step)
-        if best is not None:
-            break
+    rotating = rotating_checkpoints(directory, writer)
     for old in same_run[:-keep]:
-        if old.name != but and old != best and not _is_spared(old):
-            unfinished = directory / _unfinished_name(old.name, writer)
-            os.rename(old, unfinished)  # so that nobody reads half a checkpoint
-            shutil.rmtree(unfinished, ignore_errors=True)
+        if old.name != but and old in rotating:
+            remove(old, writer)
 
 
 def _is_spared(checkpoint: Path) -> bool:
@@ -304,9 +342,8 @@ def _is_spared(checkpoint: Path) -> bool:
     is_per_replica = checkpoint.parent.match(replica_folder(Path(), "*").name)
     if _is_marked(checkpoint) or not is_per_replica:
         return _is_marked(checkpoint)
-    header = head_of(checkpoint)._replace(number=0)
-    shared = checkpoint.parent.parent.glob(f"step-{header.step:08d}*")
-    return any(_is_marked(path) and head_of(path)._replace(number=0) == header for path in shared)
+    shared = find_shared_checkpoint(checkpoint)
+    return shared is not None and _is_marked(shared)
 
 
 def _is_marked(checkpoint: Path) -> bool:

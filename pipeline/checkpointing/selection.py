@@ -149,6 +149,21 @@ def find_damage(checkpoint: Path) -> str | None:
 
     A read error or a newer format is no damage: the checkpoint may be good, and loading it reports the cause.
     """
+    try:
+        return _read_damage(checkpoint)
+    except (OSError, NewerFormat):
+        return None
+
+
+def is_intact(checkpoint: Path) -> bool:
+    """Return whether all files of a checkpoint can be read, and have their checksums."""
+    try:
+        return _read_damage(checkpoint) is None
+    except (OSError, NewerFormat):
+        return False
+
+
+def _read_damage(checkpoint: Path) -> str | None:
     name = VALUES_FILE  # the file that is being read
     try:
         manifest = from_text((checkpoint / VALUES_FILE).read_bytes())
@@ -158,8 +173,8 @@ def find_damage(checkpoint: Path) -> str | None:
                 return f"{name} is damaged"
     except FileNotFoundError:
         return f"{name} is missing"
-    except (OSError, NewerFormat):
-        return None
+    except NewerFormat:
+        raise
     except ValueError:
         return f"{name} is damaged"
     return None

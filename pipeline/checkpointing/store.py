@@ -27,6 +27,7 @@ from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.signals import current_watch
 from pipeline.core.config.output import CheckpointConfig
+from pipeline.core.io.atomic_write import OVER_QUOTA
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, Save
 from pipeline.errors import Preempted, UserError, attempt, one_line
@@ -66,6 +67,7 @@ class CheckpointStore:
         self._writes: list[tuple[str, BackgroundWrite]] = []  # those of one sync point, in order, with their kinds
         self._has_warned_of_delay = False  # of these writes
         self._buffers: dict[str, StagingBuffers] = {}
+        self._is_over_quota = False  # a quota shows only when a write fails
         self.failure = ""
 
     @contextmanager
@@ -221,7 +223,7 @@ class CheckpointStore:
             values=values,
             keep=self._settings.keep + 1,  # the shared checkpoint that follows may fail
             group=group,
-            writer=self.writer,
+            writer=lambda: self.writer()._replace(is_per_replica=True),
             ask=check_may_write,
             disk=self.disk,
             is_optional=self._is_optional(background),
@@ -257,6 +259,12 @@ class CheckpointStore:
                 self._has_warned_of_delay = False
                 return None
         self.wait_for_writes(background=background)
+        try:
+            return request.save()
+        except UserError as error:  # the same on all stages
+            if OVER_QUOTA not in str(error):
+                raise
+        self._is_over_quota = True
         return request.save()
 
     def wait_for_writes(self, *, background: bool) -> None:
@@ -309,6 +317,8 @@ class CheckpointStore:
 
     def _failed(self, kind: str, error: UserError) -> None:
         reason = one_line(error)
+        if OVER_QUOTA in reason:
+            self._is_over_quota = True
         is_first_stage = self._collectives.world.stage == 0
         if kind == REPLICA:
             if is_first_stage:
@@ -341,7 +351,17 @@ class CheckpointStore:
         assert self._lock is not None, "only the first stage calls this"
         self.run = self._lock.take(self.run or self._collectives.job)
         generation, generations = self._collectives.generations()
-        return Writer(self._collectives.job, self.run, self._collectives.world.pipeline, generation, generations)
+        world = self._collectives.world
+        return Writer(
+            self._collectives.job,
+            self.run,
+            world.pipeline,
+            generation,
+            generations,
+            pipelines=world.num_pipelines,
+            resumed="" if self._resume is None else Path(self._resume.folder).name,
+            is_over_quota=self._is_over_quota,
+        )
 
     def raise_if_failed(self, *other_failures: str, note: str = "") -> None:
         """Raise one `UserError` for a missing last checkpoint and all non-empty `other_failures`, ending in `note`."""

@@ -29,7 +29,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import Save
 from pipeline.errors import UserError
 from pipeline.export.model_files import learns_prompts, load_exported
-from pipeline.hf_trainer import checks, resuming
+from pipeline.hf_trainer import checks, disk_space, resuming
 from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.hf_trainer.whole.handover import Handover
@@ -137,7 +137,11 @@ class Checkpoints:
             for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
                 (directory / name).unlink(missing_ok=True)
             shutil.rmtree(directory / TRAINER_STATE_DIRECTORY, ignore_errors=True)
+            best = trainer.state.best_model_checkpoint
+            disk_space.make_room(directory, limit=trainer.args.save_total_limit, best=best)
         self._stock._save_checkpoint(model, trial)
+        if trainer.args.should_save and self.saved_step is None:
+            disk_space.check_limit_fits(directory, limit=trainer.args.save_total_limit)
         job.vote()
         self._share_best_checkpoint()
         if trainer.args.should_save and self.shares_output_dir:

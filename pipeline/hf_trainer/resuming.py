@@ -52,6 +52,11 @@ def step_of(checkpoint: Any) -> int:
     return int(number) if kind == "checkpoint" and number.isdecimal() else 0
 
 
+def is_complete(checkpoint: Path) -> bool:
+    """Return whether a checkpoint-N has the file that is written last."""
+    return bool(_read(checkpoint / TRAINER_STATE_NAME))
+
+
 def _newest(checkpoints: Iterable[Path]) -> str | None:
     """Return the complete checkpoint-N with the highest N."""
     steps = {}
@@ -60,7 +65,7 @@ def _newest(checkpoints: Iterable[Path]) -> str | None:
         if number.isdecimal():
             steps[checkpoint] = int(number)
     for checkpoint in sorted(steps, key=lambda path: -steps[path]):
-        if _read(checkpoint / TRAINER_STATE_NAME):  # it is written last
+        if is_complete(checkpoint):
             return str(checkpoint)
     return None
 

@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from pipeline.checkpointing import dcp, dcp_metadata, tensor_files
 from pipeline.checkpointing.directory import VALUES_FILE, Writer, begin, next_number, publish
+from pipeline.checkpointing.disk_space import SpaceForSave, size_on_disk
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.selection import find_damage
 from pipeline.checkpointing.tensor_files import StoredTensor
@@ -160,6 +161,9 @@ def to_checkpoint(folder: Path, directory: Path, *, keep: int) -> Path:
     try:
         manifest = replace(from_text((folder / VALUES_FILE).read_bytes()), number=next_number(directory))
         writer = Writer(manifest.job, manifest.run)
+        space = SpaceForSave(directory, manifest.step, writer, size_on_disk([folder]))
+        if space.is_short():
+            space.make_room()
         unfinished = begin(directory, manifest.step, writer)
         try:
             manifest = replace(manifest, files=_write_checkpoint_files(folder, unfinished))

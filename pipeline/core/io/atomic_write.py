@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from pipeline.errors import UserError, first_line
 
+OVER_QUOTA = "the disk is full: the quota is used up"
 _CHUNK_BYTES = 1 << 20
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
@@ -92,19 +93,25 @@ def describe_write_error(error: BaseException, directory: Path, *, needed_bytes:
         return first_line(error)
     if not is_disk_full(error, free_bytes=free_bytes, needed_bytes=needed_bytes):
         return first_line(error)
+    if errno.EDQUOT in _error_numbers(error):
+        return f"{OVER_QUOTA} on {_disk_of(directory)}"
     needed = f", {needed_bytes:,} are needed" if needed_bytes else ""
     return f"the disk is full: {free_bytes:,} bytes are free on {_disk_of(directory)}{needed}"
 
 
 def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) -> bool:
     """Return whether a full disk or an exceeded quota explains this error."""
+    numbers = _error_numbers(error)
+    return any(number in _FULL for number in numbers) if numbers else free_bytes < needed_bytes
+
+
+def _error_numbers(error: BaseException) -> list[int]:
     causes: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and cause not in causes:
         causes.append(cause)
         cause = cause.__cause__ or cause.__context__
-    numbers = [cause.errno for cause in causes if isinstance(cause, OSError) and cause.errno is not None]
-    return any(number in _FULL for number in numbers) if numbers else free_bytes < needed_bytes
+    return [cause.errno for cause in causes if isinstance(cause, OSError) and cause.errno is not None]
 
 
 def _disk_of(directory: Path) -> str:

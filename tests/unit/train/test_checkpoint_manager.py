@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -111,6 +112,106 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         pytest.skip("needs the right to mount a file system")
     yield place
     subprocess.run(["umount", "--lazy", str(place)], check=True)
+
+
+def steps_in(directory: Path) -> list[int]:
+    return [int(path.name.removeprefix("step-")) for path in checkpoints(directory)]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("background", [False, True])
+@pytest.mark.parametrize(("size", "kept"), [(15_000, [4, 5, 6]), (22_000, [5, 6])])
+def test_disk_too_small_for_keep_gets_every_checkpoint_and_one_warning(small_disk, capsys, size, kept, background):
+    store = make_store(small_disk)
+    tensors = {"model.w": torch.ones(size)}
+    with store.open():
+        for step in range(1, 7):
+            store.save(
+                step, tensors=tensors, values={}, group=None, check_may_write=always_allow, background=background
+            )
+            store.wait_for_writes(background=False)
+            store.collect()
+    assert steps_in(small_disk / "ck") == kept
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert f"has room for {len(kept)} checkpoint(s)" in warning and "--keep 3 needs 4" in warning
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("reason", "kept"),
+    [
+        *[(reason, [1, 3, 4]) for reason in ("keep", "keep-advised", "best", "rolled back")],
+        ("newest intact", [1, 2, 3]),
+        ("too large anyway", [1, 2, 3]),
+    ],
+)
+def test_full_disk_never_costs_a_checkpoint_that_is_needed(small_disk, reason, kept):
+    writer = Writer("aa", "run")
+    tensors = {"model.w": torch.ones(15_000)}
+    first, *later = [
+        dcp.save(small_disk, step, tensors=tensors, values={}, writer=lambda: writer) for step in (1, 2, 3)
+    ]
+    if reason == "best":
+        writer = writer._replace(best=(4, 1))
+    elif reason == "rolled back":
+        writer = writer._replace(job="bb", resumed=first.name)
+    elif reason == "newest intact":
+        for checkpoint in later:
+            (checkpoint / ".metadata").write_text("damaged")
+    elif reason == "too large anyway":
+        tensors = {"model.w": torch.ones(50_000)}
+    else:
+        (first / reason).touch()
+    with suppress(UserError):
+        dcp.save(small_disk, 4, tensors=tensors, values={}, writer=lambda: writer)
+    assert steps_in(small_disk) == kept
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("shared_size", "has_room"), [(8_000, True), (18_000, False)])
+def test_per_replica_state_never_takes_the_room_of_the_shared_checkpoint(small_disk, shared_size, has_room):
+    def write(directory, step, size, pipeline=0):
+        writer = Writer("aa", "run", pipeline, pipelines=2, is_per_replica=directory != small_disk)
+        dcp.save(directory, step, tensors={"w": torch.ones(size)}, values={}, writer=lambda: writer)
+
+    for step in range(1, 8):
+        for pipeline in (0, 1):
+            with suppress(UserError):
+                write(small_disk / f"replica-{pipeline}", step, 4_000, pipeline)
+        if step != 2:  # a save that has failed
+            write(small_disk, step, shared_size)
+    assert steps_in(small_disk)[-2:] == [6, 7]
+    for pipeline in (0, 1):
+        own_steps = steps_in(small_disk / f"replica-{pipeline}")
+        assert set(own_steps) <= set(steps_in(small_disk))
+        assert (own_steps == [6, 7]) == has_room
+
+
+def test_quota_that_the_free_space_does_not_show_gets_every_checkpoint(tmp_path, monkeypatch):
+    def fsync(descriptor):
+        if len(list(tmp_path.rglob("*.distcp"))) > 2:
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    store = make_store(tmp_path)
+    with store.open():
+        assert all(save(store, step) for step in range(1, 6))
+    assert steps_in(tmp_path / "ck") == [4, 5]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("limit", "kept"), [(3, [1, 4]), (None, [1, 2, 4])])
+def test_full_disk_costs_a_trainer_its_failed_saves_and_then_its_oldest_but_not_its_best(small_disk, limit, kept):
+    from pipeline.hf_trainer.disk_space import make_room
+
+    for step in (1, 2, 3, 4):
+        checkpoint = small_disk / f"checkpoint-{step}"
+        (checkpoint / "heturun").mkdir(parents=True)
+        if step != 3:
+            (checkpoint / "model.safetensors").write_bytes(bytes(70_000))
+            (checkpoint / "trainer_state.json").write_text(f'{{"global_step": {step}}}')
+    make_room(small_disk / "checkpoint-5", limit=limit, best=str(small_disk / "checkpoint-1"))
+    assert sorted(os.listdir(small_disk)) == [f"checkpoint-{step}" for step in kept]
 
 
 @pytest.mark.integration
