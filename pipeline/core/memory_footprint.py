@@ -33,3 +33,4 @@ class Footprint(NamedTuple):
 
 NO_FOOTPRINT = Footprint()  # for a pipeline without replicas
 BUCKETS = Footprint(0, 0, 1)  # of all-reduce, whose buckets hold the gradients and are never freed
+BF16_BUCKETS = Footprint(0.5, 0.5, 1.5)  # and their casts. int8's buffers do not grow with the model

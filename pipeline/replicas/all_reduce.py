@@ -7,7 +7,8 @@ its input, and owns the memory of the buckets.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
@@ -15,14 +16,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.all_reduce_codecs import BF16
 from pipeline.errors import PeerLost, PeerOverdue
+
+Wait = Callable[[], None]  # returns once a mean is in place; on a GPU, once the current stream waits for it
 
 
 class BucketSpec(NamedTuple):
-    """The length and type of a flat bucket."""
+    """The length and type of a flat bucket, and the codec in which it travels; None for exactly."""
 
     numel: int
     dtype: torch.dtype
+    codec: str | None = None
 
 
 class Timeout(NamedTuple):
@@ -36,6 +41,15 @@ class Timeout(NamedTuple):
 
     def lost(self, detail: object) -> PeerLost:
         return PeerLost(f"the gradients of {self.description} will not come: {detail}")
+
+    @contextmanager
+    def naming_failures(self) -> Iterator[None]:
+        """Raise the failure of a collective as `PeerLost`."""
+        try:
+            yield
+        except RuntimeError as error:
+            timed_out = "timed out" in str(error).lower()
+            raise (self.overdue if timed_out else self.lost)(error) from error
 
 
 class AllReduce(Protocol):
@@ -61,48 +75,73 @@ class AllReduce(Protocol):
         """Release the buckets, and whatever connects the replicas."""
 
 
-class GroupSum:
-    """Asynchronous in-place sums over a process group, whose failures are raised as `PeerLost`."""
+class Mean(Protocol):
+    """The collectives of an `AllReduce`, which average its buckets, or one replica's chunks of them, in place."""
 
-    def __init__(self, group: dist.ProcessGroup, timeout: Timeout, *, nccl: bool = False) -> None:
+    def start(self, bucket: Tensor, codec: str | None) -> Wait:
+        """Begin to replace a tensor by its sum over the group, divided by the number of all replicas."""
+
+    def close(self) -> None:
+        """End whatever runs beside the caller."""
+
+
+def has_nccl(group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Return whether NCCL carries a group's tensors on this device."""
+    return device.type == "cuda" and "cuda:nccl" in dist.get_backend_config(group)
+
+
+class FlatMean:
+    """A `Mean` by one asynchronous all-reduce: exact, or in bfloat16 as under DDP's `bf16_compress_hook`."""
+
+    def __init__(self, group: dist.ProcessGroup, replicas: int, timeout: Timeout, *, nccl: bool = False) -> None:
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._group = weakref.ref(group)
+        self._replicas = replicas
         self._timeout = timeout
         # Given a timeout, NCCL would block the host; its watchdog has one.
         self._wait_arguments = () if nccl else (timedelta(seconds=timeout.timeout_s),)
+        self._casts: dict[int, Tensor] = {}  # by the bucket's address
 
-    def start(self, tensor: Tensor) -> Any:
-        """Return the work to pass to `wait`."""
-        return dist.all_reduce(tensor, group=self._group(), async_op=True)
+    def start(self, bucket: Tensor, codec: str | None) -> Wait:
+        message = bucket
+        if codec == BF16:
+            if bucket.data_ptr() not in self._casts:
+                self._casts[bucket.data_ptr()] = torch.empty_like(bucket, dtype=torch.bfloat16)
+            message = torch.div(bucket, self._replicas, out=self._casts[bucket.data_ptr()])
+        work: Any = dist.all_reduce(message, group=self._group(), async_op=True)
 
-    def wait(self, work: Any) -> None:
-        try:
-            work.wait(*self._wait_arguments)
-        except RuntimeError as error:
-            timed_out = "timed out" in str(error).lower()
-            raise (self._timeout.overdue if timed_out else self._timeout.lost)(error) from error
+        def wait() -> None:
+            with self._timeout.naming_failures():
+                work.wait(*self._wait_arguments)
+            if codec == BF16:
+                bucket.copy_(message)
+            else:
+                bucket.div_(self._replicas)
+
+        return wait
+
+    def close(self) -> None:
+        self._casts = {}
 
 
 class TorchAllReduce:
     """An `AllReduce` over Gloo or NCCL."""
 
-    def __init__(
-        self, specs: Sequence[BucketSpec], group: dist.ProcessGroup, device: torch.device, timeout: Timeout
-    ) -> None:
+    def __init__(self, specs: Sequence[BucketSpec], mean: Mean, device: torch.device) -> None:
         self.buckets = [torch.zeros(spec.numel, dtype=spec.dtype, device=device) for spec in specs]
-        self._sum = GroupSum(group, timeout, nccl=f"{device.type}:nccl" in dist.get_backend_config(group))
-        self._replicas = dist.get_world_size(group)
-        self._works: list[Any] = []
+        self._specs = specs
+        self._mean = mean
+        self._waits: list[Wait] = []
 
     def start(self, index: int) -> None:
-        self._works.append(self._sum.start(self.buckets[index]))
+        self._waits.append(self._mean.start(self.buckets[index], self._specs[index].codec))
 
     def finish(self) -> None:
-        works = self._works
-        self._works = []
-        for bucket, work in zip(self.buckets, works, strict=True):
-            self._sum.wait(work)
-            bucket.div_(self._replicas)
+        waits = self._waits
+        self._waits = []
+        for wait in waits:
+            wait()
 
     def close(self) -> None:
+        self._mean.close()
         self.buckets = []

@@ -23,22 +23,32 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.all_reduce_codecs import CODEC_BUCKET_BYTES, INT8, codec_in_effect
 from pipeline.errors import UserError
-from pipeline.replicas.all_reduce import AllReduce, BucketSpec, Timeout, TorchAllReduce
+from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
+from pipeline.replicas.buckets import Bucket, Traffic, make_buckets, ring_traffic, two_level_traffic
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
-from pipeline.stage.weights import Slot, Weights
+from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, largest_quantised
+from pipeline.stage.weights import Weights
 
 DEFAULT_BUCKET_BYTES = 4 << 20
 
 
 @dataclass
-class _Bucket:
-    """The slots of a flat buffer of gradients, their offsets in it, and those that are still missing."""
+class _Entry:
+    """A bucket, its number in its all-reduce, and the slots that it still lacks in the update under way."""
 
-    spec: BucketSpec
-    indices: list[int]
-    offsets: list[int]
+    bucket: Bucket
+    all_reduce: AllReduce
+    number: int
+    traffic: Traffic
+    padding: Tensor | None
     missing: set[int] = field(default_factory=set)
+
+    def start(self) -> None:
+        if self.padding is not None:  # an overflow leaves NaN in its whole block
+            self.all_reduce.buckets[self.number].index_fill_(0, self.padding, 0)
+        self.all_reduce.start(self.number)
 
 
 class ReducedSection(NamedTuple):
@@ -48,12 +58,14 @@ class ReducedSection(NamedTuple):
         slots: their numbers in `weights.slots`.
         group: their replicas; None on a rank that only takes part in the `rendezvous` of other workers' section.
         description, rendezvous: as in `GradientReducer`.
+        hosts: that of each replica, as its rendezvous names it; none if they all share one.
     """
 
     slots: Sequence[int]
     group: dist.ProcessGroup | None
     description: str
     rendezvous: HostRendezvous | None = None
+    hosts: Sequence[str] = ()
 
 
 class GradientReducer:
@@ -63,6 +75,7 @@ class GradientReducer:
         group: the replicas of this stage, all with the same parameters; or else its sections in order, each with
             replicas, a description and a rendezvous of its own.
         late: names of the (tied) parameters that receive more gradient after the backward, in any pipeline.
+        codec: the job's; a section has it where `codec_in_effect` says so.
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
         rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
@@ -74,6 +87,7 @@ class GradientReducer:
         group: dist.ProcessGroup | Sequence[ReducedSection],
         *,
         late: frozenset[str] = frozenset(),
+        codec: str | None = None,
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
         timeout_s: float = 300.0,
         description: str = "the replicas of this stage",
@@ -88,39 +102,72 @@ class GradientReducer:
         self._weights = weights
         self._group = weakref.ref(last)
         self._replicas = dist.get_world_size(last)
-        self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
+        self._late = late
+        self._bucket_bytes = bucket_bytes
+        self._codec = codec
+        self._nccl = has_nccl(last, weights.device)
+        self._side_stream = torch.cuda.Stream(weights.device) if self._nccl and codec == INT8 else None
         self._all_reduces: list[AllReduce] = []
         self._flags: list[tuple[Tensor, dict[int, int]]] = []  # of each section, and slot -> the position of its flag
-        self._buckets: list[tuple[_Bucket, AllReduce, int]] = []  # in the order of starting; with its number there
+        self._entries: list[_Entry] = []  # in the order of starting
         self.uses_shared_memory = False
         for section in reversed(sections):
-            self._connect(section, _make_buckets(weights.slots, section.slots, late, bucket_bytes), timeout_s)
-        self._buckets.sort(key=lambda entry: entry[0].indices[0] in self._late)
-        self._location = {
-            index: (number, offset)
-            for number, (bucket, _, _) in enumerate(self._buckets)
-            for index, offset in zip(bucket.indices, bucket.offsets, strict=True)
-        }
+            self._connect(section, Timeout(timeout_s, section.description))
+        self._entries.sort(key=lambda entry: entry.bucket.is_late)
+        self._location = {index: at for at, entry in enumerate(self._entries) for index in entry.bucket.offsets}
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._open = False
         self._started = 0
         self.bytes_sent = 0
-        for index in sorted(set(everything) - self._late):
-            weights.on_gradient(index, partial(self._arrived, index))
+        self.bytes_between_hosts = 0
+        for index, slot in enumerate(weights.slots):
+            if slot.name not in late:
+                weights.on_gradient(index, partial(self._arrived, index))
 
-    def _connect(self, section: ReducedSection, buckets: Sequence[_Bucket], timeout_s: float) -> None:
-        specs = [bucket.spec for bucket in buckets]
+    def _connect(self, section: ReducedSection, timeout: Timeout) -> None:
         device = self._weights.device
-        timeout = Timeout(timeout_s, section.description)
-        shared = section.rendezvous and section.rendezvous.connect(specs, timeout, on_cpu=device.type == "cpu")
+        hosts = section.hosts or [""] * self._replicas
+        codec = codec_in_effect(self._codec, hosts=len(set(hosts)), nccl=self._nccl)
+        bucket_bytes = CODEC_BUCKET_BYTES if codec and self._nccl else self._bucket_bytes
+        buckets = make_buckets(self._weights.slots, section.slots, self._late, bucket_bytes, codec=codec, hosts=hosts)
+        specs = [bucket.spec for bucket in buckets]
+        largest = largest_quantised(specs)
+
+        shared = None
+        host_groups = None
+        if section.rendezvous is not None:
+            shared = section.rendezvous.connect(specs, timeout, on_cpu=device.type == "cpu")
+            if self._codec == INT8:
+                host_groups = section.rendezvous.host_groups(is_wanted=largest > 0 and not shared, nccl=self._nccl)
         if section.group is None or not specs:
             return
-        all_reduce: AllReduce = shared or TorchAllReduce(specs, section.group, device, timeout)
+
+        all_reduce = shared or TorchAllReduce(specs, self._mean(section.group, host_groups, largest, timeout), device)
         self.uses_shared_memory |= shared is not None
         self._all_reduces.append(all_reduce)
-        self._buckets += [(bucket, all_reduce, number) for number, bucket in enumerate(buckets)]
+        for number, bucket in enumerate(buckets):
+            if shared or host_groups:
+                traffic = two_level_traffic(bucket.spec, hosts, passes_messages_on=not shared)
+            else:
+                traffic = ring_traffic(bucket.spec, hosts)
+            padding = torch.tensor(bucket.padding, device="cpu").to(device) if bucket.padding else None
+            self._entries.append(_Entry(bucket, all_reduce, number, traffic, padding))
         positions = {index: position for position, index in enumerate(section.slots)}
         self._flags.append((all_reduce.buckets[-1][-len(positions) :], positions))
+
+    def _mean(self, group: dist.ProcessGroup, host_groups: HostGroups | None, largest: int, timeout: Timeout) -> Mean:
+        if host_groups is None:
+            return FlatMean(group, self._replicas, timeout, nccl=self._nccl)
+        if self._side_stream is not None:
+            return NcclInt8Mean(host_groups, largest, self._side_stream)
+        return GlooInt8Mean(host_groups, largest, timeout)
+
+    def warm_up(self) -> None:
+        """Reduce the empty buckets, so that NCCL connects and kernels load now, and not amid a step's transfers."""
+        for entry in self._entries:
+            entry.start()
+        for all_reduce in self._all_reduces:
+            all_reduce.finish()
 
     def open(self) -> None:
         """Start reducing: the next backward is the last before the update, so its gradients are final."""
@@ -129,11 +176,11 @@ class GradientReducer:
         self._unused = []
         for used, _ in self._flags:
             used.fill_(1)
-        for bucket, _, _ in self._buckets:
-            bucket.missing = set(bucket.indices)
+        for entry in self._entries:
+            entry.missing = set(entry.bucket.offsets)
 
     def _arrived(self, index: int, leaf: Tensor) -> None:
-        number = self._location[index][0]
+        number = self._location[index]
         gradient = leaf.grad
         if self._open and number < self._started:
             raise UserError(
@@ -145,7 +192,7 @@ class GradientReducer:
         elif self._open:
             self._fill(index, gradient)
         if self._open:
-            self._buckets[number][0].missing.discard(index)
+            self._entries[number].missing.discard(index)
             self._start_complete_buckets()
 
     def _fill(self, index: int, gradient: Tensor | None) -> Tensor:
@@ -163,16 +210,15 @@ class GradientReducer:
 
     def _view(self, index: int) -> Tensor:
         slot = self._weights.slots[index]
-        (number, offset) = self._location[index]
-        _, all_reduce, number = self._buckets[number]
-        return all_reduce.buckets[number].as_strided(slot.shape, slot.stride, offset)
+        entry = self._entries[self._location[index]]
+        return entry.all_reduce.buckets[entry.number].as_strided(slot.shape, slot.stride, entry.bucket.offsets[index])
 
     def _start_complete_buckets(self) -> None:
-        while self._started < len(self._buckets) and not self._buckets[self._started][0].missing:
-            _, all_reduce, number = self._buckets[self._started]
-            all_reduce.start(number)
-            nbytes = all_reduce.buckets[number].nbytes
-            self.bytes_sent += 2 * nbytes * (self._replicas - 1) // self._replicas
+        while self._started < len(self._entries) and not self._entries[self._started].missing:
+            entry = self._entries[self._started]
+            entry.start()
+            self.bytes_sent += entry.traffic.total
+            self.bytes_between_hosts += entry.traffic.between_hosts
             self._started += 1
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -189,11 +235,11 @@ class GradientReducer:
             PeerLost: a replica did not take part in time.
         """
         self._open = False
-        for bucket, _, _ in self._buckets:
-            for index in bucket.indices:
-                if index in bucket.missing:
+        for entry in self._entries:
+            for index in entry.bucket.offsets:
+                if index in entry.missing:
                     self._fill(index, self._weights.gradients[index])
-            bucket.missing.clear()
+            entry.missing.clear()
             self._start_complete_buckets()
         for all_reduce in self._all_reduces:
             all_reduce.finish()
@@ -211,34 +257,6 @@ class GradientReducer:
         """Release the buckets; later backwards through the model leave their gradients where they are."""
         self.uses_shared_memory = False
         self._flags = []
+        self._entries = []
         while self._all_reduces:
             self._all_reduces.pop().close()
-
-
-def _make_buckets(
-    slots: Sequence[Slot], indices: Sequence[int], late: frozenset[str], bucket_bytes: int
-) -> list[_Bucket]:
-    """Group the slots at `indices`, last first, into buckets of one dtype and about `bucket_bytes`.
-
-    Late ones get a bucket each, at the end.
-    """
-    backwards = [i for i in reversed(indices) if slots[i].name not in late]
-    pieces: list[list[int]] = []
-    free_bytes = 0
-    for index in backwards:
-        if free_bytes <= 0 or slots[pieces[-1][-1]].dtype != slots[index].dtype:
-            pieces.append([])
-            free_bytes = bucket_bytes
-        pieces[-1].append(index)
-        free_bytes -= slots[index].size * slots[index].dtype.itemsize
-    pieces += [[index] for index in indices if slots[index].name in late]
-    return [_make_bucket(piece, slots, flags=len(indices) if piece is pieces[-1] else 0) for piece in pieces]
-
-
-def _make_bucket(indices: list[int], slots: Sequence[Slot], *, flags: int) -> _Bucket:
-    offsets = []
-    size = 0
-    for index in indices:
-        offsets.append(size)
-        size += slots[index].size
-    return _Bucket(BucketSpec(size + flags, slots[indices[0]].dtype), indices, offsets)

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.all_reduce_codecs import describe_codec
 from pipeline.core.gpu_setup_errors import starting_nccl
+from pipeline.core.log import get_logger
 from pipeline.core.sections import Sections
 from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource
 from pipeline.loading.epochs import OpenSegments, Segments
@@ -32,6 +35,8 @@ from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import floating_buffers
 from pipeline.stage.weight_average import WeightAverage
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 
 class StaticReplicas:
     """`Replicas` over torch.distributed; the job fails if one is lost.
@@ -41,6 +46,7 @@ class StaticReplicas:
         sections: those of the whole job.
         late: names of the (tied) parameters that receive more gradient after the backward.
         shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
+        codec: that of the all-reduce.
         has_shares: whether the pipelines differ in their numbers of micro-batches, which norm layers count.
 
     Attributes:
@@ -64,6 +70,7 @@ class StaticReplicas:
         sections: Sections,
         late: frozenset[str],
         shared_memory: bool = True,
+        codec: str | None = None,
         has_shares: bool = False,
     ) -> None:
         self._collectives = collectives
@@ -83,10 +90,10 @@ class StaticReplicas:
         self._sections = split_stage(stage, local_sections) if local_sections else ()
         self._buffers = [SharedBuffers(stage, section) for section in self._sections]
         self.unaveraged: dict[str, Tensor] = {}
-        self.reducer = self._make_reducer(late)
+        self.reducer = self._make_reducer(late, codec)
         self.mixer = NoMixer()
 
-    def _make_reducer(self, late: frozenset[str]) -> Reducer:
+    def _make_reducer(self, late: frozenset[str], codec: str | None) -> Reducer:
         if self._pipelines == 1:
             return NoReducer()
         world = self._collectives.world
@@ -96,20 +103,32 @@ class StaticReplicas:
                     dist.all_reduce(torch.zeros(1, device=world.device), group=self._group(part))
         is_by_stage = all(set(section.workers) == {section.number} for section in self._all_sections)
         by_number = {part.section.number: part for part in self._sections}
+        rendezvous = HostRendezvous.of(world, stage=-1, enabled=self._shared_memory)
+        host_of_rank = rendezvous.gather(rendezvous.host)
+        hosts = []  # of each section's replicas
+        for section in self._all_sections:
+            hosts.append([host_of_rank[world.rank_of(*place)] for place in enumerate(section.workers)])
+        if codec is not None:
+            logger.info(describe_codec(codec, [len(set(names)) for names in hosts], nccl=world.uses_nccl))
+
         reduced = []
         numbers = list(by_number) if is_by_stage else range(len(self._all_sections))
         for number in numbers:  # each is a rendezvous of all ranks
             local = by_number.get(number)
-            rendezvous = HostRendezvous.of(world, stage=number if local else -1, enabled=self._shared_memory)
             reduced.append(
                 ReducedSection(
                     local.slots if local else (),
                     self._group(local) if local else None,
                     f"{'stage' if is_by_stage else 'section'} {number} of the other pipelines",
-                    None if world.uses_nccl else rendezvous,
+                    replace(rendezvous, stage=number) if local else rendezvous,
+                    hosts[number],
                 )
             )
-        return GradientReducer(self._stage.weights, reduced, late=late, timeout_s=world.timeout_s)
+        reducer = GradientReducer(self._stage.weights, reduced, late=late, codec=codec, timeout_s=world.timeout_s)
+        if world.uses_nccl and codec is not None:
+            with starting_nccl():
+                reducer.warm_up()
+        return reducer
 
     def _group(self, local: StageSection) -> dist.ProcessGroup:
         group: dist.ProcessGroup = self._collectives.replica_group(local.section.workers)

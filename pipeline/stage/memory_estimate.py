@@ -20,7 +20,7 @@ from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
-from pipeline.core.memory_footprint import BUCKETS, NO_FOOTPRINT, STAGED_SHARE, Footprint
+from pipeline.core.memory_footprint import BF16_BUCKETS, BUCKETS, NO_FOOTPRINT, STAGED_SHARE, Footprint
 from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
@@ -122,7 +122,7 @@ def estimate_memory(
     steady = replace(spec, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed), predicts=spec.predicts_weights_on(worker))
     recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
-    buckets = trained if footprint == BUCKETS else 0
+    buckets = trained if footprint in (BUCKETS, BF16_BUCKETS) else 0
     training = (
         (min(gradients, trained), activations, in_step, trained * footprint.exchange)
         if op is Op.UPDATE

@@ -5,15 +5,14 @@
     replica 1  | b0      | b1      |      replica 1 writes (a1 + b1) / 2 over a1 and b1
 
 Each chunk of a bucket has one owner on every host. Once all replicas of the host have signalled that the bucket is
-FILLED, the owner adds their chunks in rank order. If there are other hosts, it all-reduces the sum over Gloo with that
-chunk's owners there. It then writes the mean into every replica's bucket, and signals DONE after the last bucket. So a
-mean is computed once per host, and no two replicas ever write the same memory.
+FILLED, the owner adds their chunks in rank order. If there are other hosts, it averages the sum over Gloo with that
+chunk's owners there; only this step has a codec. It then writes the mean into every replica's bucket, and signals DONE
+after the last bucket. So a mean is computed once per host, and no two replicas ever write the same memory.
 
 On one host there is no thread, since the cores are busy with the backward anyway: each `start` does the work that has
 become possible, and `finish` does the rest. Across hosts a thread adds the chunks, so that each sum leaves at once.
 
-All replicas get the same bits; with more than two, these may differ from Gloo's by rounding. The bytes in the logs, and
-the links of `simulate` and `plan`, are those of a ring of all replicas, which sends up to twice as much between hosts.
+All replicas get the same bits; with more than two, these may differ from Gloo's by rounding.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import accumulate
 from math import ceil
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Timeout
+from pipeline.replicas.all_reduce import BucketSpec, Mean, Timeout, Wait
 from pipeline.replicas.background import ThreadRunner
+from pipeline.replicas.buckets import round_up
 from pipeline.replicas.host_reduce.signals import Member, Signals
 
 FILLED = 0
@@ -40,17 +39,13 @@ _TILE_BYTES = 256 << 10  # per thread; a tile stays in the core's cache from its
 
 def bucket_offsets(specs: Sequence[BucketSpec]) -> list[int]:
     """Return the byte at which each bucket starts in a segment, and then the size of the segment."""
-    return list(accumulate((_round_up(spec.numel * spec.dtype.itemsize, _ALIGNMENT) for spec in specs), initial=0))
+    return list(accumulate((round_up(spec.numel * spec.dtype.itemsize, _ALIGNMENT) for spec in specs), initial=0))
 
 
 def chunk_of(spec: BucketSpec, owner: int, owners: int) -> slice:
     """Return the elements of a bucket that belong to one of its owners; none if the bucket is too short."""
-    size = _round_up(ceil(spec.numel / owners), _ALIGNMENT // spec.dtype.itemsize)
+    size = round_up(ceil(spec.numel / owners), _ALIGNMENT // spec.dtype.itemsize)
     return slice(min(owner * size, spec.numel), min((owner + 1) * size, spec.numel))
-
-
-def _round_up(number: int, unit: int) -> int:
-    return ceil(number / unit) * unit
 
 
 class HostAllReduce:
@@ -60,7 +55,7 @@ class HostAllReduce:
         members: the replicas of this host by rank, this one included. Empty if it is alone on its host.
         owners: how many replicas of each host own chunks; those with the lowest ranks do.
         replicas: their number on all hosts.
-        across_hosts: sums over the owners of this replica's chunk; None on one host, or if it owns none.
+        across_hosts: averages over the owners of this replica's chunk; None on one host, or if it owns none.
     """
 
     def __init__(
@@ -71,12 +66,13 @@ class HostAllReduce:
         *,
         owners: int,
         replicas: int,
-        across_hosts: GroupSum | None,
+        across_hosts: Mean | None,
         timeout: Timeout,
     ) -> None:
         ranks = sorted(members) or [rank]
         buckets = {member: _buckets_in(members.get(member), specs) for member in ranks}
         self.buckets = buckets[rank]
+        self._specs = specs
         self._members = members
         self._replicas = replicas
         self._across_hosts = across_hosts
@@ -90,7 +86,7 @@ class HostAllReduce:
         ]
         self._updates = 0  # finished so far
         self._summed = 0  # buckets of this update
-        self._travelling: deque[tuple[list[Tensor], Any]] = deque()  # chunks and their work between hosts
+        self._travelling: deque[tuple[list[Tensor], Wait]] = deque()  # chunks whose sum is between hosts
         self._jobs: deque[Future[None]] = deque()  # of the thread, which alone uses the signals until they are done
         self._thread = None
         if across_hosts is not None and members:
@@ -111,11 +107,11 @@ class HostAllReduce:
             self._jobs.popleft().result()
         while self._is_owner and self._summed < len(self.buckets):
             self._wait_and_sum()
-        while self._across_hosts is not None and self._travelling:
-            chunks, work = self._travelling.popleft()
-            self._across_hosts.wait(work)
+        while self._travelling:
+            chunks, wait = self._travelling.popleft()
+            wait()
             for tiles in _tiles(chunks):
-                self._spread_mean(tiles)
+                _spread(tiles)
         self._updates = self._updates + 1
         self._summed = 0
         if signals is not None:
@@ -127,6 +123,8 @@ class HostAllReduce:
         self._chunks = []
         if self._thread is not None:
             self._thread.close()
+        if self._across_hosts is not None:
+            self._across_hosts.close()
         for member in self._members.values():
             member.close()
 
@@ -150,6 +148,7 @@ class HostAllReduce:
     def _sum_next(self) -> None:
         """Add up this replica's chunk of the next bucket, in the memory of the host's first member."""
         chunks = self._chunks[self._summed]
+        codec = self._specs[self._summed].codec
         self._summed += 1
         if not chunks[0].numel():
             return
@@ -159,7 +158,7 @@ class HostAllReduce:
             if self._across_hosts is None:
                 self._spread_mean(tiles)
         if self._across_hosts is not None:
-            self._travelling.append((chunks, self._across_hosts.start(chunks[0])))
+            self._travelling.append((chunks, self._across_hosts.start(chunks[0], codec)))
 
     def _spread_mean(self, tiles: Sequence[Tensor]) -> None:
         """Turn the sum in the first tile into the mean, and copy it to the others."""
@@ -167,8 +166,12 @@ class HostAllReduce:
             tiles[0].mul_(1 / self._replicas)
         else:
             tiles[0].div_(self._replicas)
-        for tile in tiles[1:]:
-            tile.copy_(tiles[0])
+        _spread(tiles)
+
+
+def _spread(tiles: Sequence[Tensor]) -> None:
+    for tile in tiles[1:]:
+        tile.copy_(tiles[0])
 
 
 def _buckets_in(member: Member | None, specs: Sequence[BucketSpec]) -> list[Tensor]:

@@ -1,4 +1,4 @@
-"""How the ranks of a job agree on which replicas all-reduce through shared memory.
+"""How the ranks of a job agree on which replicas all-reduce through shared memory, and which share a host.
 
     gather   who replicates which stage on which host, and is willing
     gather   the handles of the segments and pipes, or why one could not be created
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -19,9 +19,11 @@ import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
-from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Timeout
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.replicas.all_reduce import BucketSpec, FlatMean, Mean, Timeout
 from pipeline.replicas.host_reduce.all_reduce import HostAllReduce, bucket_offsets
 from pipeline.replicas.host_reduce.signals import Member, create_pipe, open_pipe
+from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, largest_quantised
 from pipeline.transport.shared_memory import Handle, SharedMemoryUnavailable, attach, create, log_fallback
 
 Hosts = list[list[int]]  # the ranks of a stage's replicas, host by host
@@ -59,7 +61,7 @@ class HostRendezvous:
     Attributes:
         stage: the same number on the ranks that average together.
         gather: all-gathers a JSON value over the job, in rank order.
-        new_group: creates a Gloo group of some ranks; all ranks call it.
+        new_group: creates a group of some ranks, with a backend; all ranks call it.
         enabled: whether this rank may use shared memory.
     """
 
@@ -67,7 +69,7 @@ class HostRendezvous:
     stage: int
     host: str
     gather: Callable[[Any], list[Any]]
-    new_group: Callable[[Sequence[int]], Any]
+    new_group: Callable[[Sequence[int], str], Any]
     enabled: bool = True
 
     @staticmethod
@@ -79,6 +81,8 @@ class HostRendezvous:
                 return gather_values(value, dist.group.WORLD)
 
         host = f"{world.host} {socket.gethostname()}"  # hosts of a cluster file stay apart, even on one machine
+        if pretended := os.environ.get(PRETEND_HOSTS):
+            host += f" {world.pipeline * int(pretended) // world.num_pipelines}"
         return HostRendezvous(world.rank, stage, host, gather, world.group, enabled)
 
     def connect(self, specs: Sequence[BucketSpec], timeout: Timeout, *, on_cpu: bool = True) -> HostAllReduce | None:
@@ -98,12 +102,21 @@ class HostRendezvous:
             for stage, hosts in stages.items()
             if not any(rank in problems for ranks in hosts for rank in ranks)
         }
-        across_hosts = self._connect_hosts(stages, timeout)
+        between_hosts = None
+        for hosts in stages.values():
+            if len(hosts) > 1:
+                between_hosts = self._own_group(zip(*hosts, strict=False)) or between_hosts
         if self.stage not in stages:
             for member in members.values():
                 member.close()
             return None
         sizes = [len(ranks) for ranks in stages[self.stage]]
+        across_hosts: Mean | None = None
+        if between_hosts is not None and (largest := largest_quantised(specs)):
+            groups = HostGroups(None, between_hosts, len(sizes), sum(sizes))
+            across_hosts = GlooInt8Mean(groups, largest // min(sizes), timeout)
+        elif between_hosts is not None:
+            across_hosts = FlatMean(between_hosts, sum(sizes), timeout)
         return HostAllReduce(
             specs, self.rank, members, owners=min(sizes), replicas=sum(sizes), across_hosts=across_hosts,
             timeout=timeout,
@@ -131,14 +144,32 @@ class HostRendezvous:
             problem = str(error)
         return {rank: reason for rank, reason in enumerate(self.gather(problem)) if reason}
 
-    def _connect_hosts(self, stages: Mapping[int, Hosts], timeout: Timeout) -> GroupSum | None:
-        """Create a group for the owners of each chunk on several hosts; return this rank's, if it has one."""
-        group_sum = None
-        for hosts in stages.values():
-            if len(hosts) < 2:
-                continue
-            for owners in zip(*hosts, strict=False):
-                group = self.new_group(sorted(owners))
-                if self.rank in owners:
-                    group_sum = GroupSum(group, timeout)
-        return group_sum
+    def host_groups(self, *, is_wanted: bool, nccl: bool) -> HostGroups | None:
+        """Return the groups of an int8 exchange without shared memory, if this rank wants them. All ranks call it."""
+        stages: dict[tuple[int, bool], dict[str, list[int]]] = {}
+        offers = self.gather([self.stage, self.host, is_wanted, nccl])
+        for rank, (stage, host, wants_groups, has_nccl) in enumerate(offers):
+            if wants_groups:
+                stages.setdefault((stage, has_nccl), {}).setdefault(host, []).append(rank)
+
+        own_groups = None
+        for (stage, has_nccl), ranks_by_host in stages.items():
+            hosts = list(ranks_by_host.values())
+            sizes = [len(ranks) for ranks in hosts]
+            # A reduce-scatter needs equal hosts, and Gloo's sends as much as an all-reduce.
+            owners = sizes[0] if has_nccl and len(set(sizes)) == 1 else 1
+            backend = "nccl" if has_nccl else "gloo"
+            inside = self._own_group([ranks for ranks in hosts if len(ranks) > 1], backend)
+            between = self._own_group(list(zip(*hosts, strict=False))[:owners], backend)
+            if stage == self.stage:
+                own_groups = HostGroups(inside, between, len(hosts), sum(sizes), owners)
+        return own_groups
+
+    def _own_group(self, members: Iterable[Sequence[int]], backend: str = "gloo") -> dist.ProcessGroup | None:
+        """Create a group of each list of ranks, and return the one that this rank is in."""
+        own_group = None
+        for ranks in members:
+            group = self.new_group(sorted(ranks), backend)
+            if self.rank in ranks:
+                own_group = group
+        return own_group

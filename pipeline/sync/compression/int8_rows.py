@@ -27,7 +27,7 @@ def is_quantised(shape: Sequence[int], dtype: torch.dtype) -> bool:
     >>> [is_quantised(shape, torch.float32) for shape in [(8, 4), (8, 4, 1, 1), (8,), (1, 1, 8), ()]]
     [True, True, False, False, False]
     """
-    return dtype.is_floating_point and sum(size > 1 for size in shape) > 1
+    return dtype.is_floating_point and 0 not in shape and sum(size > 1 for size in shape) > 1
 
 
 def encode(blocks: Tensor, rows: Tensor, scratch: Tensor, *, divisor: int = 1) -> None:

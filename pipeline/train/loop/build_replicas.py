@@ -12,7 +12,9 @@ from time import perf_counter, sleep
 from typing import Any, cast
 
 from pipeline.checkpointing.going_back import advise_going_back
+from pipeline.core.all_reduce_codecs import describe_codec
 from pipeline.core.attempt import current_attempt
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler, interleaved_sampler
@@ -51,6 +53,8 @@ from pipeline.train.loop.weight_order import weight_order
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
 from pipeline.train.saving.stateful import SectionSynchronisers, Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 BACKGROUND_TIMEOUTS = 3  # the deadline of a background job, in timeouts: it may wait several times
 
@@ -126,6 +130,9 @@ def make_sync_components(
         on_rejoin: called whenever this pipeline has joined a running job.
         uneven: as `Criterion.uneven`.
     """
+    codec = plan.settings.all_reduce_codec
+    if codec is not None and (collectives.world.num_pipelines == 1 or collectives.world.identity.threads):
+        logger.info(describe_codec(codec, [1], nccl=False))
     if isinstance(collectives, ElasticCollectives):
         has_unequal_team = plan.settings.team > 1 and sampler is not None and sampler.has_unequal_batch
         uneven = uneven or plan.batch.is_unequal or has_unequal_team
@@ -164,6 +171,7 @@ def make_sync_components(
             sections=plan.sections(),
             late=stage.late_gradient_names,
             shared_memory=not plan.settings.no_shared_memory,
+            codec=codec,
             has_shares=plan.batch.has_own_counts,
         )
     )

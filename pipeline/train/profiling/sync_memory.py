@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from math import ceil
 
-from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
+from pipeline.core.all_reduce_codecs import BF16
+from pipeline.core.memory_footprint import BF16_BUCKETS, NO_FOOTPRINT, Footprint
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.carrier import mixes_on_device
@@ -42,6 +43,8 @@ def sync_footprint(
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
         return NO_FOOTPRINT
+    if settings.all_reduce_codec == BF16:
+        return BF16_BUCKETS
     if settings.streams:
         return IN_PLACE if on_gpu else _streaming_on_host(settings, pipelines, stages)
     entry = SYNCHRONISERS.get(name)

@@ -52,7 +52,7 @@ class Job:
             self._barrier.wait()
             return values
 
-        def new_group(ranks):
+        def new_group(ranks, backend):
             if rank not in ranks:
                 return None
             store = dist.PrefixStore(str(ranks), self._store)

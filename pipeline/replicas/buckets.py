@@ -1,0 +1,148 @@
+"""Where each gradient of a section lies in the buckets of its all-reduce, and how many bytes these send.
+
+    exact, bf16    | last parameters ... | ... first parameters | late | late, flags |
+    int8           | last matrices ...   | ... first matrices   | vectors | late | flags |
+
+Under int8, each matrix is padded to whole blocks, and the usage flags follow a bucket that travels exactly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from math import ceil
+from typing import NamedTuple
+
+import torch
+
+from pipeline.core.all_reduce_codecs import BF16, BLOCK, INT8, ROW_BYTES
+from pipeline.replicas.all_reduce import BucketSpec
+from pipeline.stage.weights import Slot
+from pipeline.sync.compression.int8_rows import is_quantised
+
+
+@dataclass(frozen=True)
+class Bucket:
+    """A flat buffer of gradients.
+
+    Attributes:
+        offsets: the number of a slot -> where its gradient starts.
+        padding: the positions that share a block with a gradient, but hold none.
+        is_late: whether it is complete only after the backward.
+    """
+
+    spec: BucketSpec
+    offsets: dict[int, int]
+    padding: tuple[int, ...] = ()
+    is_late: bool = False
+
+
+class Traffic(NamedTuple):
+    """The bytes that replicas send to each other, and those of them that go to another host."""
+
+    total: int = 0
+    between_hosts: int = 0
+
+
+def make_buckets(
+    slots: Sequence[Slot],
+    indices: Sequence[int],
+    late: frozenset[str],
+    bucket_bytes: int,
+    *,
+    codec: str | None,
+    hosts: Sequence[str],
+) -> list[Bucket]:
+    """Group the slots at `indices`, last first, into buckets of one dtype and codec, and about `bucket_bytes`.
+
+    Late ones get a bucket each, at the end. The last bucket ends with room for a flag per slot.
+
+    Args:
+        hosts: that of each replica.
+    """
+    if not indices:
+        return []
+    backwards = [index for index in reversed(indices) if slots[index].name not in late]
+    backwards.sort(key=lambda index: _codec_of(slots[index], codec) != INT8)
+    pieces: list[list[int]] = []
+    free_bytes = 0
+    last_kind = None
+    for index in backwards:
+        kind = (slots[index].dtype, _codec_of(slots[index], codec))
+        if free_bytes <= 0 or kind != last_kind:
+            pieces.append([])
+            free_bytes = bucket_bytes
+            last_kind = kind
+        pieces[-1].append(index)
+        free_bytes -= slots[index].size * slots[index].dtype.itemsize
+
+    buckets = [_lay_out(piece, slots, codec, hosts) for piece in pieces]
+    for index in indices:
+        if slots[index].name in late:
+            buckets.append(replace(_lay_out([index], slots, codec, hosts), is_late=True))
+    if buckets[-1].spec.codec == INT8:
+        buckets.append(Bucket(BucketSpec(0, torch.float32), {}, is_late=buckets[-1].is_late))
+    last = buckets.pop()
+    with_flags = last.spec._replace(numel=last.spec.numel + len(indices))
+    return [*buckets, replace(last, spec=with_flags)]
+
+
+def _codec_of(slot: Slot, codec: str | None) -> str | None:
+    if codec == INT8 and is_quantised(slot.shape, slot.dtype):
+        return INT8
+    if codec == BF16 and slot.dtype in (torch.float32, torch.float64):
+        return BF16
+    return None
+
+
+def _lay_out(indices: Sequence[int], slots: Sequence[Slot], codec: str | None, hosts: Sequence[str]) -> Bucket:
+    first = slots[indices[0]]
+    codec = _codec_of(first, codec)
+    alignment = BLOCK if codec == INT8 else 1
+    offsets = {}
+    padding: list[int] = []
+    size = 0
+    for index in indices:
+        offsets[index] = size
+        end = size + slots[index].size
+        size = round_up(end, alignment)
+        padding += range(end, size)
+    if codec == INT8:  # each of a host's owners has a piece for every host
+        most_owners = min(hosts.count(host) for host in hosts)
+        size = round_up(size, BLOCK * most_owners * len(set(hosts)))
+    return Bucket(BucketSpec(size, first.dtype, codec), offsets, tuple(padding))
+
+
+def round_up(number: int, unit: int) -> int:
+    return ceil(number / unit) * unit
+
+
+def _message_bytes(spec: BucketSpec) -> int:
+    if spec.codec == INT8:
+        return spec.numel // BLOCK * ROW_BYTES
+    dtype = torch.bfloat16 if spec.codec == BF16 else spec.dtype
+    return spec.numel * dtype.itemsize
+
+
+def ring_traffic(spec: BucketSpec, hosts: Sequence[str]) -> Traffic:
+    """Return the mean bytes per replica of a ring all-reduce over replicas on these hosts, in this order."""
+    replicas = len(hosts)
+    per_hop = 2 * _message_bytes(spec) * (replicas - 1) // replicas
+    crossing_hops = sum(hosts[replica] != hosts[replica - 1] for replica in range(replicas))
+    return Traffic(per_hop, per_hop * crossing_hops // replicas)
+
+
+def two_level_traffic(spec: BucketSpec, hosts: Sequence[str], *, passes_messages_on: bool) -> Traffic:
+    """Return the mean bytes per replica where each host adds up its gradients first.
+
+    Args:
+        passes_messages_on: whether the last phase inside a host carries the messages, and not the decoded mean.
+    """
+    num_hosts = len(set(hosts))
+    exact_bytes = spec.numel * spec.dtype.itemsize
+    result_bytes = exact_bytes
+    if passes_messages_on and spec.codec == INT8:
+        result_bytes = _message_bytes(spec) * (2 if num_hosts == 2 else 1)
+    inside_hosts = (len(hosts) - num_hosts) * (exact_bytes + result_bytes)
+    between_hosts = 2 * (num_hosts - 1) * _message_bytes(spec)
+    return Traffic((inside_hosts + between_hosts) // len(hosts), between_hosts // len(hosts))

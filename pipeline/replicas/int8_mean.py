@@ -1,0 +1,206 @@
+"""The mean of static replicas under `--compressor int8`: exact inside each host, and one int8 message per host.
+
+    1. inside a host    the owners get the host's sum of a shard each, and encode it
+    2. between hosts    two hosts swap their messages. Among more, each adds up one piece of all messages, encodes that
+                        sum, and gathers the others' sums
+    3. inside a host    the owners pass the messages on, and every replica decodes the same bytes
+
+A shard is whole blocks, so the result does not depend on who owns it. Nothing is kept from one update to the next.
+
+The phases are blocking collectives. Under NCCL these only occupy a side stream, which all sections of a worker share:
+that gives one order on all ranks, with no thread and no wait on the host. Under Gloo a thread makes them.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.core.all_reduce_codecs import BLOCK, INT8, ROW_BYTES
+from pipeline.replicas.all_reduce import BucketSpec, Timeout, Wait
+from pipeline.replicas.background import ThreadRunner
+from pipeline.replicas.buckets import round_up
+from pipeline.sync.compression.int8_rows import decode, decode_sum, encode
+
+MAX_BLOCKS = 1 << 15  # 32 MiB of gradients. A larger bucket goes in parts, which bounds the buffers at 48 MiB
+
+
+class HostGroups(NamedTuple):
+    """A replica's place in the two levels.
+
+    Attributes:
+        inside: the replicas of its host; None if it is alone, or is given their sum.
+        between: the owners of its shard on all hosts; None if it owns none.
+        hosts, replicas: their numbers.
+        owners: how many replicas of each host own a shard: all of them, or only the first.
+    """
+
+    inside: dist.ProcessGroup | None
+    between: dist.ProcessGroup | None
+    hosts: int
+    replicas: int
+    owners: int = 1
+
+
+def largest_quantised(specs: Sequence[BucketSpec]) -> int:
+    """Return the most elements of a bucket that travels as int8; 0 if none does."""
+    return max((spec.numel for spec in specs if spec.codec == INT8), default=0)
+
+
+class Int8Exchange:
+    """The blocking collectives that average one bucket after another, and their buffers.
+
+    Args:
+        largest: the most elements of a bucket that is quantised. All must be a multiple of `hosts * owners` blocks.
+    """
+
+    def __init__(self, groups: HostGroups, largest: int, device: torch.device) -> None:
+        # Weak references: a group's threads must end with torch.distributed, before Python exits.
+        self._inside = None if groups.inside is None else weakref.ref(groups.inside)
+        self._between = None if groups.between is None else weakref.ref(groups.between)
+        self._local_rank = 0 if groups.inside is None else groups.inside.rank()
+        self._host = 0 if groups.between is None else groups.between.rank()
+        self._hosts = groups.hosts
+        self._replicas = groups.replicas
+        self._owners = groups.owners
+        shards = groups.hosts * groups.owners
+        self._part_blocks = min(largest // BLOCK, round_up(MAX_BLOCKS, shards))
+        self._scratch = torch.empty(self._part_blocks, BLOCK, dtype=torch.float32, device=device)
+        self._rows = torch.empty(2 * self._part_blocks, ROW_BYTES, dtype=torch.int8, device=device)
+
+    def average(self, bucket: Tensor, codec: str | None) -> None:
+        """Replace a bucket by its mean over the replicas; exactly, unless its codec is int8."""
+        if codec != INT8:
+            self._average_exactly(bucket)
+            return
+        for blocks in torch.split(bucket.view(-1, BLOCK), self._part_blocks):
+            self._average_blocks(blocks)
+
+    def _average_exactly(self, bucket: Tensor) -> None:
+        whole = bucket.unsqueeze(0)
+        self._add_inside(whole)
+        if self._between is not None and self._local_rank == 0:
+            bucket.div_(self._replicas)  # before the sum, since devices round a division differently
+            dist.all_reduce(bucket, group=self._between())
+        self._pass_on_inside(whole)
+
+    def _average_blocks(self, blocks: Tensor) -> None:
+        shards = blocks.view(self._owners, -1, BLOCK)
+        per_shard = 2 if self._hosts == 2 else 1
+        messages = self._rows[: per_shard * len(blocks)].view(self._owners, per_shard, -1, ROW_BYTES)
+        self._add_inside(shards)
+        if self._between is not None:
+            exchange = self._swap if self._hosts == 2 else self._add_in_pieces
+            exchange(shards[self._local_rank], messages[self._local_rank], self._between())
+        self._pass_on_inside(messages)
+        decode_sum(messages.unbind(1), shards, self._scratch)
+
+    def _add_inside(self, shards: Tensor) -> None:
+        """Leave the host's sum of `shards[i]` on its replica i."""
+        if self._inside is None:
+            return
+        if len(shards) == 1:
+            dist.reduce(shards, group=self._inside(), group_dst=0)
+        else:
+            _reduce_scatter(shards, self._local_rank, self._inside())
+
+    def _pass_on_inside(self, shards: Tensor) -> None:
+        """Copy `shards[i]` from the host's replica i to the others."""
+        if self._inside is None:
+            return
+        if len(shards) == 1:
+            dist.broadcast(shards, group=self._inside(), group_src=0)
+        else:
+            _all_gather(shards, self._local_rank, self._inside())
+
+    def _swap(self, shard: Tensor, messages: Tensor, group: dist.ProcessGroup | None) -> None:
+        """Fill `messages` with those of both hosts."""
+        encode(shard, messages[self._host], self._scratch, divisor=self._replicas)
+        _all_gather(messages, self._host, group)
+
+    def _add_in_pieces(self, shard: Tensor, messages: Tensor, group: dist.ProcessGroup | None) -> None:
+        """Fill the one message in `messages` with the sum of all hosts' messages."""
+        pieces = messages.view(self._hosts, -1, ROW_BYTES)
+        received = self._rows[-len(shard) :].view_as(pieces)
+        encode(shard, messages[0], self._scratch, divisor=self._replicas)
+        dist.all_to_all_single(received.view(-1), pieces.view(-1), group=group)
+
+        piece_sum = shard[: pieces.shape[1]]
+        torch.sum(decode(received, self._scratch), dim=0, out=piece_sum)
+        encode(piece_sum, pieces[self._host], self._scratch)
+        _all_gather(pieces, self._host, group)
+
+
+def _reduce_scatter(shards: Tensor, own: int, group: dist.ProcessGroup | None) -> None:
+    """Reduce-scatter in place. torch 2.14 deprecates the function's older name."""
+    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+    reduce_scatter(shards[own].view(-1), shards.view(-1), group=group)
+
+
+def _all_gather(shards: Tensor, own: int, group: dist.ProcessGroup | None) -> None:
+    """All-gather in place. torch 2.14 deprecates the function's older name."""
+    all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+    all_gather(shards.view(-1), shards[own].view(-1), group=group)
+
+
+class NcclInt8Mean:
+    """A `Mean` that launches each bucket's whole exchange on a side stream."""
+
+    def __init__(self, groups: HostGroups, largest: int, stream: torch.cuda.Stream) -> None:
+        self._exchange = Int8Exchange(groups, largest, stream.device)
+        self._stream = stream
+
+    def start(self, bucket: Tensor, codec: str | None) -> Wait:
+        self._stream.wait_stream(torch.cuda.current_stream(bucket.device))
+        with torch.cuda.stream(self._stream):
+            self._exchange.average(bucket, codec)
+        return self._wait
+
+    def _wait(self) -> None:
+        torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
+
+    def close(self) -> None:
+        self._wait()  # the buffers return to the compute stream's pool
+
+
+class GlooInt8Mean:
+    """A `Mean` that exchanges the buckets on a thread. Those of a GPU pass through host memory, as all do in Gloo."""
+
+    def __init__(self, groups: HostGroups, largest: int, timeout: Timeout) -> None:
+        self._exchange = Int8Exchange(groups, largest, torch.device("cpu"))
+        self._timeout = timeout
+        self._thread = ThreadRunner("the exchange of int8 gradients", longest_s=3 * timeout.timeout_s)
+        self._host_copies: dict[int, Tensor] = {}  # by the bucket's address
+
+    def start(self, bucket: Tensor, codec: str | None) -> Wait:
+        if bucket.is_cpu:
+            return self._thread.start(partial(self._average, bucket, codec)).result
+
+        if bucket.data_ptr() not in self._host_copies:
+            pinned = torch.empty(bucket.shape, dtype=bucket.dtype, device="cpu", pin_memory=True)
+            self._host_copies[bucket.data_ptr()] = pinned
+        on_host = self._host_copies[bucket.data_ptr()]
+        on_host.copy_(bucket, non_blocking=True)
+        copied = torch.cuda.current_stream(bucket.device).record_event()
+        averaged = self._thread.start(partial(self._average, on_host, codec, copied))
+
+        def wait() -> None:
+            averaged.result()
+            bucket.copy_(on_host, non_blocking=True)
+
+        return wait
+
+    def _average(self, bucket: Tensor, codec: str | None, filled: torch.cuda.Event | None = None) -> None:
+        if filled is not None:
+            filled.synchronize()
+        with self._timeout.naming_failures():
+            self._exchange.average(bucket, codec)
+
+    def close(self) -> None:
+        self._thread.close()

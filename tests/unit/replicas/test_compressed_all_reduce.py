@@ -1,0 +1,138 @@
+"""All-reduce's codecs over Gloo and shared memory, with ranks as threads."""
+
+import math
+import sys
+
+import pytest
+import torch
+from torch import nn
+
+from pipeline.core.all_reduce_codecs import describe_codec
+from pipeline.replicas import int8_mean
+from pipeline.replicas.reducer import GradientReducer, ReducedSection
+from pipeline.stage.weights import Weights
+from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
+from tests.unit.replicas.test_host_reduce import Job, assert_equal
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")
+
+SHARING = pytest.mark.parametrize("shares_memory", [True, False])
+
+
+class Replicas:
+    """A reducer for each letter of `hosts`, over parameters of `SHAPES`."""
+
+    def __init__(self, hosts, codec, *, shares_memory=True, dtype=torch.float32, shapes=SHAPES):
+        self.job = Job(hosts, disabled=() if shares_memory else range(len(hosts)))
+        self.weights = []
+        for _ in hosts:
+            model = nn.ParameterDict([(name, torch.zeros(shape, dtype=dtype)) for name, shape in shapes.items()])
+            self.weights.append(Weights([("", model)]))
+
+        def build(rank):
+            rendezvous = self.job.rendezvous(rank)
+            group = rendezvous.new_group(range(len(hosts)), "gloo")
+            section = ReducedSection(range(len(shapes)), group, "the others", rendezvous, hosts)
+            options = {"late": frozenset({"tied"}), "bucket_bytes": 4096, "timeout_s": 60}
+            return GradientReducer(self.weights[rank], [section], codec=codec, **options)
+
+        self.reducers = self.job.run(build)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        for reducer in self.reducers:
+            reducer.close()
+
+    def average(self, gradients):
+        """Return each replica's means by name, given its gradients."""
+
+        def update(rank):
+            weights = self.weights[rank]
+            self.reducers[rank].open()
+            weights.gradients[:] = [gradients[rank].get(slot.name) for slot in weights.slots]
+            self.reducers[rank].finish()
+            means = zip(weights.slots, weights.gradients, strict=True)
+            return {slot.name: mean.clone() for slot, mean in means if mean is not None}
+
+        return self.job.run(update)
+
+
+@SHARING
+@pytest.mark.parametrize("hosts", ["ab", "aab", "abba", "abc", "aabbbcc"])
+@pytest.mark.parametrize("codec", ["int8", "bf16"])
+def test_all_replicas_get_the_same_bits_of_the_plainly_computed_mean(codec, hosts, shares_memory):
+    with Replicas(hosts, codec, shares_memory=shares_memory) as replicas:
+        for update in range(2):
+            gradients = [gradients_of(rank, update) for rank in range(len(hosts))]
+            means = replicas.average(gradients)
+            assert_equal(means, [means[0]] * len(hosts))
+            assert_is_mean(means[0], gradients, hosts, codec)
+
+
+@pytest.mark.parametrize("hosts", ["aab", "abc"])
+def test_a_bucket_larger_than_the_buffers_goes_in_parts_with_the_same_result(hosts, monkeypatch):
+    gradients = [gradients_of(rank, 0) for rank in range(3)]
+    with Replicas(hosts, "int8") as replicas:
+        whole = replicas.average(gradients)
+    monkeypatch.setattr(int8_mean, "MAX_BLOCKS", 5)
+    with Replicas(hosts, "int8") as replicas:
+        assert_equal(replicas.average(gradients), whole)
+
+
+@pytest.mark.parametrize("hosts", ["aab", "abc"])
+@pytest.mark.parametrize("codec", ["int8", "bf16"])
+def test_an_overflow_reaches_all_replicas_and_no_later_update(codec, hosts):
+    with Replicas(hosts, codec) as replicas:
+        for name, value in [("odd", math.inf), ("tied", math.nan), ("bias", -math.inf)]:
+            gradients = [gradients_of(rank, 0) for rank in range(3)]
+            gradients[1][name].view(-1)[-1] = value
+            for means in replicas.average(gradients):
+                assert [key for key, mean in means.items() if not mean.isfinite().all()] == [name]
+        gradients = [gradients_of(rank, 1) for rank in range(3)]
+        assert_is_mean(replicas.average(gradients)[2], gradients, hosts, codec)
+
+
+@pytest.mark.parametrize("hosts", ["aab", "abc"])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
+def test_int8_takes_gradients_of_any_floating_type(dtype, hosts):
+    gradients = [{"odd": gradients_of(rank, 0)["odd"].to(dtype)} for rank in range(3)]
+    with Replicas(hosts, "int8", dtype=dtype) as replicas:
+        means = replicas.average(gradients)
+    assert_equal(means, [means[0]] * 3)
+    exact = sum(each["odd"].double() for each in gradients) / 3
+    assert 0.003 < (means[0]["odd"] - exact).norm() / exact.norm() < 0.015
+
+
+@SHARING
+@pytest.mark.parametrize("codec", ["int8", "bf16"])
+def test_the_cpus_of_one_host_average_exactly(codec, shares_memory):
+    gradients = [gradients_of(rank, 0) for rank in range(2)]
+    with Replicas("aa", codec, shares_memory=shares_memory) as replicas:
+        assert_equal(replicas.average(gradients)[0]["odd"], (gradients[0]["odd"] + gradients[1]["odd"]) / 2)
+        assert replicas.reducers[0].bytes_between_hosts == 0
+
+
+@pytest.mark.parametrize(
+    ("codec", "hosts", "share"),
+    [(None, "aab", 1), ("bf16", "aab", 0.5), ("int8", "aab", 0.254), ("int8", "abcd", 0.381)],
+)
+def test_the_bytes_that_leave_a_host_are_counted_as_a_share_of_the_gradients(codec, hosts, share):
+    with Replicas(hosts, codec, shapes={"matrix": (128, 128)}) as replicas:
+        replicas.average([{"matrix": torch.ones(128, 128)}] * len(hosts))
+        sent = sum(reducer.bytes_between_hosts for reducer in replicas.reducers)
+    assert sent / len(set(hosts)) / (4 * 128 * 128) == pytest.approx(share, abs=0.001)
+
+
+@pytest.mark.parametrize(
+    ("codec", "hosts", "nccl", "words"),
+    [
+        ("int8", [1, 1], True, "nothing is compressed"),
+        ("bf16", [1], False, "nothing is compressed"),
+        ("bf16", [1], True, "sends bf16 between the GPUs"),
+        ("int8", [1, 3], False, "sends int8 between 3 hosts, in 1 of 2 sections"),
+    ],
+)
+def test_start_up_says_what_is_compressed(codec, hosts, nccl, words):
+    assert words in describe_codec(codec, hosts, nccl=nccl)
