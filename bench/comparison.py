@@ -187,7 +187,7 @@ def replanned(job: Job, settings: Settings, counts: tuple[int, ...]) -> tuple[Se
     shares = best.layout.microbatches
     settings = replace(settings, partition=format_partitions(best.layout.partitions), global_batch=None)
     if strategy.shared:
-        sizes = proportional_shares(workload.samples, shares)
+        sizes = proportional_shares(workload.samples, best.layout.shares)
         settings = replace(settings, batch_size=max(sizes), batch_sizes=sizes)
     if is_flushed:
         settings = replace(settings, microbatches=shares)

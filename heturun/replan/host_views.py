@@ -39,7 +39,7 @@ def _share_of_pipeline(launch: Launch, pipeline: int, stages: list[int]) -> str:
             counts = layout.partitions[pipeline]
             parts.append(f"{sum(counts[stage] for stage in stages)} of {sum(counts)} blocks")
     if len(depths) > 1 and layout is not None:
-        parts.append(f"{layout.microbatches[pipeline] / sum(layout.microbatches):.0%} of the batch")
+        parts.append(f"{layout.shares[pipeline] / sum(layout.shares):.0%} of the batch")
     return ", ".join(parts)
 
 

@@ -318,7 +318,7 @@ class Relauncher:
             attempt = replace(attempt, first_pipelines=None)
         if layout is not None:
             attempt = replace(attempt, partitions=layout.partitions, microbatches=layout.microbatches)
-            attempt = replace(attempt, depths=layout.depths, schedule=launch.schedule)
+            attempt = replace(attempt, batch_sizes=layout.batch_sizes, depths=layout.depths, schedule=launch.schedule)
         cluster = self._members.cluster()
         present = {node.host for node in cluster.nodes}  # a host that has only just been lost fails the attempt
         lost = [

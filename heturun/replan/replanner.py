@@ -65,12 +65,13 @@ class Launch:
         text = f"layout {of_depths(self.placement.depths).name} on {', '.join(self.placement.hosts)}"
         if self.layout is not None:
             partitions = self.layout.partitions
-            shares = self.layout.microbatches
+            shares = self.layout.shares
             if len(set(partitions)) == 1:
                 partitions = partitions[:1]
             text += f", blocks {format_partitions(partitions)}"
             if len(set(shares)) > 1:
-                text += f", micro-batches {','.join(map(str, shares))}"
+                unit = "batch sizes" if self.layout.batch_sizes else "micro-batches"
+                text += f", {unit} {','.join(map(str, shares))}"
         speed = "not yet known" if self.samples_per_s is None else f"{self.samples_per_s:.1f} samples/s"
         if self.efficiency < 1:
             speed += f", at an estimated sample efficiency of {self.efficiency:.2f}"
@@ -206,7 +207,7 @@ class Replanner:
         ranks_of = self.launch.placement.ranks_of
         rates = [
             share / max(1e-9, *(forecast.busy_s[rank] for rank in ranks_of(pipeline)))
-            for pipeline, share in enumerate(forecast.layout.microbatches)
+            for pipeline, share in enumerate(forecast.layout.shares)
         ]
         live_rate = sum(rate for pipeline, rate in enumerate(rates) if pipeline not in lost)
         return forecast.samples_per_s * live_rate / sum(rates)
@@ -348,6 +349,8 @@ def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -
     shares = tuple(layout.microbatches[pipeline] for pipeline in order)
     placement = Placement.of_pipelines(NAME, [pipelines[pipeline] for pipeline in order])
     layout = layout._replace(partitions=partitions, microbatches=shares)
+    if layout.batch_sizes:
+        layout = layout._replace(batch_sizes=tuple(layout.batch_sizes[pipeline] for pipeline in order))
     return Launch(placement, layout, best.schedule, best.samples_per_s, efficiency=best.efficiency)
 
 

@@ -30,7 +30,8 @@ class Attempt:
         global_batch: the samples in one batch of all those pipelines; by default it follows from the script's options.
         depths: the workers of each pipeline.
         partitions: the blocks per stage of each pipeline.
-        microbatches: the micro-batches per batch of each pipeline, which are also their shares of the global batch.
+        microbatches: the micro-batches per batch of each pipeline.
+        batch_sizes: their shares of the global batch; by default, in proportion to the micro-batches.
         schedule: replaces --pipeline.
         resumes: whether an earlier attempt has made the --checkpoint directory this job's own.
         trained_s: the seconds for which earlier attempts have trained.
@@ -48,6 +49,7 @@ class Attempt:
     depths: tuple[int, ...] = ()
     partitions: tuple[tuple[int, ...], ...] = ()
     microbatches: tuple[int, ...] = ()
+    batch_sizes: tuple[int, ...] = ()
     schedule: str | None = None
     resumes: bool = True
     trained_s: float = 0.0
@@ -62,6 +64,7 @@ class Attempt:
                 _check_number(name, getattr(self, name), 1, most)
         _check_counts("depths", self.depths, MAX_WORKERS)
         _check_counts("microbatches", self.microbatches, OPTION_LIMITS["microbatches"])
+        _check_counts("batch_sizes", self.batch_sizes, OPTION_LIMITS["batch_size"])
         _expect(isinstance(self.partitions, tuple), "partitions", self.partitions, "a list for each pipeline")
         for counts in self.partitions:
             _check_counts("partitions", counts, MAX_INTEGER)
@@ -71,9 +74,8 @@ class Attempt:
             _expect(isinstance(getattr(self, name), bool), name, getattr(self, name), "true or false")
         is_time = type(self.trained_s) in (int, float) and 0 <= self.trained_s <= MAX_TIMEOUT_S
         _expect(is_time, "trained_s", self.trained_s, "seconds")
-        lengths = {
-            len(per_pipeline) for per_pipeline in (self.depths, self.partitions, self.microbatches) if per_pipeline
-        }
+        lists = self.depths, self.partitions, self.microbatches, self.batch_sizes
+        lengths = {len(per_pipeline) for per_pipeline in lists if per_pipeline}
         _expect(len(lengths) <= 1, "numbers of pipelines", sorted(lengths), "the same in all lists")
         for counts, depth in zip(self.partitions, self.depths or (1,) * len(self.partitions), strict=False):
             _expect(bool(counts) and len(counts) % depth == 0, "partitions", counts, "a count for each stage")

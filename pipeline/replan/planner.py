@@ -1,8 +1,9 @@
 """The planning of --replan: the best layout of a running job for the devices that it has now. It needs no torch.
 
 Layouts are ranked by progress: speed times sample efficiency. The synchroniser and the global batch stay.
-Micro-batches keep their size, unless there are too few of them for the devices or they do not fit.
-They are never halved under BatchNorm, or under a loss that may compare samples; see `Workload.least_samples`.
+The search divides the batch into micro-batches, which keep their size unless there are too few for the devices or they
+do not fit. They are never halved under BatchNorm, or under a loss that may compare samples. The shares of the layouts
+that it finds are then counted again in samples; see `Workload.least_samples` and `Workload.least_share`.
 
 Memory is judged by a bound per block, which is looser than the estimate that start-up checks. So a layout is also
 accepted if its bound is no higher than that of the job's first layout, which has run.
@@ -10,9 +11,10 @@ accepted if its bound is no higher than that of the job's first layout, which ha
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from math import inf
+from math import ceil, inf
 from statistics import median_low
 from typing import NamedTuple
 
@@ -22,19 +24,23 @@ from pipeline.planning.device_types import SAME_BENCHMARK, resized
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.links import CPU, message_time
 from pipeline.planning.packing import Packer, best_layout, candidates, merit, rectangle
-from pipeline.planning.problem import DeviceKind, PipelinePlan, Problem
+from pipeline.planning.problem import SHORTEST_S, DeviceKind, PipelinePlan, Problem
+from pipeline.planning.shares import PipelineTime, batch_sizes_by_speed
 from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 
 SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal
 SAME_CPU = 2.0  # the same for the benchmarks of CPUs, which a neighbour on the core can nearly halve
 CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
+RESIZE_GAIN = 1.03  # that shares in samples must bring, where they change the size of micro-batches
+MUCH_BETTER = 1.3  # the gain for which workers leave their places in any case
 IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's utilisation without slowdowns
 LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed
-UNITS = 64  # the most parts into which the global batch is divided, under a schedule that does not split batches
+UNITS = 64  # the parts into which the search divides the global batch, under a schedule that does not split batches
 MAX_HALVINGS = 2  # of the size of micro-batches, for speed alone
 PER_PIPELINE = 4  # micro-batches to start from, if the job's first schedule did not split batches
 LOAD_MARGIN = 1.001  # so that rounding does not refuse the layout that is known to fit
+ROUNDING = 1.001  # a smaller gain counts as none
 PER_DEVICE = 4  # smaller micro-batches are tried for speed only up to this many per device
 
 
@@ -64,6 +70,7 @@ class Forecast:
         slowdowns: those that `busy_s` includes.
         schedule: what replaces --pipeline; None if the user has chosen that.
         efficiency: the estimate of its sample efficiency.
+        merit: what ranks it among other layouts; see `packing.merit`.
     """
 
     layout: Layout
@@ -74,6 +81,7 @@ class Forecast:
     slowdowns: tuple[float, ...]
     schedule: str | None = None
     efficiency: float = 1.0
+    merit: float = 0.0
 
     @property
     def progress(self) -> float:
@@ -141,7 +149,11 @@ def _load_known_to_fit(workload: Workload) -> float:
 def _load(workload: Workload, layout: Layout, memory_bytes: Sequence[float]) -> float:
     """Return the share of its memory that the fullest rank needs, given the memory of each."""
     offers = [Offer(cpu(rank), memory, rank=rank) for rank, memory in enumerate(memory_bytes)]
-    return _CostModel(workload, offers, layout).load(_on_offers(offers, layout))
+    model = _CostModel(workload, offers, layout)
+    pipelines = _on_offers(offers, layout)
+    if not layout.batch_sizes:
+        return model.load(pipelines)
+    return max(map(model.load_of_share, pipelines, layout.batch_sizes))
 
 
 def needed_bytes(workload: Workload, layout: Layout, ranks: Collection[int]) -> float:
@@ -174,13 +186,10 @@ def _best_layout(workload: Workload, offers: Sequence[Offer], *, room: float, mi
                 break
             divided = template._replace(microbatches=(count,))
             model = _CostModel(workload, offers, divided, room=room, min_pipelines=min_pipelines)
-            pipelines = best_layout(model.times, candidates(model.times))
-            if pipelines is None:
-                continue
-            layout_merit = merit(model.times, pipelines) * model.microbatch_size
-            if layout_merit > merit_to_beat:
-                best = model.forecast(pipelines)
-                merit_to_beat = layout_merit * CHANGE_GAIN
+            option = model.best_of(candidates(model.times), to_resize=model.data_parallel())
+            if option is not None and option.merit > merit_to_beat:
+                best = option
+                merit_to_beat = option.merit * CHANGE_GAIN
     return best
 
 
@@ -209,7 +218,7 @@ def _microbatch_counts(workload: Workload, template: Layout) -> list[int]:
         if not shares_batch:
             return [1]
         # The parts are only the units of the pipelines' shares, so small ones cost nothing.
-        return [max(count, min(max_count, UNITS))]
+        return [min(max_count, max(count, UNITS))]
 
     if not SCHEDULES[workload.layout.schedule].splits_batches:
         sharing_pipelines = len(template.microbatches) if shares_batch else 1
@@ -229,10 +238,14 @@ def _prefer_in_place(
         return best
 
     def utilisation(forecast: Forecast, devices: Sequence[Offer]) -> float:
-        problem = _CostModel(workload, devices, current).times.problem
+        problem = _CostModel(workload, devices, current._replace(batch_sizes=())).times.problem
         return forecast.samples_per_s / sum(map(problem.speed_of, running_devices))
 
     in_place = recut_in_place(workload, offers, current, room=room)
+    if best.progress >= MUCH_BETTER * in_place.progress:
+        return best
+    if best.progress < in_place.progress:
+        return in_place
     undisturbed_offers = [offer._replace(slowdown=None) for offer in offers]
     undisturbed = recut_in_place(workload, undisturbed_offers, current, room=room)
     if utilisation(in_place, offers) >= IN_PLACE * utilisation(undisturbed, undisturbed_offers):
@@ -243,15 +256,20 @@ def _prefer_in_place(
 def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout, *, room: float = 1.0) -> Forecast:
     """Return the best cuts and shares for the devices of a layout, which keep their places; raises as `predict`."""
     unchanged = predict(workload, offers, current)
-    template = current
+    count = _microbatch_count(workload, current)
     if not SCHEDULES[current.schedule].splits_batches:
-        (units,) = _microbatch_counts(workload, current)
-        template = current._replace(microbatches=(units,))
-    model = _CostModel(workload, offers, template, room=room)
-    recut = best_layout(model.times, model.recuts(_on_offers(offers, current)))
+        (count,) = _microbatch_counts(workload, current)
+    elif current.batch_sizes:  # from one of the job's usual sizes, so that relaunches do not let the size drift
+        usual_counts = _microbatch_counts(workload, workload.layout._replace(schedule=current.schedule))
+        count = min(usual_counts, key=lambda usual: abs(usual - sum(current.microbatches)))
+    template = current._replace(microbatches=(count,), batch_sizes=())
+    min_pipelines = min(workload.min_replicas, len(current.partitions))
+    model = _CostModel(workload, offers, template, room=room, min_pipelines=min_pipelines)
+    recuts = list(model.recuts(_on_offers(offers, current)))
+    recut = model.best_of(recuts, to_resize=recuts)
     if recut is None:
         return unchanged
-    return max(unchanged, model.forecast(recut), key=lambda option: option.progress)
+    return max(unchanged, recut, key=lambda option: option.progress)
 
 
 def _on_offers(offers: Sequence[Offer], layout: Layout) -> Pipelines:
@@ -274,10 +292,13 @@ def _devices_of(pipelines: Pipelines) -> tuple[int, ...]:
 
 
 class _Capacity(NamedTuple):
-    """What makes devices one kind: their speed relative to the profile's device, and the memory that they may use."""
+    """What makes devices one kind: their speed relative to the profile's device, the memory that they may use, and the
+    samples of their micro-batches.
+    """
 
     speed: float
     memory_bytes: float
+    samples: float
 
 
 class _Levels:
@@ -309,8 +330,12 @@ class _CostModel:
     ) -> None:
         self._workload = workload
         self._template = template
+        self._offers = offers
+        self._room = room
+        self._share_loads: dict[object, float] = {}
         self._splits_batches = SCHEDULES[template.schedule].splits_batches
         self._is_on_cpus = workload.profile.conditions.device == CPU
+        self._overhead = workload.overhead if self._splits_batches else 0.0
         count = _microbatch_count(workload, template)
         self.microbatch_size = workload.samples / count
 
@@ -364,7 +389,14 @@ class _CostModel:
         among_offers = _Levels(same_benchmark)
         with_profiled = _Levels(same_benchmark, [1.0])
         speeds = _Levels(SAME_SPEED, [1.0])
+        template = self._template
+        samples_by_rank: list[float] = []
+        for depth, count, size in zip(template.depths, template.microbatches, template.batch_sizes, strict=False):
+            samples_by_rank += [size / count] * depth
         for offer, slowdown in zip(offers, self._slowdowns, strict=True):
+            samples = self.microbatch_size
+            if offer.rank is not None and offer.rank < len(samples_by_rank):
+                samples = samples_by_rank[offer.rank]
             benchmark = 1.0
             if offer.speed and workload.speed:
                 benchmark = offer.speed / workload.speed
@@ -372,19 +404,143 @@ class _CostModel:
             benchmark = among_offers.round(benchmark)
             benchmark = with_profiled.round(benchmark)
             memory_bytes = offer.memory_bytes or workload.memory_bytes[0]
-            yield _Capacity(speeds.round(benchmark / slowdown), room * memory_bytes)
+            yield _Capacity(speeds.round(benchmark / slowdown), room * memory_bytes, samples)
 
     def _device_kind(self, capacity: _Capacity, microbatches: int) -> DeviceKind:
         workload = self._workload
-        overhead = workload.overhead if self._splits_batches else 0.0
         share = self.microbatch_size / workload.profile.conditions.batch
-        costs = resized(workload.profile.costs, share, speed=capacity.speed, overhead=overhead)
+        costs = resized(workload.profile.costs, share, speed=capacity.speed, overhead=self._overhead)
+        if capacity.samples != self.microbatch_size:  # only the times, since all kinds must agree on the messages
+            factor = self._pass_time(capacity.samples) / self._pass_time(self.microbatch_size)
+            costs = tuple(
+                replace(cost, forward_s=factor * cost.forward_s, backward_s=factor * cost.backward_s) for cost in costs
+            )
         return DeviceKind(
             name=f"{capacity.speed:.3g}",
             costs={microbatches: costs},
             memory_bytes=capacity.memory_bytes,
             is_cpu=bool(workload.speed) and self._is_on_cpus,
         )
+
+    def _pass_time(self, samples: float) -> float:
+        """Return the time of a micro-batch of this size, relative to the measured one."""
+        return self._overhead + (1 - self._overhead) * samples / self._workload.profile.conditions.batch
+
+    def best_of(self, layouts: Iterable[Pipelines], *, to_resize: Sequence[Pipelines]) -> Forecast | None:
+        """Return the best of `layouts`. That one and those `to_resize` are also tried with shares in samples."""
+        best = None
+        merit_to_beat = 0.0
+        found = best_layout(self.times, layouts)
+        if found is not None:
+            best = self.forecast(found)
+            merit_to_beat = best.merit * (RESIZE_GAIN if self._splits_batches else ROUNDING)
+            to_resize = [found, *to_resize]
+        for pipelines in to_resize:
+            for option in self._by_samples(pipelines):
+                if option.merit > merit_to_beat:
+                    best = option
+                    merit_to_beat = option.merit * ROUNDING
+        return best
+
+    def data_parallel(self) -> list[Pipelines]:
+        """Return the layout with the whole model on every device that can hold it, if there is one."""
+        if self._template.stages_per_worker > 1 or not self._least_share:
+            return []
+        blocks = (self.times.problem.num_blocks,)
+        replicas = [PipelinePlan((device,), blocks) for device in range(len(self._offers))]
+        return [tuple(replica for replica in replicas if self._holding(replica, self._least_share))]
+
+    @property
+    def _least_share(self) -> int:
+        """The fewest samples of a pass under shares in samples; 0 if the job cannot have such shares."""
+        strategy = self.times.strategy
+        if not strategy.shared or not strategy.allows_shares or strategy.definition.delayed:
+            return 0
+        return self._workload.least_share if self._splits_batches else self._workload.least_samples
+
+    def _by_samples(self, pipelines: Pipelines) -> Iterator[Forecast]:
+        """Yield the pipelines with shares in samples; then without the slowest, for as long as those get the least."""
+        least = self._least_share
+        if not least:
+            return
+        times = {pipeline: self._time_by_sample(pipeline, len(pipelines)) for pipeline in pipelines}
+        fastest_first = sorted(pipelines, key=lambda pipeline: times[pipeline].period_s)
+        kept = set(fastest_first[: self._workload.samples // least])
+        while len(kept) >= max(2, self.times.problem.min_pipelines):
+            used = [pipeline for pipeline in pipelines if pipeline in kept]
+            sizes = self._fitting_sizes(used, [times[pipeline] for pipeline in used])
+            if sizes is None:
+                return
+            option = self._resized(used, sizes)
+            if option is not None:
+                yield option
+            longest_s = max(times[pipeline].period_s for pipeline in used)
+            slowest = {pipeline for pipeline in used if times[pipeline].period_s == longest_s}
+            if all(sizes[used.index(pipeline)] > least for pipeline in slowest):
+                return
+            kept -= slowest
+        if len(kept) == self.times.problem.min_pipelines == 1:
+            alone = best_layout(self.times, [tuple(kept)])
+            if alone is not None:
+                yield self.forecast(alone)
+
+    def _time_by_sample(self, pipeline: PipelinePlan, replicas: int) -> PipelineTime:
+        """Return a pipeline's time by its samples. However few they are, it pays the overhead of one micro-batch."""
+        period_s, fixed_s = self.times.time_of(pipeline, replicas)
+        count = self.times.typical_share(replicas)
+        overhead_s = period_s * self._overhead / self._pass_time(self.microbatch_size)
+        sample_s = (count * period_s - overhead_s) / (count * self.microbatch_size)
+        return PipelineTime(max(sample_s, SHORTEST_S), fixed_s + overhead_s)
+
+    def _fitting_sizes(self, pipelines: Sequence[PipelinePlan], times: Sequence[PipelineTime]) -> list[int] | None:
+        """Return the fastest batch sizes that fit into memory, if any do."""
+        total = self._workload.samples
+        least = self._least_share
+        sizes = batch_sizes_by_speed(total, times, least=least)
+        if sizes is None or all(map(self._holding, pipelines, sizes)):
+            return sizes
+        return batch_sizes_by_speed(total, times, least=least, most=list(map(self._largest_share, pipelines)))
+
+    def _largest_share(self, pipeline: PipelinePlan) -> int:
+        sizes = range(self._least_share, self._workload.samples + 1)
+        fitting = bisect_left(sizes, True, key=lambda size: self._holding(pipeline, size) is None)
+        return sizes.start + fitting - 1
+
+    def _holding(self, pipeline: PipelinePlan, size: int) -> PipelinePlan | None:
+        """Return a pipeline with the micro-batches for a share of `size` samples; None if they do not fit."""
+        counts = [1]
+        if self._splits_batches:  # of about the usual size, or else of no more than that
+            usual = size / self.microbatch_size
+            counts = [min(count, size // self._least_share) for count in (max(1, round(usual)), ceil(usual))]
+        options = (pipeline._replace(microbatches=count) for count in counts)
+        return next((option for option in options if self.load_of_share(option, size) <= 1), None)
+
+    def load_of_share(self, pipeline: PipelinePlan, size: int) -> float:
+        """Return the `load` of one of several pipelines, which has `size` samples in its micro-batches."""
+        count = pipeline.microbatches
+        padded_size = count * ceil(size / count)
+        offers = [self._offers[device] for device in pipeline.devices]
+        key = tuple(offer.memory_bytes for offer in offers), pipeline.counts, count, padded_size
+        if key not in self._share_loads:
+            template = self._template._replace(microbatches=(count,), batch_sizes=())
+            model = _CostModel(replace(self._workload, samples=padded_size), offers, template, room=self._room)
+            replica = pipeline._replace(devices=tuple(range(len(offers))))
+            self._share_loads[key] = model.load((replica, replica))
+        return self._share_loads[key]
+
+    def _resized(self, pipelines: Sequence[PipelinePlan], sizes: Sequence[int]) -> Forecast | None:
+        """Return the forecast of pipelines with these batch sizes; None if they do not fit."""
+        holding = tuple(filter(None, map(self._holding, pipelines, sizes)))
+        if len(holding) < len(pipelines):
+            return None
+        layout = self._template._replace(
+            partitions=tuple(pipeline.counts for pipeline in holding),
+            microbatches=tuple(pipeline.microbatches for pipeline in holding),
+            batch_sizes=tuple(sizes),
+        )
+        rank_of = {device: rank for rank, device in enumerate(_devices_of(holding))}
+        offers = [offer._replace(rank=rank_of.get(index)) for index, offer in enumerate(self._offers)]
+        return predict(self._workload, offers, layout)
 
     def recuts(self, running: Pipelines) -> Iterator[Pipelines]:
         """Yield the running devices with their partitions, with the best common one, and with the best of each."""
@@ -445,4 +601,5 @@ class _CostModel:
             slowdowns=tuple(self._slowdowns[offer] for offer in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
             efficiency=self.times.efficiency(pipelines).value,
+            merit=merit(self.times, pipelines) * self.microbatch_size,
         )

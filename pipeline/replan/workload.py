@@ -30,13 +30,20 @@ MAX_MICROBATCHES = 1 << 20
 class Layout(NamedTuple):
     """The blocks per stage and the micro-batches per batch of each pipeline, and the schedule.
 
-    Under a schedule that does not split batches, `microbatches` are the proportions of the pipelines' batches.
+    Without `batch_sizes`, `microbatches` are also the proportions of the pipelines' batches; under a schedule that does
+    not split batches, they are only that. A job's first layout has no `batch_sizes`.
     """
 
     partitions: tuple[tuple[int, ...], ...]
     microbatches: tuple[int, ...]
     schedule: str
     stages_per_worker: int = 1
+    batch_sizes: tuple[int, ...] = ()
+
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """The proportions of the pipelines' batches."""
+        return self.batch_sizes or self.microbatches
 
     @property
     def depths(self) -> tuple[int, ...]:
@@ -85,6 +92,8 @@ class Workload:
         samples: the global batch; if pipelines run at their own speeds, the batch of one.
         first_pipelines: how many such batches a pipeline trains at once if it is left alone.
         least_samples: the smallest micro-batch that the planner may choose.
+        least_share: under a schedule that splits batches, the smallest micro-batch that a share in samples may lead to;
+            0 if all pipelines must have micro-batches of one size.
         overhead: the share of the measured passes' time that does not depend on the samples.
         input_bytes: of one sample.
         bandwidth: --bandwidth, or 0.
@@ -101,6 +110,7 @@ class Workload:
     fits: bool = True
     other_schedule: str = ""
     least_samples: int = 1
+    least_share: int = 0
     overhead: float = 0.0
     moments: float = 1.0
     scratch: StepScratch = NO_SCRATCH
@@ -144,6 +154,7 @@ class Workload:
                 samples=_count(stored, "samples"),
                 first_pipelines=_count(stored, "first_pipelines"),
                 least_samples=_count(stored, "least_samples"),
+                least_share=stored.optional_count("least_share") or 0,
                 accumulate=_count(stored, "accumulate"),
                 min_replicas=_count(stored, "min_replicas"),
             )

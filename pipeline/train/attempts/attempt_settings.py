@@ -90,7 +90,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
     nominal_microbatches = settings.nominal_microbatches or settings.num_microbatches * len(first)
     shares = attempt.microbatches or (1,) * pipelines
     if settings.synchroniser not in ASYNCHRONOUS:
-        sizes = proportional_shares(global_batch, shares)
+        sizes = proportional_shares(global_batch, attempt.batch_sizes or shares)
     elif pipelines == 1:
         sizes = (global_batch,)
         shares = (shares[0] * len(first),)

@@ -19,13 +19,18 @@ from pipeline.core.plugins import is_plugin
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
+from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.models.profile_file import LARGEST_COUNT, BlockCost, Conditions, Profile, ProfiledData
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
 from pipeline.planning.links import CPU
+from pipeline.planning.shares import BATCH_NORM_SAMPLES
 from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 from pipeline.replicas.collectives import Collectives
+from pipeline.schedules.config import ScheduleConfig
+from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.registry import ASYNCHRONOUS
 from pipeline.train.attempts.attempt_settings import check_options, reads_in_order
 from pipeline.train.checks.precision import compute_dtype
@@ -107,6 +112,7 @@ def outline_of(plan: RunPlan, *, profile: ProfileCache) -> Workload:
         strategy=replace(strategy, schedule=layout.schedule),
         samples=plan.batch.global_size if strategy.shared else settings.nominal_batch_size,
         first_pipelines=plan.pipelines,
+        least_share=1,
         recompute=settings.recompute and settings.emulate is None,
         accumulate=settings.accumulate,
         bandwidth=settings.bandwidth or 0.0,
@@ -132,10 +138,15 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     footprint = sync_footprint(settings, 2, moments=num_moments(settings), on_gpu=world.device.type == "cuda")
     workers_per_device = Counter(device.name for device in memory.devices)
     overhead = overhead_samples(model, world.device.type)
-    least_samples = task.least_samples
     needs_its_size = isinstance(model, CutModel) and model.recipe.needs_full_microbatch
-    if needs_its_size or (plan.schedule.splits_batches and depends_on_batch(task)):
-        least_samples = max(least_samples, microbatch_samples)
+    with GENERATOR_LOCK:
+        normalises_batches = has_batch_norm(task.model)
+    least_samples, least_share = least_sizes(
+        settings,
+        has_batch_norm=normalises_batches,
+        keeps_size=needs_its_size
+        or (plan.schedule.splits_batches and (depends_on_batch(task) and not normalises_batches)),
+    )
     return Workload(
         profile=costs,
         speed=0.0 if task.emulated_timing else speed,
@@ -147,6 +158,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         first_pipelines=len(settings.nominal_batch_sizes or layout.partitions),
         other_schedule=FLUSHED if _may_change_schedule(settings, task) else "",
         least_samples=least_samples,
+        least_share=least_share,
         overhead=0.0 if task.emulated_timing else overhead / (overhead + microbatch_samples),
         moments=optimizer.state,
         scratch=optimizer.scratch,
@@ -157,6 +169,24 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         activation_compression=settings.activation_compression,
         min_replicas=settings.min_replicas if settings.elastic else 1,
     )
+
+
+def least_sizes(settings: ScheduleConfig, *, has_batch_norm: bool, keeps_size: bool = False) -> tuple[int, int]:
+    """Return `Workload.least_samples` and `Workload.least_share` for a job that begins with these settings.
+
+    Args:
+        keeps_size: the model or its loss needs micro-batches of the first size.
+    """
+    if keeps_size:
+        return microbatch_size(settings), 0
+    if not has_batch_norm:
+        return 1, 1
+    batch_sizes = settings.batch_sizes or (settings.batch_size,)
+    smallest_pass = min(size // settings.microbatches_of(pipeline) for pipeline, size in enumerate(batch_sizes))
+    floor = min(BATCH_NORM_SAMPLES, smallest_pass)
+    if schedule_of(settings.pipeline).splits_batches:
+        return microbatch_size(settings), floor
+    return floor, floor
 
 
 def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tuple[LayeredModel, Profile]:

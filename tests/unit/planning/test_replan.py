@@ -7,10 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from pipeline.core.shares import proportional_shares
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, TiedSize
 from pipeline.placement import rgpu
 from pipeline.planning.problem import Strategy
-from pipeline.replan.planner import Offer, least_bytes, needed_bytes, predict, replan
+from pipeline.replan.planner import Offer, least_bytes, needed_bytes, predict, recut_in_place, replan
 from pipeline.replan.workload import DeviceReport, Layout, Workload
 
 ALLREDUCE = Strategy("1f1b", 1, "allreduce", True, allows_shares=True, allows_unequal=True)
@@ -56,14 +57,16 @@ def test_a_slow_stage_moves_the_cuts_and_the_move_holds(first):
     running = predict(job, offers(3, ranks=3), first)
     observed = [running.slowdown(rank, each * running.busy_s[rank]) for rank, each in enumerate((1, 3, 1))]
     slowed = offers(3, ranks=3, slowdown=observed)[::-1]
-    best = replan(job, slowed, first)
+    best = recut_in_place(job, slowed, first)
     (counts,) = best.layout.partitions
     # With few micro-batches, the time to fill the pipeline counts as much as the slowest stage.
     expected = [1, 10, 13] if first.microbatches == (4,) else [3, 10, 11]
     assert (counts[1], sorted(counts), best.offers) == (expected[0], expected, (2, 1, 0))
     assert best.samples_per_s > 1.7 * predict(job, slowed, first).samples_per_s
     assert [best.slowdown(rank, each) for rank, each in enumerate(best.busy_s)] == pytest.approx([1, 3, 1])
-    assert replan(job, slowed, best.layout).layout == best.layout
+    assert recut_in_place(job, slowed, best.layout).layout == best.layout
+    # Replicas are far better than a pipeline with a large bubble, or with stale gradients.
+    assert (replan(job, slowed, first).layout == best.layout) == (first == THREE)
 
 
 def test_equally_slow_workers_stay_in_place_and_a_newcomer_is_taken_to_be_as_slow():
@@ -184,3 +187,63 @@ def test_equal_hosts_get_equal_shares_even_if_the_model_was_measured_on_a_busy_o
     job = workload(Layout(((24,),), (8,), "1f1b"))
     job = replace(job, profile=replace(job.profile, conditions=Conditions("m", 2, "4", "cpu", "float32")))
     assert replan(job, offers(2, speed=[1.9e12, 2.1e12])).layout.microbatches == (4, 4)
+
+
+def data_parallel(schedule="dp", *, replicas=16, floor=1, **more):
+    """Replicas with 64 samples each, in one pass."""
+    layout = Layout(((24,),) * replicas, (1,) * replicas, schedule)
+    least_samples = floor if schedule == "dp" else 64
+    return workload(layout, samples=64 * replicas, least_samples=least_samples, least_share=floor, **more)
+
+
+def sizes_under(job, slowdowns):
+    """Return the batch size that the planner gives each device."""
+    devices = offers(len(slowdowns), ranks=len(slowdowns), slowdown=slowdowns)
+    best = replan(job, [offer._replace(device=rgpu("w0", offer.rank)) for offer in devices], job.layout)
+    assert set(best.layout.depths) == {1}
+    sizes = dict(zip(best.offers, proportional_shares(job.samples, best.layout.shares), strict=True))
+    return [sizes.get(device, 0) for device in range(len(slowdowns))]
+
+
+@pytest.mark.parametrize("schedule", ["dp", "1f1b"])
+@pytest.mark.parametrize("slowdowns", [[3] + [1] * 7, [1.3] + [1] * 7, [2] * 4 + [1] * 4])
+def test_shares_are_as_good_as_dealing_out_single_samples(schedule, slowdowns):
+    sizes = sizes_under(data_parallel(schedule, replicas=8), slowdowns)
+    finishing_times = sorted(slowdown * count for slowdown in slowdowns for count in range(1, 513))
+    assert max(size * slowdown for size, slowdown in zip(sizes, slowdowns, strict=True)) == finishing_times[511]
+
+
+@pytest.mark.parametrize("schedule", ["dp", "1f1b"])
+@pytest.mark.parametrize(("slowdown", "sizes"), [(5.1, [16, 80, 80, 80]), (6, [0, 85, 85, 86])])
+def test_under_batch_norm_a_slow_device_is_held_at_the_floor_or_left_out(schedule, slowdown, sizes):
+    assert sorted(sizes_under(data_parallel(schedule, replicas=4, floor=16), [slowdown, 1, 1, 1])) == sizes
+
+
+def test_several_devices_below_the_floor_are_all_left_out():
+    assert sorted(sizes_under(data_parallel(floor=16), [10] * 4 + [1] * 12)) == [0] * 4 + [85] * 8 + [86] * 4
+
+
+@pytest.mark.parametrize(("room_for", "sizes"), [(82, [16, 80, 80, 80]), (70, [46, 70, 70, 70])])
+def test_the_fast_devices_take_no_more_than_fits(room_for, sizes):
+    job = data_parallel(replicas=4, floor=16)
+    costs = tuple(replace(cost, activation_bytes=MB) for cost in job.profile.costs)
+    job = replace(job, profile=replace(job.profile, costs=costs))
+    memory_bytes = 24 * MB / 2 * (room_for + 0.5)
+    assert sizes_under(replace(job, memory_bytes=(memory_bytes,) * 4), [10, 1, 1, 1]) == sizes
+
+
+def test_shares_in_samples_become_equal_again_and_are_predicted_as_they_run():
+    job = data_parallel("1f1b", replicas=4, floor=16)
+    best = replan(job, offers(4, ranks=4, slowdown=[3, 1, 1, 1]), job.layout)
+    assert (best.layout.batch_sizes, best.layout.microbatches) == ((25, 77, 77, 77), (1,) * 4)
+    assert best.busy_s == pytest.approx([0.036 * samples for samples in (75, 77, 77, 77)])
+    assert replan(job, offers(4, ranks=4), best.layout).layout == job.layout
+
+
+def test_a_much_better_layout_replaces_the_running_one():
+    """Each pipeline has its own host, so all gradients cross a slow link, which activations alone would not fill."""
+    running = Layout(((12, 12),) * 2, (16, 16), "1f1b")
+    job = workload(running, weights=MB, memory=50 * MB, bandwidth=1e7)
+    devices = [Offer(rgpu(f"w{rank // 2}", rank % 2), slowdown=1 if rank else 1.5, rank=rank) for rank in range(4)]
+    best = replan(job, devices, running)
+    assert best.samples_per_s > 2 * predict(job, devices, running).samples_per_s

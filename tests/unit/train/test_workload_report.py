@@ -16,7 +16,7 @@ from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import LOCAL, cpu, gpu, grid
 from pipeline.replan.planner import Offer, predict
 from pipeline.replan.workload import DEVICE, DeviceReport, Layout, Workload
-from pipeline.train.attempts.workload_report import device_report, workload_of
+from pipeline.train.attempts.workload_report import device_report, least_sizes, workload_of
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import benchmark
@@ -59,6 +59,21 @@ def test_a_model_is_measured_though_its_partition_is_given(tmp_path, batchnorm):
     assert all(each.forward_s > 0 and each.activation_bytes for each in workload.profile.costs)
     assert workload.least_samples == (4 if batchnorm else 1), "smaller micro-batches would change the statistics"
     assert workload.memory_bytes == (device_memory(CPU) / 4,) * 4 == (device_report(CPU, 4).memory_bytes,) * 4
+
+
+@pytest.mark.parametrize(
+    ("options", "least"),
+    [
+        ({"pipeline": "dp", "microbatches": None, "batch_size": 64}, (16, 16)),
+        ({"pipeline": "dp", "microbatches": None, "batch_size": (64, 6)}, (6, 6)),
+        ({"microbatches": 2, "batch_size": 64}, (32, 16)),
+        ({"microbatches": 8, "batch_size": 64}, (8, 8)),
+    ],
+)
+def test_batch_norm_gets_16_samples_a_pass_unless_the_job_began_with_fewer(tmp_path, options, least):
+    settings = tiny_settings(tmp_path, **options)
+    assert least_sizes(settings, has_batch_norm=True) == least
+    assert least_sizes(settings, has_batch_norm=False) == (1, 1)
 
 
 def test_a_relaunch_replaces_only_a_schedule_that_the_user_has_not_chosen(tmp_path):
