@@ -65,6 +65,7 @@ class RankReport:
     versions: int
     peak_bytes: int
     bytes_sent: int
+    bytes_between_hosts: int = 0  # of those, its share of what all-reduce has sent to other hosts
     mixing: Mapping[str, Any] | None = None  # statistics of mixing: counts of group sizes, waited_s, ...
     busy_s: float | None = None  # seconds spent computing; if None, estimated from `spans`
     reduce_s: float | None = None  # seconds spent waiting for all-reduce; None in an elastic job, or without replicas
@@ -122,6 +123,8 @@ def totals(reports: Sequence[RankReport], job: Totals | None = None) -> dict[str
         "peak_bytes": sum(report.peak_bytes for report in reports),
         "bytes_sent": sum(report.bytes_sent for report in reports),
     }
+    if between_hosts := sum(report.bytes_between_hosts for report in reports):
+        summed["bytes_between_hosts"] = between_hosts
     if job is not None:
         summed["samples"] = job.trained_samples
         summed["attempts"] = job.attempt
@@ -177,6 +180,14 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     if lost:
         parts.append(f"lost meanwhile: pipeline {', '.join(map(str, lost))}")
     return "; ".join(parts)
+
+
+def between_hosts_text(reports: Sequence[RankReport]) -> str:
+    """Say what all-reduce has sent between hosts; "" if nothing."""
+    between_hosts = sum(report.bytes_between_hosts for report in reports)
+    if not between_hosts:
+        return ""
+    return f"all-reduce sent {human_bytes(between_hosts)} between hosts"
 
 
 def staleness_text(reports: Sequence[RankReport]) -> str:
@@ -251,7 +262,7 @@ def write_reports(
         UserError: a file cannot be written.
     """
     out = Path(out)
-    lines = (mixing_text(reports), staleness_text(reports), whole_job_text(reports, job))
+    lines = (mixing_text(reports), between_hosts_text(reports), staleness_text(reports), whole_job_text(reports, job))
     notes = [line for line in lines if line]
     text = summary_text(reports, job=job) + "".join(f"{line}\n" for line in notes)
     writers = _files(reports, text, curve, validations, reached, job)

@@ -38,6 +38,7 @@ from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.reducer import GradientReducer
 from pipeline.report.live_stats import LiveStats
 from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.progress import LiveProgress
@@ -273,6 +274,7 @@ class Worker(ABC):
         """Return this rank's report, with the spans of its last `steps` (None: all that were kept), in Unix time."""
         unix_offset = time() - perf_counter()
         stats = self.replicas.sync_stats()
+        reducer = self.replicas.reducer
         return RankReport(
             rank=self.world.rank,
             host=self.world.host,
@@ -285,7 +287,8 @@ class Worker(ABC):
             reduce_s=self._reduce_s(),
             versions=self.stage.weights.versions,
             peak_bytes=peak_memory_bytes(str(self.world.device)),
-            bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
+            bytes_sent=self.transport.bytes_sent + reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
+            bytes_between_hosts=reducer.bytes_between_hosts if isinstance(reducer, GradientReducer) else 0,
             mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
             stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
             spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
