@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 
 from pipeline.analysis.simulate import (
     build_job,
+    fitted_to_memory,
     given_flags,
     link_speed,
     on_pipelines,
     settings_of,
     simulated_efficiency,
     with_low_rank_sizes,
-    worker_memories,
 )
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
@@ -442,6 +442,9 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
     strategies = []
     for schedule in schedules:
         counts = sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1]
+        accumulates = on_pipelines(settings, 1).accumulate > 1
+        if accumulates and not settings.microbatches and schedule_of(schedule).spans_updates:
+            counts = sorted({1, *counts})  # the batches of an update may fill the pipeline
         min_stages = 2 if schedule in deep else 1
         for count, sync in product(counts, syncs):
             strategies.append(Strategy(schedule, count, sync, sync not in ASYNCHRONOUS, min_stages=min_stages))
@@ -553,7 +556,8 @@ def _job_of(
         input_bytes=problem.input_bytes // strategy.microbatches,
     ).with_partitions(tuple(plan.counts for plan in proposal.pipelines), {})
     job = build_job(settings, placement, costs, speed_between=speed_between)
-    memories = worker_memories(settings, job, costs, placement)
+    limits = [problem.kind_of(number).memory_bytes for number in proposal.devices]
+    job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
     job = with_low_rank_sizes(job, settings)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 

@@ -38,7 +38,8 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
 from pipeline.path_options import with_expanded_paths
 from pipeline.placement import AvailableDevice, Place, Placement
-from pipeline.planning.device_types import costs_by_rank, kinds_of
+from pipeline.planning.balance import MAX_LOAD
+from pipeline.planning.device_types import costs_by_rank, kinds_of, memory_of
 from pipeline.planning.links import link_between
 from pipeline.planning.problem import Strategy
 from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
@@ -57,8 +58,10 @@ from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.checks.unequal import check_unequal
+from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_batch
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
+from pipeline.train.choices.microbatches import preset_counts
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
@@ -254,18 +257,29 @@ def predict(
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
     check_unequal(settings, placement)
     measured = _read_profile_file(settings, profile)
-    by_rank = []
-    if measured is None:
-        costs = emulated_costs(settings, placement)
-    else:
-        by_rank = _costs_on_devices(placement, measured, offers)
-        costs = profiled_costs(settings, placement, measured, by_rank)
+    by_rank = [] if measured is None else _costs_on_devices(placement, measured, offers)
+    limits = _memory_limits(placement, by_rank, offers)
     links = emulated_profile(settings) if settings.emulates_profile else measured
-    job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, links))
+    speed_between = partial(link_speed, settings, links)
+
+    candidates = [settings]
+    if settings.has_preset_batch_to_cut:
+        candidates = list(map(settings.trying_microbatches, preset_counts(settings, workers=max(placement.depths))))
+    for settings in candidates:
+        if measured is None:
+            costs = emulated_costs(settings, placement)
+        else:
+            costs = profiled_costs(settings, placement, measured, by_rank)
+        job = build_job(settings, placement, costs, servers=servers, speed_between=speed_between)
+        job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
+        if _load(memories, limits) <= MAX_LOAD and not job.flushes_each_batch:
+            break
+    if job.flushes_each_batch:
+        print(f"warning: {FLUSHES_EACH_BATCH}", file=sys.stderr)
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
     job = with_low_rank_sizes(job, settings)
-    needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
+    needed = [memory.total for memory in memories]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)
 
@@ -273,6 +287,17 @@ def predict(
         return recording(trace, partial(TimedRun, job), until=math.inf, settings=settings.to_values())
 
     return predict_job(job, placement, memory_bytes=needed, run=run)
+
+
+def _memory_limits(
+    placement: Placement, by_rank: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]
+) -> list[float]:
+    """Return the bytes of each rank's device, from the cluster file or the profile; inf if they are unknown."""
+    if not by_rank:
+        return [math.inf] * placement.size
+    offer_of = {offer.device: offer for offer in offers}
+    used = [offer_of.get(worker.device, AvailableDevice(worker.device)) for worker in placement.workers()]
+    return [memory_of(offer, [costs], used) for offer, costs in zip(used, by_rank, strict=True)]
 
 
 def _costs_on_devices(placement: Placement, profile: Profile, offers: Sequence[AvailableDevice]) -> list[DeviceCosts]:
@@ -445,6 +470,26 @@ def _on_own_gpus(settings: PlacementConfig, placement: Placement) -> bool:
         return settings.device in ("cuda", "auto")
     devices = [device for row in placement.stages for device in row]
     return all(device.kind == "gpu" for device in devices) and len(set(devices)) == len(devices)
+
+
+def fitted_to_memory(
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
+) -> tuple[TimedJob, tuple[WorkerMemory, ...]]:
+    """Return the job with the flushes that start-up would choose for these bytes by rank, and its `worker_memories`."""
+    memories = worker_memories(settings, job, costs, placement)
+    load = _load(memories, limits)
+    if load <= MAX_LOAD:
+        return job, memories
+    flushing = replace(job, flushes_each_batch=True)
+    flushing_memories = worker_memories(settings, flushing, costs, placement)
+    if must_flush_each_batch(load_per_update=load, load_per_batch=_load(flushing_memories, limits)):
+        return flushing, flushing_memories
+    return job, memories
+
+
+def _load(memories: Sequence[WorkerMemory], limits: Sequence[float]) -> float:
+    """Return the share of its memory that the fullest rank needs."""
+    return max(memory.total / limit for memory, limit in zip(cycle(memories), limits))
 
 
 def worker_memories(

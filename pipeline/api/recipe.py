@@ -25,6 +25,8 @@ from pipeline.preset_defaults import describe_preset
 from pipeline.settings import Settings
 from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import options_of_earlier_attempts
+from pipeline.train.choices.global_batch import with_global_batch
+from pipeline.train.choices.microbatches import preset_counts
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
@@ -68,6 +70,9 @@ def run_recipe(
             max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle and not settings.emulates_profile:  # all pipelines need the same blocks
                 decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
+            if settings.has_preset_batch_to_cut:  # the emulated times are those of a micro-batch
+                accumulating = with_global_batch(decisions, pipelines=world.num_pipelines).settings
+                decisions = decisions.add(microbatches=preset_counts(accumulating, workers=max_depth)[0])
             task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)
             train(decisions, task, world)
             return

@@ -9,6 +9,7 @@ from pipeline.checkpointing.resume import MUST_MATCH
 from pipeline.core.config.output import CheckpointConfig, LoggingConfig
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.options.flags import as_typed, flags_of, option
+from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import FLAGS, Settings
 from pipeline.sync.registry import SYNC_FIELDS, chosen
 
@@ -32,6 +33,8 @@ def changed_options(stored: Mapping[str, Any], settings: Settings) -> list[str]:
         ignored.add("epochs")
     if settings.shuffle is None:  # the data are not in shards
         ignored.add("shuffle")
+    if stored["microbatches"] is None and stored_microbatches(stored) == settings.microbatches:  # the default is kept
+        ignored.add("microbatches")
     before = _as_given(stored)
     now = _as_given(settings.to_values())
 

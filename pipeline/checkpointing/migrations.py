@@ -145,6 +145,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "preset_unsuited": [],
         "rate_batch": None,
         "log_style": "sdpipe",
+        # Absent from release b7731d82 as well.
+        "flushes_each_batch": False,
     }
 )
 

@@ -216,6 +216,8 @@ class TrainerJob:
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
+            if for_training:
+                data = replace(data, own_accumulate=self._accumulate)
             self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             self._loop.connect_for_forwards()
             self.state.connect()

@@ -103,6 +103,9 @@ class LayoutCosts:
             times: (stage, i, j), infinite for the stages that do not fit.
         """
         may_hold = np.isfinite(times)
+        spans_updates = self._tables.spans_updates(self._assignment, replicas=self._replicas)
+        if all(spans_updates[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(counts))):
+            may_hold &= spans_updates
 
         def fits(candidate: Counts) -> bool:
             return all(may_hold[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(candidate)))

@@ -72,6 +72,7 @@ class CostTables:
         entering: (i,) bytes of a micro-batch's input to block i; 0 after the last block.
         memory_limit: (kind,) bytes.
         exchanges: how often the replicas exchange their data, per batch.
+        batches_per_flush: where memory allows.
     """
 
     def __init__(self, problem: Problem, strategy: Strategy) -> None:
@@ -103,16 +104,19 @@ class CostTables:
         self._launch_times = cache(self._launch_times_of)
         self.trained = self._gradients - self._borrowed
         self.exchanges = 1 / (problem.accumulate * strategy.local_steps)
+        spans_updates = strategy.definition.spans_updates and not problem.flushes_each_batch
+        self.batches_per_flush = problem.accumulate if spans_updates else 1
         self._recomputed: dict[int, set[int]] = {}
         self.memory_limit = np.array([kind.memory_bytes for kind in problem.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
-        self._needs: dict[tuple[int, bool], Floats] = {}
+        self._needs: dict[tuple[int, bool, int], Floats] = {}
 
-    def needs(self, stages: int, *, replicas: int) -> Floats:
+    def needs(self, stages: int, *, replicas: int, batches_per_flush: int = 1) -> Floats:
         """Return (stage, i, j) upper bounds of the peak memory; `stage.memory_estimate` is exact for a partition."""
-        key = stages, replicas > 1
+        key = stages, replicas > 1, batches_per_flush
         if key not in self._needs:
-            versions, in_flight, split = np.array(self.held(stages), np.float64).T[:, :, None, None]
+            held = self.held(stages, batches_per_flush)
+            versions, in_flight, split = np.array(held, np.float64).T[:, :, None, None]
             sync = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT
             trained = self.trained
             entering = self.entering[:, None]
@@ -137,22 +141,34 @@ class CostTables:
             self._needs[key] = needs
         return self._needs[key]
 
-    def held(self, stages: int) -> list[tuple[int, int, int]]:
+    def held(self, stages: int, batches_per_flush: int = 1) -> list[tuple[int, int, int]]:
         """Return each stage's peak number of weight versions, of micro-batches in flight, and of half-run backwards."""
         schedule = self.strategy.definition
-        count = self.strategy.microbatches
+        count = self.strategy.microbatches * batches_per_flush
         full = 2 * stages
-        spec = replace(self.strategy, stages_per_worker=1).spec(stages)
+        spec = replace(self.strategy, stages_per_worker=1, microbatches=count).spec(stages)
         if count <= 2 * full or schedule.name not in SCHEDULES:
             return _held(schedule, spec)
         some = np.array(_held(schedule, replace(spec, microbatches=full)))
         more = np.array(_held(schedule, replace(spec, microbatches=full + 1)))
         return list(map(tuple, (some + (more - some) * (count - full)).tolist()))  # linear once the pipe is full
 
+    def steps(self, stages: int) -> float:
+        """Return `Strategy.steps` for a layout that has the memory to flush as rarely as the schedule allows."""
+        return self.strategy.steps(stages, self.batches_per_flush)
+
+    def spans_updates(self, assignment: Assignment, *, replicas: int) -> NDArray[np.bool_]:
+        """Return (stage, i, j) whether all of a stage's devices have the memory for `batches_per_flush`."""
+        limits = np.array([self.memory_limit[self.kinds_of(row)].min() for row in assignment])
+        if self.batches_per_flush == 1 or not np.isfinite(limits).any():
+            return np.ones((len(assignment), *self.weights.shape), bool)
+        needs = self.needs(len(assignment), replicas=replicas, batches_per_flush=self.batches_per_flush)
+        return needs <= limits[:, None, None]
+
     def passes(self, stage: int, stages: int) -> Floats:
         """Return (kind, i, j) seconds per batch of a stage's forwards and backwards, with recomputation and bubble."""
         device_s = self.seconds + self.repeats(stage, stages) * self.forwards
-        seconds: Floats = np.maximum(device_s, self.launches(stage, stages)) * self.strategy.steps(stages)
+        seconds: Floats = np.maximum(device_s, self.launches(stage, stages)) * self.steps(stages)
         return seconds
 
     def launches(self, stage: int, stages: int) -> Floats:
@@ -185,6 +201,7 @@ class CostTables:
         if stages not in self._recomputed:
             schedule = self.strategy.definition
             spec = self.strategy.spec(stages // self.strategy.stages_per_worker)
+            spec = replace(spec, accumulate=self.batches_per_flush)
             self._recomputed[stages] = {
                 stage for worker in range(spec.workers) for stage in recomputed_stages(schedule, spec, worker)
             }
@@ -232,7 +249,7 @@ class CostTables:
         devices = self.problem.devices
         hosts = self.hosts_of(assignment)
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
-        messages = self.message_times(hosts) * self.strategy.steps(stages)  # (boundary, pipeline, block behind it)
+        messages = self.message_times(hosts) * self.steps(stages)  # (boundary, pipeline, block behind it)
         if distinct:
             alike = {
                 (kinds[:, pipeline].tobytes(), messages[:, pipeline].tobytes()): pipeline
@@ -246,6 +263,9 @@ class CostTables:
         times = np.maximum(times, messages[1:, :, None, :])
         memory_limit = self.memory_limit[kinds]
         if np.isfinite(memory_limit).any():
+            if self.batches_per_flush > 1:
+                flushing_each_batch = times * (self.strategy.steps(stages) / self.steps(stages))
+                times = np.where(self.spans_updates(assignment, replicas=replicas)[:, None], times, flushing_each_batch)
             needs = self.needs(stages, replicas=replicas)[:, None]
             times = np.where(needs <= memory_limit[:, :, None, None], times, np.inf)
         by_cut: Floats = np.moveaxis(times, 1, 3)

@@ -104,7 +104,7 @@ def kinds_of(
         kind = DeviceKind(
             name=offer.name or like[0].conditions.device,
             costs={count: _scaled(like, max(1, batch // count), speed) for count in sorted(parts)},
-            memory_bytes=_memory(offer, like, offers),
+            memory_bytes=memory_of(offer, like, offers),
             cores=None if offer.name else like[0].cores,
             is_cpu=not offer.name and like[0].conditions.device == CPU,
         )
@@ -115,7 +115,7 @@ def kinds_of(
     return tuple(kinds), tuple(devices)
 
 
-def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]) -> float:
+def memory_of(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]) -> float:
     """Return a device's memory: as configured, or as measured. CPU workers share their host's."""
     if offer.memory_gb is not None:
         return offer.memory_gb * GB

@@ -153,14 +153,22 @@ class LayoutTimes:
         workers = len(plan.devices)
         if workers > 1 and self.strategy.definition.flushes:
             # The bubble: the slowest worker waits while a micro-batch passes the others, unless the schedule hides it.
-            idle_share = (replace(self.strategy, microbatches=share).steps(workers) - share) / (workers - 1)
+            batches = self._batches_per_flush(plan._replace(microbatches=share), replicas)
+            idle_share = (replace(self.strategy, microbatches=share).steps(workers, batches) - share) / (workers - 1)
             others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
-            fixed_s += idle_share * others_s + 2 * sum(messages_s)
+            fixed_s += idle_share * others_s + 2 * sum(messages_s) / batches
         for tie in self._costs.ties:
             owner = stage_devices[bisect_right(ends, tie.owner)]
             borrower = stage_devices[bisect_right(ends, tie.borrower)]
             fixed_s += self._costs.tie_seconds(tie, owner, borrower)
         return PipelineTime(max(period_s, SHORTEST_S), fixed_s)
+
+    def _batches_per_flush(self, plan: PipelinePlan, replicas: int) -> int:
+        """Return the batches of an update if their further activations fit, else 1, as start-up decides it."""
+        batches = self._costs.batches_per_flush
+        if batches > 1 and self._load_of(plan, replicas, batches) > max(1.0, self._load_of(plan, replicas, 1)):
+            return 1
+        return batches
 
     def _launch_times(self, stages: Sequence[tuple[int, int, int, int]]) -> list[PipelineTime]:
         """Return the time of each GPU's host, which does not grow with the size of what it launches."""
@@ -343,16 +351,18 @@ class LayoutTimes:
 
     def load(self, pipelines: Pipelines) -> float:
         """Return an upper bound of the share of its memory that the fullest device needs."""
-        loads = [0.0]
-        for plan in pipelines:
-            limits = [self.problem.kind_of(device).memory_bytes for device in plan.devices]
-            if min(limits) < float("inf"):
-                needs = self.tables(plan.microbatches).needs(len(plan.counts), replicas=len(pipelines))
-                worker_loads = [0.0] * len(limits)
-                for stage, (worker, _, i, j) in enumerate(self._stages(plan.devices, plan.counts)):
-                    worker_loads[worker] += float(needs[stage, i, j]) / limits[worker]
-                loads += worker_loads
-        return max(loads)
+        return max((self._load_of(plan, len(pipelines), 1) for plan in pipelines), default=0.0)
+
+    def _load_of(self, plan: PipelinePlan, replicas: int, batches_per_flush: int) -> float:
+        limits = [self.problem.kind_of(device).memory_bytes for device in plan.devices]
+        if min(limits) == float("inf"):
+            return 0.0
+        tables = self.tables(plan.microbatches)
+        needs = tables.needs(len(plan.counts), replicas=replicas, batches_per_flush=batches_per_flush)
+        worker_loads = [0.0] * len(limits)
+        for stage, (worker, _, i, j) in enumerate(self._stages(plan.devices, plan.counts)):
+            worker_loads[worker] += float(needs[stage, i, j]) / limits[worker]
+        return max(worker_loads)
 
 
 def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:

@@ -145,15 +145,16 @@ class Strategy:
         spec = self.spec(len(rows))
         return tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages))
 
-    def steps(self, stages: int) -> float:
+    def steps(self, stages: int, batches_per_flush: int = 1) -> float:
         """Return a batch's time in units of the slowest stage's time per micro-batch.
 
-        That is M if the pipeline stays full, and M + S - 1 if it is flushed after each batch (Huang et al., 2019).
+        That is M if the pipeline stays full. A flush adds S - 1 (Huang et al., 2019), which its batches share.
         A split backward hides two thirds of that bubble, or less with fewer micro-batches than stages.
         """
+        bubble: float = (stages - 1) * self.definition.flushes
         if self.definition.splits_backward:
-            return self.microbatches + (stages - 1 + max(0, stages - self.microbatches)) / 3
-        return self.microbatches + (stages - 1) * self.definition.flushes
+            bubble = (stages - 1 + max(0, stages - self.microbatches * batches_per_flush)) / 3
+        return self.microbatches + bubble / batches_per_flush
 
     @property
     def packs(self) -> bool:
@@ -187,6 +188,7 @@ class Problem:
         input_bytes: of a whole batch at the first stage.
         recompute: whether layers keep only their inputs.
         accumulate: the batches per update.
+        flushes_each_batch: as in `PipelineSpec`. Otherwise a layout does so only if it lacks the memory.
         relay_host: under --relay, the host whose link all transfers between hosts share.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
@@ -205,6 +207,7 @@ class Problem:
     tied: tuple[TiedSize, ...] = ()
     recompute: bool = False
     accumulate: int = 1
+    flushes_each_batch: bool = False
     message_s: MessageTime = free_links
     relay_host: str | None = None
     stage_bytes_per_s: float = inf

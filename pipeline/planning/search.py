@@ -124,7 +124,7 @@ def _tasks(problem: Problem) -> list[_LayoutSize]:
         for stages in range(strategy.min_stages, most + 1):
             fewest = max(problem.min_pipelines, 1 if strategy in alone else 2)
             for pipelines in range(number // stages, fewest - 1, -1):
-                limit = float(sum(factors[: stages * pipelines])) / (strategy.steps(stages) * whole_s)
+                limit = float(sum(factors[: stages * pipelines])) / (tables.steps(stages) * whole_s)
                 tasks.append(_LayoutSize(limit, tables, stages, pipelines))
     return sorted(tasks, key=lambda task: (-task.limit, task.stages))
 
@@ -207,7 +207,7 @@ class FreeAssignment:
         """Return the fastest choice for every stage, or None if it is not faster than `above`."""
         every = self._options(above)
         factors = np.array([relative_speeds(self._tables)[group].max() for group in self._groups])
-        least = remaining_seconds(self._tables) * self._tables.strategy.steps(self._stages)
+        least = remaining_seconds(self._tables) * self._tables.steps(self._stages)
 
         def at_most(used: Indices, ends: Indices) -> Floats:
             left: Floats = (self._available - used) @ factors / least[ends]

@@ -11,10 +11,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
+from math import ceil
 
 import numpy as np
 
 from pipeline.core.actions import BACKWARD_SHARES, Op
+from pipeline.core.trace import Span
 from pipeline.planning.cost_tables import CostTables, Floats, Indices
 from pipeline.planning.partition_search import Counts, improved_partition
 from pipeline.planning.problem import Assignment, Problem, Strategy
@@ -79,9 +81,7 @@ class StepTimes:
         self._tables = tables
         spec = replace(strategy.spec(len(rows)), ordered=problem.ordered and not strategy.nccl_duplex)
         self._spec = spec
-        by_worker = programs(strategy.definition, spec, range(spec.microbatches))
-        by_place = {(0, worker): iter(actions) for worker, actions in enumerate(by_worker)}
-        self._spans = simulate(by_place, blocking=spec if spec.ordered else None)  # in causal order
+        self._spans = cache(self._spans_of)
         kinds = [
             max((problem.devices[device][1] for device in row), key=lambda k: problem.kinds[k].batch_s) for row in rows
         ]
@@ -118,10 +118,36 @@ class StepTimes:
         spec = self._spec
         ends = counts.cumsum(1).T
         starts = ends - counts.T
-        clocks, loads = np.zeros((2, spec.workers, len(counts)))
+        batches = self._tables.batches_per_flush
+        filling = ceil(spec.stages / spec.microbatches)  # batches
+        if batches <= 3 * filling:
+            clocks, loads = self._run_to_flush(batches, starts, ends)
+            loads /= batches
+        else:  # in a full pipeline, every further batch takes equally long
+            earlier_clocks, _ = self._run_to_flush(filling, starts, ends)
+            clocks, loads = self._run_to_flush(2 * filling, starts, ends)
+            loads /= 2 * filling
+            further_batch_s = np.maximum((clocks - earlier_clocks) / filling, loads).max(0)
+            clocks += (batches - 2 * filling) * further_batch_s
+        clocks /= batches
+        for stage in range(spec.stages):
+            clocks[spec.worker_of(stage)] += self._updates[stage, starts[stage], ends[stage]]
+        return clocks.max(0) + self._tied_seconds(ends), loads
+
+    def _spans_of(self, batches: int) -> Sequence[Span]:
+        """Return all workers' actions for one flush of this many batches, in causal order."""
+        spec = replace(self._spec, accumulate=batches)
+        by_worker = programs(self._tables.strategy.definition, spec, range(spec.microbatches * batches))
+        by_place = {(0, worker): iter(actions) for worker, actions in enumerate(by_worker)}
+        return simulate(by_place, blocking=spec if spec.ordered else None)
+
+    def _run_to_flush(self, batches: int, starts: Indices, ends: Indices) -> tuple[Floats, Floats]:
+        """Return the (worker, partition) ends of the last backwards of so many batches, and the busy seconds."""
+        spec = self._spec
+        clocks, loads = np.zeros((2, spec.workers, ends.shape[1]))
         durations = [self._durations(stage, starts[stage], ends[stage]) for stage in range(spec.stages)]
         transfers = _Transfers(clocks, is_ordered=spec.ordered)
-        for _, worker, action, _, _ in self._spans:
+        for _, worker, action, _, _ in self._spans(batches):
             traits = action.op.traits
             stage = action.stage_on(worker)
             if action.op in durations[stage]:
@@ -136,9 +162,7 @@ class StepTimes:
                     transfers.send(worker, to, (key, action.microbatch), self._messages(worker, to)[starts[key[2]]])
                 else:
                     transfers.receive(worker, (key, action.microbatch))
-        for stage in range(spec.stages):
-            clocks[spec.worker_of(stage)] += self._updates[stage, starts[stage], ends[stage]]
-        return clocks.max(0) + self._tied_seconds(ends), loads
+        return clocks, loads
 
     def _durations(self, stage: int, starts: Indices, ends: Indices) -> dict[Op, Floats]:
         worker = self._spec.worker_of(stage)

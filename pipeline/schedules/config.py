@@ -68,7 +68,7 @@ _FLUSHES = Need(
 _NO_FLUSH = Need(
     "pipeline",
     lambda name: name not in FLUSHING,
-    "{given} with --pipeline {other}, whose stages wait for each other after every batch anyway",
+    "{given} with --pipeline {other}, whose stages wait for each other at every update anyway",
     "leave it out, or choose pipedream or 2bw",
     unless=("exact",),
 )
@@ -83,6 +83,7 @@ class ScheduleConfig(TrainingConfig):
 
     Attributes:
         nominal_microbatches: the micro-batches of all pipelines together that go with `nominal_batch_sizes`.
+        flushes_each_batch: as in `PipelineSpec`; start-up decides it.
     """
 
     pipeline: str = flag("pipedream", "pipeline schedule", group="pipeline schedule", choices=SCHEDULES, plugin=True)
@@ -104,6 +105,7 @@ class ScheduleConfig(TrainingConfig):
     )
     microbatch_counts: tuple[int, ...] | None = None
     nominal_microbatches: int | None = None
+    flushes_each_batch: bool = False
     extra_in_flight: int = flag(
         0,
         "under pipedream and hetpipe, batches in flight beyond one per stage: each hides the transfers across one more "
@@ -223,6 +225,10 @@ class ScheduleConfig(TrainingConfig):
         """Return a candidate with this number of micro-batches, to estimate its time or memory."""
         return replace(self, microbatches=count)
 
+    def trying_flushes(self, *, each_batch: bool) -> Self:
+        """Return a candidate that flushes after each batch, or once per update, to estimate its memory."""
+        return replace(self, flushes_each_batch=each_batch)
+
     def trying_schedule(self, name: str) -> Self:
         """Return a candidate with this schedule, to estimate its time or memory."""
         return replace(self, pipeline=name)
@@ -256,6 +262,12 @@ class ScheduleConfig(TrainingConfig):
         return self.task == FIT and self.microbatches is None and self.pipeline in SPLITTING
 
     @property
+    def has_preset_batch_to_cut(self) -> bool:
+        """Whether start-up has yet to choose the micro-batches of a preset's batch, which accumulation may supply."""
+        is_open = self.microbatches is None and "batch_size" in self.from_preset
+        return is_open and self.pipeline in SCHEDULES and SCHEDULES[self.pipeline].spans_updates
+
+    @property
     def num_microbatches(self) -> int:
         """The most micro-batches in a batch: as given; else 4 (at most the batch size), or 1 if none is split."""
         if self.microbatches is not None:
@@ -273,6 +285,7 @@ class ScheduleConfig(TrainingConfig):
             stages=workers * self.num_stages_per_worker,
             stages_per_worker=self.num_stages_per_worker,
             v_shaped=self.pipeline in V_SHAPED,
+            flushes_each_batch=self.flushes_each_batch,
             extra_in_flight=self.extra_in_flight,
             in_flight=self.in_flight or 0,
             predicts_weights=self.predict_weights,

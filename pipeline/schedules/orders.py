@@ -20,6 +20,9 @@ waits for. They then fill the time in which the last input gradients travel to t
 The V schedules (section 6 there) give a worker one stage on the way down the workers, and one on the way back up:
 
     worker 0 of 2, stages 0 and 3       0F0 0F1 0F2 3F0 3B0 3F1 3B1 0F3 0B0 3F2 3B2 0B1 3F3 3B3 0B2 0B3
+
+Under accumulation, these orders run over the micro-batches of a whole update, so the pipeline drains only once for it.
+GPipe drains after every batch, since it stores all that it runs between two flushes.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import accumulate, islice, pairwise, tee
+from itertools import accumulate, chain, islice, pairwise, tee
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.plugins import is_plugin, load_object
@@ -64,8 +67,13 @@ class Schedule:
 
     @property
     def flushes(self) -> bool:
-        """Whether the pipeline runs empty after every batch, so that no gradient is stale."""
+        """Whether the pipeline runs empty before every update, so that no gradient is stale."""
         return self.splits_batches and not self.delayed
+
+    @property
+    def spans_updates(self) -> bool:
+        """Whether it flushes once per update, and not after each accumulated batch."""
+        return self.order in (one_forward_one_backward, zero_bubble, zero_bubble_h2)
 
     def check_microbatches(self, microbatches: int, *, workers: int) -> None:
         """Raise `UserError` if delayed weights cannot keep `workers` busy with this many micro-batches per batch."""
@@ -84,8 +92,8 @@ def gpipe(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
 
 def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
     """Yield the 1F1B order, interleaved or V-shaped if a worker holds several stages."""
-    for batch in _batches(feed, spec):
-        yield from (v_order if spec.v_shaped else interleaved_order)(worker, spec, batch)
+    for microbatches in _between_flushes(feed, spec):
+        yield from (v_order if spec.v_shaped else interleaved_order)(worker, spec, microbatches)
 
 
 def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -94,20 +102,20 @@ def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program
     Worker w runs its weight gradients w backwards late, so every worker has as many micro-batches in flight as the
     first. If a forward and both halves of a backward take equally long, the bubble is a third of 1F1B's.
     """
-    for batch in _batches(feed, spec):
+    for microbatches in _between_flushes(feed, spec):
         if spec.v_shaped:
-            yield from v_order(worker, spec, batch, split=True)
+            yield from v_order(worker, spec, microbatches, split=True)
         else:
-            yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker, lag=worker)
+            yield from _split_backwards(interleaved_order(worker, spec, microbatches, stride=1), worker, lag=worker)
 
 
 def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
     """Yield the ZB-H2 order: workers run twice as far ahead as in ZB-H1, and postpone twice as many weight gradients.
 
-    No worker then waits within a batch, and the first begins the next batch while the others finish theirs.
+    No worker then waits within an update, and the first begins the next one while the others finish theirs.
     """
-    for batch in _batches(feed, spec):
-        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=2), worker, lag=2 * worker)
+    for microbatches in _between_flushes(feed, spec):
+        yield from _split_backwards(interleaved_order(worker, spec, microbatches, stride=2), worker, lag=2 * worker)
 
 
 def whole_model(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -212,6 +220,25 @@ def _batches(feed: Iterable[int], spec: PipelineSpec) -> Iterator[list[int]]:
         yield batch
 
 
+def _between_flushes(feed: Iterable[int], spec: PipelineSpec) -> Iterator[Iterable[int]]:
+    """Group the feed's micro-batches by flush. Each group must be read to its end before the next.
+
+    An update's batches are read only when they are due, since reading a batch takes it from the other pipelines.
+    """
+    batches = _batches(feed, spec)
+    if spec.batches_per_flush == 1:
+        yield from batches
+        return
+
+    def update_from(first: list[int]) -> Iterator[int]:
+        for batch in chain([first], batches):
+            yield from batch
+            if spec.ends_update(batch[-1]):
+                return
+
+    yield from map(update_from, batches)
+
+
 def compute_order(feed: Iterable[int], window: int) -> Program:
     """Return forwards and backwards with at most `window` micro-batches in flight; backwards run in FIFO order."""
     forwards, backwards = tee(feed)
@@ -222,8 +249,8 @@ def compute_order(feed: Iterable[int], window: int) -> Program:
     )
 
 
-def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int], *, stride: int | None = None) -> Program:
-    """Return one batch's order: the worker's stages take turns, each on a group of at least W micro-batches.
+def interleaved_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, stride: int | None = None) -> Program:
+    """Return the order up to a flush: the worker's stages take turns, each on a group of at least W micro-batches.
 
     With W workers, a group's first micro-batch has then passed all others when its next stage here is due. With equal
     groups the bubble is (W - 1) / (V M) of the time that M micro-batches take on V stages per worker, for any M >= W.
@@ -233,31 +260,35 @@ def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int], *, stri
     forwards each worker is ahead of the next.
     """
     stages = list(spec.stages_of(worker))
-    groups = _equal_parts(batch, max(1, len(batch) // spec.workers))
+    later_workers = spec.workers - 1 - worker
+    if len(stages) == 1:
+        return compute_order(batch, (stride or 1) * later_workers + 1)
+    numbers = list(batch)
+    groups = _equal_parts(numbers, max(1, len(numbers) // spec.workers))
     forwards = (Action(Op.FORWARD, number, stage) for group in groups for stage in stages for number in group)
     backwards = (Action(Op.BACKWARD, number, stage) for group in groups for stage in stages[::-1] for number in group)
-    stride = stride or (1 if len(stages) == 1 else 2)
-    window = (len(stages) - 1) * len(groups[0]) + stride * (spec.workers - 1 - worker) + 1
+    window = (len(stages) - 1) * len(groups[0]) + (stride or 2) * later_workers + 1
     return _overlapped(forwards, backwards, window)
 
 
-def v_order(worker: int, spec: PipelineSpec, batch: list[int], *, split: bool = False) -> Program:
-    """Yield one batch's order in the V placement: that of ZB-V, with whole backwards unless `split`.
+def v_order(worker: int, spec: PipelineSpec, batch: Iterable[int], *, split: bool = False) -> Program:
+    """Yield the order up to a flush in the V placement: that of ZB-V, with whole backwards unless `split`.
 
     With W workers, each holds at most 2 W forwards of its two stages, as much as the first worker does under 1F1B.
     """
+    numbers = list(batch)
     down = worker
     up = spec.stages - 1 - worker
     rest = spec.workers - worker
     # f, b, w: the next forward, backward and weight gradients of the earlier stage; F, B, W: those of the later one
     warm_up = "f" * (2 * rest - 1) + "Ff" * worker + "FBW" * rest
-    steady = "fbwFBW" * max(spec.workers - 1, len(batch) - spec.workers)
+    steady = "fbwFBW" * max(spec.workers - 1, len(numbers) - spec.workers)
     cool_down = "bB" * worker + "bw" * rest + "W" * worker + "w" * worker
     queues: dict[str, Program] = {}
     for letters, stage in (("fbw", down), ("FBW", up)):
         halves = (Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS) if split and stage else (Op.BACKWARD,)
         for letter, op in zip(letters, (Op.FORWARD, *halves), strict=False):
-            queues[letter] = iter([Action(op, number, stage) for number in batch])
+            queues[letter] = iter([Action(op, number, stage) for number in numbers])
     for letter in warm_up + steady + cool_down:
         yield from islice(queues.get(letter, ()), 1)
 

@@ -54,6 +54,7 @@ class PipelineSpec:
         in_flight: if not 0, the batches in flight on the first worker, in place of `extra_in_flight`.
         predicts_weights: under PipeDream, whether forwards that run ahead of an update use predicted weights.
         accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
+        flushes_each_batch: whether a schedule that spans updates drains after every batch, to save memory.
         first: the batch from which accumulation is counted in a resumed epoch or a segment.
         replicas: the pipelines that reduce gradients together.
         mixing: updates between two mixings of weights; 0 for none.
@@ -77,6 +78,7 @@ class PipelineSpec:
     in_flight: int = 0
     predicts_weights: bool = False
     accumulate: int = 1
+    flushes_each_batch: bool = False
     batches_per_epoch: int | None = None
     first: int = 0
     replicas: int = 1
@@ -109,6 +111,13 @@ class PipelineSpec:
         if self.in_flight and self.workers > 1:
             return max(self.stages, self.in_flight)
         return self.stages + min(self.extra_in_flight, self.workers - 1)
+
+    @property
+    def batches_per_flush(self) -> int:
+        """The most batches between two flushes of a schedule that spans updates. One worker has no bubble to save."""
+        if self.flushes_each_batch or self.workers == 1:
+            return 1
+        return self.accumulate
 
     @property
     def links(self) -> tuple[TieLink, ...]:

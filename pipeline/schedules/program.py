@@ -137,7 +137,7 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
 
 def forward_only(spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:
     """Return the evaluation program: 1F1B with acknowledgements for backwards, so that no worker runs far ahead."""
-    whole = replace(spec, microbatches=len(feed), extra_in_flight=0, in_flight=0)
+    whole = replace(spec, microbatches=len(feed), accumulate=1, extra_in_flight=0, in_flight=0)
     return _in_launch_order(
         lambda other: with_transfers(one_forward_one_backward(other, whole, feed), other, spec), whole, worker
     )
@@ -168,7 +168,9 @@ def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mappin
     """
     now = Counter[int]()
     most = Counter[int]()
-    for action in schedule.order(worker, spec, range(spec.microbatches * spec.depth)):
+    whole_updates = replace(spec, batches_per_epoch=None, first=0)
+    batches = max(spec.depth, spec.batches_per_flush)
+    for action in schedule.order(worker, whole_updates, range(spec.microbatches * batches)):
         stage = action.stage_on(worker)
         now[stage] += action.op.traits.begins_graph - action.op.traits.makes_input_gradients
         most[stage] = max(most[stage], now[stage])

@@ -101,7 +101,7 @@ class SteppedRank:
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
-        task = replace(task, has_count=data.count is not None, plan_file=plan_file)
+        task = replace(task, has_count=data.count is not None, plan_file=plan_file, own_accumulate=data.own_accumulate)
         if settings.dry_run or settings.measure:
             train(decisions, task, world)
             raise SystemExit(0)

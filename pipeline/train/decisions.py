@@ -30,6 +30,7 @@ class Decided(TypedDict, total=False):
     microbatches: int | tuple[int, ...] | None
     microbatch_counts: None
     nominal_microbatches: int
+    flushes_each_batch: bool
 
     # The layout.
     attempt: int

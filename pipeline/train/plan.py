@@ -147,6 +147,7 @@ class Task:
         chooses_schedule: whether the settings' schedule is only a default (`schedule_choice.py`).
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
+        own_accumulate: the batches in a step of such a loop, as under Trainer's gradient accumulation.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
         has_count: whether the loss is known to be a mean over counted items, such as tokens.
         plan_file: where a user's own program writes the tables of its blocks and stages.
@@ -167,6 +168,7 @@ class Task:
     evaluation: Evaluation = field(default_factory=Evaluation)
     model_files: Callable[[], Mapping[str, Tensor]] | None = None
     own_batch_size: int | None = None
+    own_accumulate: int | None = None
     needs_single_samples: bool = False
     has_count: bool = False
     plan_file: Path | None = None

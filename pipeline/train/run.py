@@ -43,6 +43,7 @@ from pipeline.train.attempts.attempt_settings import attempt_decisions
 from pipeline.train.attempts.job_identity import identify_task
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.choices.amp import choose_amp
+from pipeline.train.choices.microbatches import choose_preset_microbatches
 from pipeline.train.decisions import Decisions
 from pipeline.train.evaluate import evaluate
 from pipeline.train.loop.fit_loop import FitLoop
@@ -50,6 +51,7 @@ from pipeline.train.loop.watchdog import ending_if_hung
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import Split, Task
 from pipeline.train.profiling.measure import measure
+from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.saving.directory_checks import check_checkpoint_directory
 from pipeline.train.saving.stream_state import position_stream
@@ -104,6 +106,9 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
             check_weights(settings, task)
             measuring_ranks = StaticCollectives(world)
             decisions = decisions.add(**choose_amp(settings, world, measuring_ranks))
+            if settings.has_preset_batch_to_cut:
+                count = choose_preset_microbatches(decisions.settings, MemoryModel(task, world), measuring_ranks, {})
+                decisions = decisions.add(microbatches=count)
             measure(decisions.settings, task, measuring_ranks)
             return
         snapshots = snapshots_for(settings)

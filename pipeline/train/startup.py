@@ -58,9 +58,10 @@ from pipeline.train.checks.stages import check_stages
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.amp import choose_amp
 from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_if_short
+from pipeline.train.choices.flushes import choose_flushes
 from pipeline.train.choices.global_batch import log_global_batch, with_global_batch
 from pipeline.train.choices.measured_speed import with_measured_speed
-from pipeline.train.choices.microbatches import choose_microbatches
+from pipeline.train.choices.microbatches import choose_microbatches, choose_preset_microbatches
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.choices.schedule import choose_schedule
 from pipeline.train.choices.speed_advice import log_speed_advice
@@ -306,6 +307,9 @@ def _decide_plan(
         chunk_loss_if_short(settings, memory, collectives)
     if settings.chooses_microbatches:
         decisions = decisions.add(microbatches=choose_microbatches(settings, memory, collectives, resumed_settings))
+    elif trains and settings.has_preset_batch_to_cut:
+        count = choose_preset_microbatches(settings, memory, collectives, resumed_settings)
+        decisions = decisions.add(microbatches=count)
     profile = ProfileCache(decisions.settings, task, world.device)
     if collectives is None and not elsewhere:
         profile.devices.look_at_host(world)
@@ -313,6 +317,7 @@ def _decide_plan(
     if trains:
         schedule = choose_schedule(decisions.settings, memory, collectives, profile=profile, resume=resume)
         decisions = decisions.add(pipeline=schedule)
+        decisions = decisions.add(**choose_flushes(decisions.settings, memory, collectives, resume=resume))
     settings = decisions.settings
     if collectives is None:
         elastic = settings.is_elastic_on(world.num_pipelines)

@@ -71,6 +71,7 @@ class VirtualJob:
     batch_size: int = 2
     epochs: int = 2
     accumulate: int = 1
+    flushes_each_batch: bool = False
     checkpoint_every: int | None = None
     interruptible: bool = False
     prefetch: int = 0
@@ -117,6 +118,7 @@ class VirtualJob:
             v_shaped=self.schedule in V_SHAPED,
             microbatches=self.microbatches,
             accumulate=self.accumulate,
+            flushes_each_batch=self.flushes_each_batch,
             norm=self.norm,
             lagged_norm=self.lagged_norm,
             ordered=self.ordered,

@@ -156,6 +156,7 @@ def layout_costs(
         tied=tuple(tied),
         recompute=settings.recompute,
         accumulate=settings.accumulate,
+        flushes_each_batch=settings.flushes_each_batch,
         message_s=message_time(profile, settings.bandwidth),
         stage_bytes_per_s=settings.bandwidth or inf,
         activation_compression=settings.activation_compression,

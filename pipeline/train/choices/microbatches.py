@@ -6,12 +6,15 @@
     BatchNorm, or loss= without count=  4 in place of either range
 
 A small batch may allow fewer, and scarce memory may need more. A checkpoint or an existing --profile keeps its count.
+
+The scripts take 4, but cut a preset's batch only as far as accumulation leaves the pipeline short of micro-batches.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +33,7 @@ from pipeline.schedules.config import stored_microbatches
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.choices.flushes import highest_load
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.decisions import Decisions
@@ -42,6 +46,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
 PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
 MAX_PER_STAGE = 4  # micro-batches that are worth having for a smaller bubble (Huang et al., 2019)
+ENOUGH_PER_STAGE = 2  # micro-batches in an update; with these, cutting a preset's batch costs more than it saves
 
 Choice = tuple[int, str]  # a count, and the reason for it
 
@@ -62,9 +67,62 @@ def choose_microbatches(
     else:
         count, reason = of_checkpoint
     schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
+    _log_count(count, reason)
+    return count
+
+
+def preset_counts(settings: Settings, *, workers: int) -> list[int]:
+    """Return the numbers of micro-batches for a preset's batch; a new run takes the first that fits in memory."""
+    default = settings.num_microbatches
+    if not settings.has_preset_batch_to_cut or settings.accumulate == 1:
+        return [default]
+    enough = ENOUGH_PER_STAGE * workers / settings.accumulate
+    counts = [count for count in (1, 2) if enough <= count < default]
+    counts.append(default)
+    of_profile = _profiled_count(settings, counts)
+    return counts if of_profile is None else [of_profile]
+
+
+def choose_preset_microbatches(
+    settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
+) -> int:
+    """As `choose_microbatches`, for a script's run with `has_preset_batch_to_cut`."""
+    default = settings.num_microbatches
+
+    def choose() -> int:
+        *fewer, most = preset_counts(settings, workers=max(memory.world.placement.depths))
+        for count in fewer:
+            candidate = settings.trying_microbatches(count)
+            if memory.is_ample(candidate) or highest_load(candidate, memory) <= MAX_LOAD:
+                return count
+        return most
+
+    count: int
+    if stored:
+        count = _stored_preset_count(stored) or default
+        reason = "as in the checkpoint"
+    else:
+        count = memory.ask_leader(collectives, choose)
+        reason = f"since an update has {settings.accumulate} batches"
+    if settings.nominal_batch_sizes:  # a relaunch has divided the global batch anew
+        count = ceil(count * settings.batch_size / settings.nominal_batch_size)
+    count = min(count, settings.smallest_batch_size)
+    if count != default:
+        _log_count(count, reason)
+    return count
+
+
+def _stored_preset_count(stored: Mapping[str, Any]) -> int | None:
+    """Return the micro-batches per batch with which a checkpoint's job began, before any relaunch."""
+    if stored["batch_sizes"] and stored["nominal_microbatches"] and stored_microbatches(stored):
+        count: int = stored["nominal_microbatches"] // len(stored["nominal_batch_sizes"])
+        return count
+    return stored_microbatches(stored)
+
+
+def _log_count(count: int, reason: str) -> None:
     plural = "es" if count > 1 else ""
     logger.info(f"{count} micro-batch{plural} a batch, {reason}; --microbatches sets another number")
-    return count
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
@@ -114,8 +172,9 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
     )
-    if not memory.is_ample(settings):
-        needed = _for_memory(settings, memory, count)
+    flushing = settings.trying_flushes(each_batch=True)  # which saves memory without changing the weights
+    if not memory.is_ample(flushing):
+        needed = _for_memory(flushing, memory, count)
         if needed > count:
             count = needed
             reason = "to fit in memory"
@@ -205,6 +264,14 @@ def _rows_per_sample(model: LayeredModel) -> int:
 
 def _of_profile(settings: Settings, count: int) -> Choice | None:
     """Return the count for the micro-batch size that an existing --profile has, if `count` gives another size."""
+    profiled = _profiled_count(settings, [count, settings.num_microbatches])
+    if profiled is None or profiled == count:
+        return None
+    return profiled, f"as in {settings.profile}"
+
+
+def _profiled_count(settings: Settings, preferred: Sequence[int]) -> int | None:
+    """Return a count that gives the micro-batch size of an existing --profile, if there is one."""
     if not settings.profile:
         return None
     path = Path(settings.profile)
@@ -214,12 +281,9 @@ def _of_profile(settings: Settings, count: int) -> Choice | None:
     if profile is None or isinstance(profile, UserError):  # whoever needs it reports that
         return None
     size = profile.conditions.batch
-    for candidate in (count, settings.num_microbatches, settings.batch_size // size):
+    for candidate in (*preferred, settings.batch_size // size):
         if not 0 < candidate <= settings.smallest_batch_size:
             continue
-        if microbatch_size(settings.trying_microbatches(candidate)) != size:
-            continue
-        if candidate == count:
-            return None
-        return candidate, f"as in {settings.profile}"
+        if microbatch_size(settings.trying_microbatches(candidate)) == size:
+            return candidate
     return None

@@ -341,6 +341,9 @@ class SteppedWorker(Worker):
         numbers = range(first, first + microbatches)
         self._next_microbatch = first + microbatches
         spec = replace(self.plan.spec, microbatches=microbatches, mixed=self.replicas.mixer.step)
+        if spec.flushes_each_batch:  # the step holds the batches that the caller has accumulated
+            per_batch = math.gcd(microbatches, self.plan.microbatches)
+            spec = replace(spec, microbatches=per_batch, accumulate=microbatches // per_batch)
         self._spec = spec
         if microbatches not in self._checked_lengths:
             validate(self.plan.schedule, spec, microbatches)

@@ -165,6 +165,13 @@ class MemoryModel:
         batch_size = self.task.own_batch_size or settings.batch_size
         return ceil(batch_size / settings.num_microbatches)
 
+    def batches_per_flush(self, settings: Settings) -> int:
+        """Return the most batches that a pipeline runs between two flushes."""
+        if not schedule_of(settings.pipeline).spans_updates:
+            return 1
+        depths = self.world.placement.depths
+        return self._spec(settings, depths.index(max(depths))).batches_per_flush
+
     def guess(self, settings: Settings) -> Sizes:
         """Return the exact sizes of the weights, and a generous guess of the activations; nothing is run."""
         model = self.task.model
@@ -302,19 +309,27 @@ class MemoryModel:
             input_bytes=input_bytes,
         )
         deepest = settings.stage_placement(max(self.world.placement.depths))
-        in_flight = 1 if schedule_of(settings.pipeline).flushes else deepest.depth
+        in_flight = deepest.depth
+        if schedule_of(settings.pipeline).flushes:  # no schedule stores more than three micro-batches per stage
+            in_flight = min(self.batches_per_flush(settings), ceil(3 * deepest.depth / settings.num_microbatches))
         return in_flight * needed.total <= AMPLE * min(self._shares())
 
     def load(
-        self, settings: Settings, counts: Sequence[int] | None = None, pipeline: int | None = None
+        self,
+        settings: Settings,
+        counts: Sequence[int] | None = None,
+        pipeline: int | None = None,
+        *,
+        sizes: Sizes | None = None,
     ) -> float | None:
         """Return the share of its fullest device that the job needs; None if the model cannot be measured.
 
         Args:
             counts: the blocks per stage; by default the partition that needs the least.
             pipeline: the one to consider, with its shares of the devices, if each has a partition of its own.
+            sizes: in place of the measured ones.
         """
-        sizes = self.sizes(settings)
+        sizes = sizes or self.sizes(settings)
         spec = self._spec(settings, pipeline)
         if sizes is None or len(sizes.blocks) < spec.stages:
             return None
@@ -335,6 +350,7 @@ class MemoryModel:
 
     def is_short(self, settings: Settings) -> bool:
         """Whether memory is short with the given number of micro-batches, or else even with the smallest ones."""
+        settings = settings.trying_flushes(each_batch=True)
         if self.is_ample(settings):
             return False
         if settings.chooses_microbatches:
@@ -362,7 +378,9 @@ class MemoryModel:
             input_bytes=self._input_bytes(settings) * strategy.microbatches,
             recompute=settings.recompute,
         )
-        needs = CostTables(problem, strategy).needs(spec.stages, replicas=self.world.num_pipelines)
+        needs = CostTables(problem, strategy).needs(
+            spec.stages, replicas=self.world.num_pipelines, batches_per_flush=self.batches_per_flush(settings)
+        )
         ranks = slice(None) if pipeline is None else self.world.placement.ranks_of(pipeline)
         rank_bytes = np.array(self._shares())[ranks]
         worker_bytes = rank_bytes.reshape(-1, spec.workers).min(0)  # the partition must fit every pipeline
@@ -389,7 +407,8 @@ class MemoryModel:
     def _spec(self, settings: Settings, pipeline: int | None) -> PipelineSpec:
         spec = settings.stage_placement(self.world.placement.depths[pipeline or 0])
         replicas = 1 if settings.elastic else self.world.num_pipelines
-        return replace(spec, microbatches=settings.num_microbatches, accumulate=settings.accumulate, replicas=replicas)
+        accumulate = self.task.own_accumulate or settings.accumulate
+        return replace(spec, microbatches=settings.num_microbatches, accumulate=accumulate, replicas=replicas)
 
 
 def _asks_for_gpus(world: World) -> bool:
