@@ -152,7 +152,12 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
 
 @pytest.mark.parametrize(
     ("release", "seconds"),
-    [("7ddd3acf", ("1.38", "1.37")), ("4f0b6f8c", ("1.37", "1.47")), ("3738643f", ("1.31", "1"))],
+    [
+        ("7ddd3acf", ("1.38", "1.37")),
+        ("4f0b6f8c", ("1.37", "1.47")),
+        ("3738643f", ("1.31", "1")),
+        ("b7731d82", ("1.25", "2")),
+    ],
 )
 def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(
     release, seconds, tmp_path, monkeypatch, capsys

@@ -1,6 +1,7 @@
-"""A preset's job under partial reduce, which release 0.5.0 stopped in mid-epoch, opens whole and continues.
+"""Jobs of a preset that a release has stopped in mid-epoch open whole and continue.
 
-tests/releases/make_fixtures.py made its files.
+Release 0.5.0 ran one under partial reduce, and 0.6.0 one under zb-h1 and one under PowerSGD.
+tests/releases/make_fixtures.py made their files.
 """
 
 import json
@@ -14,14 +15,37 @@ from safetensors.torch import load_file
 
 from heturun.__main__ import main as heturun
 from heturun.compare.storage import read_run
+from heturun.launch.journal import Entry, Journal
+from heturun.launch.journal_file import JournalFile
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.migrations import restore_settings
 from tests.helpers import heturun_jobs
-from tests.releases.make_fixtures import PRESET_FLAGS, PRESET_SCRIPT
+from tests.releases.make_fixtures import PRESET_SCRIPT, preset_command
 
 FIXTURES = Path(__file__).parents[1] / "releases"
 JOB = FIXTURES / "3738643f/stopped_preset"
 UNRELATED_WARNINGS = ("--device cuda", "ImageNet has")
+REPEATABLE_JOBS = (FIXTURES / "b7731d82/stopped_zb_h1", FIXTURES / "b7731d82/stopped_powersgd")
+
+each_job = pytest.mark.parametrize("job", [JOB, *REPEATABLE_JOBS], ids=lambda job: job.name)
+each_repeatable_job = pytest.mark.parametrize("job", REPEATABLE_JOBS, ids=lambda job: job.name)
+
+
+def resume(job, folder):
+    """Give the job's command again in a copy of its files, and return the output."""
+    shutil.copytree(job / "mid_epoch", folder / "mid_epoch")
+    shutil.copytree(JOB / "images", folder / "images")
+    shutil.copy(FIXTURES / PRESET_SCRIPT, folder)
+    shutil.copy(job / "stopped.jsonl", folder / "metrics.jsonl")
+    done = heturun_jobs.heturun(*preset_command(job.name, sys.executable), cwd=folder)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    return output
+
+
+def exported(folder):
+    assert heturun(["export", str(folder / "mid_epoch"), str(folder / "weights.safetensors")]) == 0
+    return load_file(folder / "weights.safetensors")
 
 
 def events(path, kind):
@@ -33,18 +57,52 @@ def numbers(path):
     return [int(word) for word in path.read_text().split()]
 
 
-def test_every_stored_setting_is_restored():
-    stored = dcp.read_values(dcp.latest(JOB / "mid_epoch"))["settings"]
+@each_job
+def test_every_stored_setting_is_restored(job):
+    stored = dcp.read_values(dcp.latest(job / "mid_epoch"))["settings"]
     restored = json.loads(json.dumps(restore_settings(stored).to_values()))
     assert {name: restored[name] for name in stored} == stored
-    assert stored["preset"] == "resnet50-imagenet" and "predict_weights" in stored["from_preset"]
+    assert stored["preset"] == "resnet50-imagenet"
+    assert ("predict_weights" in stored["from_preset"]) == (stored["pipeline"] == "pipedream")
 
 
-def test_the_checkpoint_exports_the_weights_that_its_release_exported(tmp_path):
-    shutil.copytree(JOB / "mid_epoch", tmp_path / "mid_epoch")
-    assert heturun(["export", str(tmp_path / "mid_epoch"), str(tmp_path / "weights.safetensors")]) == 0
-    expected = load_file(JOB / "stopped.safetensors")
-    torch.testing.assert_close(load_file(tmp_path / "weights.safetensors"), expected, rtol=0, atol=0)
+@each_job
+def test_the_checkpoint_exports_the_weights_that_its_release_exported(job, tmp_path):
+    shutil.copytree(job / "mid_epoch", tmp_path / "mid_epoch")
+    expected = load_file(job / "stopped.safetensors")
+    torch.testing.assert_close(exported(tmp_path), expected, rtol=0, atol=0)
+
+
+@each_repeatable_job
+def test_a_journal_is_read_whole_and_continued(job, tmp_path):
+    path = Path(shutil.copy(job / "mid_epoch/journal.txt", tmp_path))
+    lines = path.read_text().splitlines()
+    entries = [Entry.from_line(line) for line in lines]
+    assert [[entry.topic.value, entry.text] for entry in entries] == [line.split(maxsplit=3)[2:] for line in lines]
+
+    journal = Journal(entries[0].text, JournalFile(tmp_path))
+    journal.file.close(is_eventful=False)
+    assert journal.continues
+    assert job / journal.last_save.text == dcp.latest(job / "mid_epoch")
+    assert path.read_text().splitlines()[:-1] == lines
+
+
+@pytest.mark.integration
+@pytest.mark.forkable
+@each_repeatable_job
+def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
+    output = resume(job, tmp_path)
+    assert "resumed from" in output and "left out" not in output, output
+    expected = load_file(job / "finished.safetensors")
+    torch.testing.assert_close(exported(tmp_path), expected, rtol=0, atol=1e-5)
+
+    validations = read_run(tmp_path / "metrics.jsonl", warmup=1).validations
+    released_losses = [each.metrics["loss"] for each in read_run(job / "finished.jsonl", warmup=1).validations]
+    assert len(released_losses) >= 2
+    assert [each.metrics["loss"] for each in validations] == pytest.approx(released_losses, abs=1e-4)
+    journal = (tmp_path / "mid_epoch/journal.txt").read_text()
+    assert journal.startswith((job / "mid_epoch/journal.txt").read_text())
+    assert "status 0" in journal.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("name", "validated"), [("stopped.jsonl", []), ("finished.jsonl", [2.39691, 2.25082])])
@@ -58,19 +116,15 @@ def test_the_metrics_are_read(name, validated):
 @pytest.mark.integration
 @pytest.mark.forkable
 def test_the_same_command_continues_the_job_as_its_release_did(tmp_path):
-    shutil.copytree(JOB, tmp_path, dirs_exist_ok=True)
-    shutil.copy(FIXTURES / PRESET_SCRIPT, tmp_path)
-    metrics = Path(shutil.copy(JOB / "stopped.jsonl", tmp_path / "metrics.jsonl"))
-    command = [sys.executable, PRESET_SCRIPT, *PRESET_FLAGS.split()]
-    job = heturun_jobs.heturun("-w", "4", "--launcher", "local", *command, cwd=tmp_path)
-    output = job.stdout + job.stderr
-    assert job.returncode == 0 and "after 5 updates, with weights, the optimizer's momentum_buffer" in output, output
+    output = resume(JOB, tmp_path)
+    assert "after 5 updates, with weights, the optimizer's momentum_buffer" in output, output
     for line in output.splitlines():
         assert "warning" not in line or any(text in line for text in UNRELATED_WARNINGS), line
 
     trained = numbers(JOB / "before.txt") + numbers(tmp_path / "trained.txt")
     assert sorted(trained[:64]) == sorted(trained[64:]) == list(range(64))
 
+    metrics = tmp_path / "metrics.jsonl"
     assert metrics.read_text().startswith((JOB / "stopped.jsonl").read_text())
     for ours, released in zip(events(metrics, "train"), events(JOB / "finished.jsonl", "train"), strict=True):
         assert (ours["update"], ours["samples"]) == (released["update"], released["samples"])

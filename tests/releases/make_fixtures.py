@@ -25,7 +25,8 @@ that the release trained before and after it, in before.txt and after.txt.
 
 The run `stopped_preset` of preset_script.py gets SIGTERM in its first epoch. It leaves images/, mid_epoch/ and
 before.txt likewise, stopped.jsonl (its metrics), and stopped.safetensors (the checkpoint's export). finished.jsonl has
-the metrics after the release has resumed the job and run it to its end.
+the metrics after the release has resumed the job and run it to its end. `stopped_zb_h1` and `stopped_powersgd` train on
+the same images, and also leave the weights at that end, in finished.safetensors. Their mid_epoch/ has the journal.
 
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
@@ -76,11 +77,27 @@ PARQUET_FLAGS = (
 )
 PRESET_SCRIPT = "preset_script.py"
 HELD_AFTER = 6  # batches, as in that script
-PRESET_FLAGS = (
-    "--preset resnet50-imagenet --data images --pipeline pipedream --preduce --checkpoint mid_epoch --resume "
-    "--model preset_script.py:net --image-size 72 --placement 2x2 --partition 1,1 --global-batch 8 --batch-size 2 "
-    "--learning-rate 0.1 --epochs 2 --warmup-epochs 1 --workers 0 --disp-batches 2 --no-plots --metrics metrics.jsonl"
+SMALL_PRESET = (
+    "--preset resnet50-imagenet --data images --checkpoint mid_epoch --resume --model preset_script.py:net "
+    "--image-size 72 --learning-rate 0.1 --warmup-epochs 1 --workers 0 --disp-batches 2 --no-plots "
+    "--metrics metrics.jsonl"
 )
+# Name -> (workers, further flags). Under zb-h1, an update has four batches, and each batch four micro-batches.
+PRESET_JOBS = {
+    "stopped_preset": (
+        4,
+        "--pipeline pipedream --preduce --placement 2x2 --partition 1,1 --global-batch 8 --batch-size 2 --epochs 2",
+    ),
+    "stopped_zb_h1": (
+        2,
+        "--pipeline zb-h1 --placement 2x1 --partition 1,1 --global-batch 32 --batch-size 8 --epochs 4",
+    ),
+    "stopped_powersgd": (
+        2,
+        "--pipeline dp --sync powersgd --compressor low-rank:2 --placement 1x2 --global-batch 8 --batch-size 4 "
+        "--epochs 2",
+    ),
+}
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -132,10 +149,15 @@ TRAININGS = {
     "7ddd3acf": {"wiki": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", f"{OUTPUTS} --trace trace", script=WIKI)},
     "4f0b6f8c": {},
     "3738643f": {},
+    "b7731d82": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
-IMAGE_RUNS = {"4f0b6f8c": ("parquet",), "3738643f": ("stopped_preset",)}
+IMAGE_RUNS = {
+    "4f0b6f8c": ("parquet",),
+    "3738643f": ("stopped_preset",),
+    "b7731d82": ("stopped_zb_h1", "stopped_powersgd"),
+}
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
     "7ddd3acf": "--replan --relay --key-file job.key",
@@ -165,8 +187,15 @@ OTHERS = {
     "7ddd3acf": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "4f0b6f8c": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "3738643f": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "b7731d82": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
+
+
+def preset_command(name: str, python: str = "python3") -> list[str]:
+    """Return the words behind `heturun` that start or continue one of `PRESET_JOBS`."""
+    workers, flags = PRESET_JOBS[name]
+    return ["-w", str(workers), "--launcher", "local", python, PRESET_SCRIPT, *SMALL_PRESET.split(), *flags.split()]
 
 
 def check_out(release: str, folder: Path) -> None:
@@ -270,7 +299,7 @@ class Release:
         shutil.move(self.checkout / "trained.txt", target / "after.txt")
         shutil.move(self.checkout / "images", target)
 
-    def stop_preset(self, target: Path) -> None:
+    def stop_preset(self, name: str, target: Path) -> None:
         """Stop a preset's job in mid-epoch by SIGTERM to its launcher, keep what it has written, and resume it."""
         write = "import pathlib, preset_script; preset_script.write_images(pathlib.Path('images'))"
         subprocess.run([self.python, "-c", write], cwd=self.checkout, check=True)
@@ -278,7 +307,7 @@ class Release:
         trained.write_text("")
         hold = self.checkout / "hold"
         hold.touch()
-        start = ["-w", "4", "--launcher", "local", "python3", PRESET_SCRIPT, *PRESET_FLAGS.split()]
+        start = preset_command(name)
         launcher = self.start(*start)
         while launcher.poll() is None and len(trained.read_text().splitlines()) < HELD_AFTER:
             time.sleep(0.1)
@@ -296,7 +325,11 @@ class Release:
         shutil.move(self.checkout / "stopped.safetensors", target)
         self.heturun(*start)
         shutil.move(self.checkout / "metrics.jsonl", target / "finished.jsonl")
-        shutil.move(self.checkout / "images", target)
+        if name == "stopped_preset":  # whose result depends on timing
+            shutil.move(self.checkout / "images", target)
+        else:
+            self.heturun("export", "mid_epoch", str(target / "finished.safetensors"))
+        shutil.rmtree(self.checkout / "mid_epoch")
 
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
@@ -342,8 +375,8 @@ def main() -> None:
                 release.train(trainings[name], target)
             elif name == "parquet":
                 release.train_on_parquet(target)
-            elif name == "stopped_preset":
-                release.stop_preset(target)
+            elif name in PRESET_JOBS:
+                release.stop_preset(name, target)
             elif name.startswith("stopped_"):
                 release.stop_job(name.removeprefix("stopped_"), STOPPED_FLAGS[arguments.release], target)
             elif name in lora_runs:
