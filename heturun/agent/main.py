@@ -6,7 +6,8 @@ There is one agent per host with the local and ssh launchers, and one per rank u
 the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
 
 While the workers would save a checkpoint on SIGTERM or SIGUSR1, the agent reports those signals instead, and stays.
-If it then loses the launcher, it sends SIGTERM and grants the job's whole grace period.
+If it then loses the launcher, it sends SIGTERM and grants the job's whole grace period, which mpirun's daemon is kept
+from cutting short.
 
 The agent needs only the standard library and `cryptography`. It spawns from its main thread, because PR_SET_PDEATHSIG
 fires when the spawning thread exits.
@@ -188,6 +189,7 @@ class Agent:
 
     def _save_without_launcher(self) -> None:
         """Send SIGTERM to the processes that are not being ended already. Helpers stay while workers need them."""
+        mpi_cleanup.suspend_daemon(self.parent_pid)
         for child in self._living().values():
             if not child.killed:
                 child.pass_signal(signal.SIGTERM)

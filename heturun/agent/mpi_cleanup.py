@@ -140,9 +140,21 @@ def _keep_only(descriptor: int) -> None:
 
 def end_daemon(starter: int) -> None:
     """Kill mpirun's daemon on this host, which would be slow to exit by itself."""
+    _signal_daemon(starter, signal.SIGKILL)
+
+
+def suspend_daemon(starter: int) -> None:
+    """Suspend mpirun's daemon on this host until `end_daemon`, so that its ranks can save without the launcher.
+
+    Once it misses mpirun it kills them, and if it exits they abort. Their messages do not pass through it.
+    """
+    _signal_daemon(starter, signal.SIGSTOP)
+
+
+def _signal_daemon(starter: int, number: int) -> None:
     with contextlib.suppress(OSError):  # already gone
         if Path(f"/proc/{starter}/comm").read_text().strip() in DAEMONS:
-            os.kill(starter, signal.SIGKILL)
+            os.kill(starter, number)
 
 
 def end_watcher(folder: str) -> None:

@@ -10,7 +10,7 @@ from heturun.commands.run import working_directory
 from pipeline.core.limits import MAX_TIMEOUT_S, check_limit
 from pipeline.errors import UserError
 
-EPILOG = "It checks this machine, every host in the cluster file, and the links between them."
+EPILOG = "It checks this machine, every host in the cluster file, and the links between them, and runs an empty job."
 
 
 def main(argv: Sequence[str]) -> int:
@@ -32,6 +32,7 @@ def main(argv: Sequence[str]) -> int:
 
     from heturun.doctor.checks import findings
     from heturun.doctor.runner import examine
+    from heturun.doctor.trial_start import check_start
     from heturun.launch.cluster_config import load_cluster, this_machine
 
     cluster = this_machine(workers=1, servers=0) if options.config is None else load_cluster(options.config)
@@ -41,6 +42,10 @@ def main(argv: Sequence[str]) -> int:
     )
     all_findings = findings(hosts, links, directory=directory, nccl=nccl)
     print(*all_findings, sep="\n", flush=True)
+    if all(host.facts is not None for host in hosts) and all(link.carried is not None for link in links):
+        start = check_start(options.config, identity=options.identity, within_s=options.timeout)
+        print(start, flush=True)
+        all_findings.append(start)
     if options.train:
         from heturun.doctor.training.launch import check_training
 

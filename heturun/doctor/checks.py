@@ -6,12 +6,14 @@ WRONG  torch         2.14.0 on w0; 2.13.1 on w1; install the same on every host
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from typing_extensions import override
 
 from heturun.doctor.host_info import HostInfo
+from heturun.doctor.link_benchmark import ONLY_SMALL_MESSAGES
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
 from pipeline.cluster.hardware import nvidia
@@ -22,6 +24,9 @@ FILES_PER_WORKER = 64
 FEWEST_FILES = 1024
 LEAST_SHARED_BYTES = 1 << 30  # used by data loader processes, MPI and NCCL
 SLOW_BYTES_PER_S = 125e6
+# ssh has connected, but its key exchange, which needs full packets, has not ended. A quiet ssh gives only its status.
+STALLED_LOGIN = re.compile(r"no answer within|Connection to \S+ port \d+ timed out|Timeout, server|status 255")
+MTU_REMEDY = "the hosts' MTU may exceed that of a switch or tunnel; try ip link set INTERFACE mtu 1400 on both"
 
 
 class Finding(NamedTuple):
@@ -78,6 +83,8 @@ def _not_reached(visit: HostReport) -> Finding:
     node = visit.node
     lines = visit.trouble.strip().splitlines() or ["no output"]
     remedy = hint_for(visit.trouble, node) or f"try ssh {login(node)}"
+    if STALLED_LOGIN.search(visit.trouble):
+        remedy = f"if ping works, {MTU_REMEDY}; otherwise, {remedy}"
     return Finding("hosts", f"{node.host} was not reached: {lines[-1]}", remedy)
 
 
@@ -266,6 +273,8 @@ def _directory(reached_hosts: Sequence[ReachedHost], directory: str) -> Finding:
 
 def _link(link: LinkResult) -> Finding:
     about = f"{link.source} to {link.to}"
+    if link.why == ONLY_SMALL_MESSAGES:
+        return Finding(about, link.why, MTU_REMEDY)
     if link.carried is None:
         return Finding(about, link.why, "open TCP between the hosts in their firewalls, or choose another `interface:`")
     latency_s, rate = link.carried

@@ -24,6 +24,7 @@ ECHOES = 30
 SETTLE_S = 0.05
 COUNT_S = 0.2
 CHUNK = 1 << 18
+ONLY_SMALL_MESSAGES = "small messages pass, but large ones do not"
 
 
 class LinkSpeed(NamedTuple):
@@ -72,7 +73,10 @@ def measure(address: str, port: int, token: bytes) -> LinkSpeed:
     with _connected(address, port, token + b"e") as sock:
         latency_s = median(_echo(sock) for _ in range(ECHOES)) / 2
     with _connected(address, port, token + b"p") as sock:
-        return LinkSpeed(latency_s, _speed(sock))
+        try:
+            return LinkSpeed(latency_s, _speed(sock))
+        except TimeoutError:
+            raise TimeoutError(ONLY_SMALL_MESSAGES) from None
 
 
 def _connected(address: str, port: int, first: bytes) -> socket.socket:

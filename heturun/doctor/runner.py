@@ -86,7 +86,7 @@ class Probe:
 
     def __init__(self, argv: Sequence[str], token: bytes) -> None:
         self._process = subprocess.Popen(
-            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
         )
         self._replies: Queue[dict[str, Any] | None] = Queue()  # None marks the end
         self._output: list[str] = []
@@ -96,8 +96,9 @@ class Probe:
     def _listen(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            if line.startswith(MARK):
-                self._replies.put(json.loads(line.removeprefix(MARK)))
+            _, mark, reply = line.partition(MARK)  # a login's greeting may lack its last newline
+            if mark:
+                self._replies.put(json.loads(reply))
             elif line.strip():
                 self._output.append(line.strip())
         self._replies.put(None)

@@ -145,4 +145,6 @@ def abort_mpi(status: int) -> None:
     if MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.Get_size() > 1:
         sys.stdout.flush()
         sys.stderr.flush()
+        if any(client is not None and client.has_lost_launcher for client in _channels.values()):
+            os._exit(status)  # the agents end the others, and may have suspended the daemon that `Abort` waits for
         MPI.COMM_WORLD.Abort(status)

@@ -102,6 +102,7 @@ class LauncherClient:
         self._replies: dict[int, Queue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
         self._last_request = 0
         self.open = True
+        self.has_lost_launcher = False
         self._gone = False
         self._status_providers: list[Callable[[], dict[str, Any]]] = []
         self._progress_at = 0.0
@@ -249,12 +250,12 @@ class LauncherClient:
                 self._dispatch(message)
         finally:
             with self._lock:
-                is_lost = self.open  # and not closed by this process
+                self.has_lost_launcher = self.open  # and not closed by this process
                 self.open = False
                 self._gone = True
                 for waiting in self._replies.values():
                     waiting.put(None)
-            if is_lost:
+            if self.has_lost_launcher:
                 self.on_lost()
 
     def _dispatch(self, message: channel.ControlMessage) -> None:

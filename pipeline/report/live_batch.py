@@ -60,7 +60,7 @@ class LiveBatch:
         change = f"the global batch is now {samples:,}, with {pipelines}, at the same learning rate"
         if self.skips:
             return f"{change}; the samples of the other pipelines are skipped"
-        steps_left = self._schedule.total_updates - step
+        steps_left = self._schedule.total_updates - self._step  # `step` may be that of a lost pipeline's old batch
         updates_left = round(steps_left * self._planned / samples)
         return (
             f"{change}; a step still counts {self._planned:,} samples, so the {steps_left:,} steps left take about "

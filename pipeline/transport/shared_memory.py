@@ -37,6 +37,7 @@ import numpy as np
 import torch
 
 from pipeline.core.cgroups import available_memory
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.log import get_logger
 from pipeline.errors import UntrustedMessage
 
@@ -150,7 +151,9 @@ def create(nbytes: int) -> Segment:
             inode = os.fstat(file.fileno()).st_ino
             descriptor = os.dup(file.fileno())
     except OSError as error:
-        raise SharedMemoryUnavailable(f"cannot reserve {_megabytes(nbytes)} in {DIRECTORY}: {error.strerror}") from None
+        raise SharedMemoryUnavailable(
+            f"cannot reserve {human_bytes(nbytes)} in {DIRECTORY}: {error.strerror}"
+        ) from None
     handle = Handle(socket.gethostname(), os.getpid(), descriptor, inode, nbytes, token.hex())
     return Segment(handle, mapping, descriptor)
 
@@ -207,13 +210,9 @@ def _check_room(nbytes: int, *, reserved: bool) -> None:
     spare = min(max(total // 2, _MIN_SPARE_BYTES), _MAX_SPARE_BYTES)
     if total and free - pending < spare:  # a tmpfs without a limit reports a size of 0
         raise SharedMemoryUnavailable(
-            f"{DIRECTORY} has {_megabytes(free + nbytes - pending)} free, too little for {_megabytes(nbytes)} and "
-            f"{_megabytes(spare)} to spare (enlarge it, as with docker run --shm-size)"
+            f"{DIRECTORY} has {human_bytes(free + nbytes - pending)} free, but heturun leaves {human_bytes(spare)} to "
+            f"data loaders and MPI, and needs {human_bytes(nbytes)} more (enlarge it, as with docker run --shm-size)"
         )
     # beyond a cgroup's limit the reservation does not fail: the kernel kills the process
     if not reserved and nbytes + _MIN_SPARE_BYTES > (memory := available_memory()):
-        raise SharedMemoryUnavailable(f"{_megabytes(memory)} of memory are left, too little for {_megabytes(nbytes)}")
-
-
-def _megabytes(nbytes: float) -> str:
-    return f"{nbytes / 1e6:.1f} MB"
+        raise SharedMemoryUnavailable(f"{human_bytes(memory)} of memory are left, too little for {human_bytes(nbytes)}")

@@ -154,6 +154,32 @@ class TwoHosts:
         finally:
             shell(*neighbours, "del", *entry)
 
+    @contextlib.contextmanager
+    def ordinary_logins(self) -> Iterator[None]:
+        """Have every login print a greeting without a last newline, and use tcsh if that is installed."""
+        authorised = self.folder / "key.pub"
+        key = authorised.read_text()
+        shell_name = "tcsh -f" if find("tcsh") else "sh"
+        login = self.folder / "login.sh"
+        login.write_text(f"""printf 'Gr\\374ezi\\nready\\nquota: ok'; exec {shell_name} -c "$SSH_ORIGINAL_COMMAND"\n""")
+        authorised.write_text(f'command="exec sh {login}" {key}')
+        try:
+            yield
+        finally:
+            authorised.write_text(key)
+
+    def lower_switch_mtu(self) -> None:
+        """Give the hosts jumbo frames, which the switch silently drops; those of a login still pass."""
+        for port, host in enumerate(self.addresses):
+            shell("ip", "link", "set", f"{PREFIX}{self.tag}{port}", "mtu", "4000")
+            shell("ip", "-n", self.namespace(host), "link", "set", "e0", "mtu", "9000", "gso_max_segs", "1")
+
+    def switch_on(self, host: str) -> None:
+        """Bring back a host that was unplugged and killed."""
+        self.plug(host)
+        (self.folder / f"sshd.{host}.pid").unlink()
+        start_sshd(self, host)
+
     def kill(self, host: str) -> None:
         """Kill all processes of a host at once; its peers see their connections close, and it can be used again."""
         kill_all_in(self.namespace(host))

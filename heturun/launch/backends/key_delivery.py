@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 from heturun.agent.main import die_with_parent
 
+READY = "heturun-key-delivered"
 SHELL = (
     'umask 077; mkdir "$0" || exit; echo $$ > "$0/watcher"; read -r key; '
-    'for rank; do printf "%s\\n" "$key" > "$0/key.$rank"; done; echo ready; read -r end; rm -rf "$0"'
+    f'for rank; do printf "%s\\n" "$key" > "$0/key.$rank"; done; echo {READY}; read -r end; rm -rf "$0"'
 )
-READY = b"ready"
 
 
 class Target(NamedTuple):
@@ -56,24 +56,34 @@ def deliver(key: str, ssh: list[str], folder: str, targets: list[Target]) -> lis
     """
     started = [_start(key, [*ssh, target.host, remote_line(folder, target.ranks)]) for target in targets]
     for target, process in zip(targets, started, strict=True):
-        assert process.stdout is not None and process.stderr is not None
-        if process.stdout.readline().strip() != READY:
-            message = process.stderr.read().decode(errors="replace").strip()
-            status = process.wait()
-            print(f"{target.host}: {message or 'ssh exited without a message'}", file=sys.stderr)
-            raise SystemExit(status or 1)
+        _wait_until_ready(process, target.host)
     return [process.stdin.fileno() for process in started if process.stdin is not None]
+
+
+def _wait_until_ready(process: subprocess.Popen[bytes], host: str) -> None:
+    """Read up to the shell's marker. A login may print a greeting first, with or without a last newline."""
+    assert process.stdout is not None
+    lines = []
+    for raw_line in process.stdout:
+        line = raw_line.decode(errors="replace").strip()
+        if line.endswith(READY):
+            return
+        if line:
+            lines.append(line)
+    for line in lines or ["ssh exited without a message"]:
+        print(f"{host}: {line}", file=sys.stderr)
+    raise SystemExit(process.wait() or 1)
 
 
 def _start(key: str, argv: list[str]) -> subprocess.Popen[bytes]:
     pipe = subprocess.PIPE
-    process = subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, preexec_fn=die_with_parent)
+    process = subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, preexec_fn=die_with_parent)
     assert process.stdin is not None
     try:
         process.stdin.write(f"{key}\n".encode())
         process.stdin.flush()
     except BrokenPipeError:
-        process.stdin = None  # ssh's stderr has the reason
+        process.stdin = None  # ssh's output has the reason
     return process
 
 

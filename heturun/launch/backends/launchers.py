@@ -150,7 +150,7 @@ class LaunchCommands:
     def restore_files(self) -> None:
         """Write the ssh configuration anew if it is missing, as after a cleaner of /tmp that heeds no lock."""
         config = self.routes.ssh_config
-        if config is None or config.exists():
+        if config is None or (config.exists() and ssh.mpirun_agent(config).exists()):
             return
         self.folder.mkdir(mode=0o700, exist_ok=True)
         if self.folder.lstat().st_uid == os.geteuid():  # another user may have taken the name

@@ -18,12 +18,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from heturun.launch.backends import ssh
 from heturun.launch.process_plan import Process
 from pipeline.cluster.secure.channel import LOST_S, PROBE_AFTER_S
 from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 
 VERSION_S = 20.0
+KEEPALIVE_EVERY_S = 3  # the agents probe every second, so they miss a dead host well before mpirun's daemons do
 
 
 class Mpirun(NamedTuple):
@@ -42,7 +44,7 @@ class Network(NamedTuple):
     ssh_config: Path | None
     subnet: str | None  # for MPI's messages, e.g. "10.0.0.0/24", or interfaces "eth0,eth1"
     interfaces: str | None  # for mpirun's own connections
-    lost_s: int = LOST_S  # its daemons exit after this long without a connection
+    lost_s: int = LOST_S  # the agents give up a silent launcher after this long
     remote_dir: str | None = None
 
 
@@ -102,13 +104,18 @@ def _options(mpirun: Mpirun, network: Network, directory: Path) -> list[str]:
     if network.remote_dir is not None:
         options += [mca, "prte_remote_tmpdir_base" if new else "orte_remote_tmpdir_base", network.remote_dir]
     options += [mca, "prte_keep_fqdn_hostnames" if new else "orte_keep_fqdn_hostnames", "1"]
-    for name, value in (("time", PROBE_AFTER_S), ("intvl", 1), ("probes", network.lost_s - PROBE_AFTER_S)):
+    for name, value in (
+        ("time", PROBE_AFTER_S),
+        ("intvl", KEEPALIVE_EVERY_S),
+        ("probes", network.lost_s - PROBE_AFTER_S),
+    ):
         options += [mca, f"oob_tcp_keepalive_{name}", str(value)]
     if network.ssh_config is not None:
         if in_job(os.environ):  # the steps of mpirun's Slurm starter do not overlap, so a second world would wait
             options += [mca, "plm", "ssh" if new else "rsh", mca, "ras", "^slurm"]
         component = "plm_ssh" if new else "plm_rsh"
-        options += [mca, f"{component}_agent", "ssh", mca, f"{component}_args", f"-F {network.ssh_config}"]
+        options += [mca, f"{component}_agent", f"sh {ssh.mpirun_agent(network.ssh_config)}"]
+        options += [mca, f"{component}_assume_same_shell", "0"]
         options += [mca, f"{component}_no_tree_spawn", "1"]
     if network.interfaces is not None:
         options += [mca, "prte_if_include" if new else "oob_tcp_if_include", network.interfaces]

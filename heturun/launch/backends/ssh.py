@@ -15,10 +15,22 @@ from pipeline.errors import UserError
 
 QUERY_S = 10.0
 ALIVE_S = 10
+# mpirun writes one command for all hosts, in the syntax of the shell that the first reports. Each host may have another
+# login shell, such as tcsh, so this stand-in for ssh asks for Bourne syntax, and has /bin/sh run it.
+MPIRUN_AGENT = r"""
+host=$1
+shift
+if [ "$*" = 'echo $SHELL' ]; then
+    echo /bin/bash
+    exit
+fi
+quoted=$(printf '%s\n' "$*" | sed "s/['!]/'\\\\&'/g")
+exec ssh -x -F "${0%.sh}" "$host" "exec /bin/sh -c '$quoted'"
+"""
 
 
 def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lost_s: int = 0) -> None:
-    """Write the ssh configuration for `nodes`.
+    """Write the ssh configuration for `nodes`, and the script with which mpirun uses it.
 
     ssh uses the first value it finds, so what the job needs precedes the user's files, and defaults follow them.
 
@@ -42,6 +54,12 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
     lines += ["Match all", f"  UserKnownHostsFile {known}", "  StrictHostKeyChecking accept-new", "  ConnectTimeout 20"]
     path.write_text("\n".join(lines) + "\n")
     path.chmod(0o600)
+    mpirun_agent(path).write_text(MPIRUN_AGENT)
+
+
+def mpirun_agent(config: Path) -> Path:
+    """Return the path of the script that mpirun runs in place of ssh."""
+    return config.with_name(f"{config.name}.sh")
 
 
 def alias(node: Node) -> str:

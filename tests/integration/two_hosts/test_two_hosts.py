@@ -126,7 +126,8 @@ def addresses(lines: list[str]) -> list[str]:
 @thorough(except_cases=["ssh-w1", "mpi-w0"])
 @pytest.mark.parametrize("on", NAMES)
 def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launcher: str, on: str) -> None:
-    status, lines = launch.run(launcher, TELL, on=on)
+    with launch.net.ordinary_logins():
+        status, lines = launch.run(launcher, TELL, on=on)
     ranks = told(lines)
     assert status == 0, lines
     assert {rank: value["hostname"] for rank, value in ranks.items()} == {0: "w0", 1: "w1", 2: "w0", 3: "w1"}

@@ -323,7 +323,7 @@ def test_key_files_are_private_and_removed_when_the_connection_closes(tmp_path: 
     assert shell.stdin is not None and shell.stdout is not None
     shell.stdin.write("abc\n")
     shell.stdin.flush()
-    assert shell.stdout.readline() == "ready\n"
+    assert shell.stdout.readline() == f"{deliver.READY}\n"
     assert folder.stat().st_mode & 0o777 == 0o700
     for rank in (3, 5):
         path = Path(deliver.key_file(str(folder), rank))
