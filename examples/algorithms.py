@@ -5,7 +5,8 @@ pipeline, and its weights are one flat vector. Each worker runs the program that
 generator: where it would wait for another worker, it yields the condition that it waits for.
 
     Worker           PipeDream: weight stashing, accumulation, weight prediction and clipping
-    AllReduce        the replicas average their gradients; Int8 compresses them, with error feedback
+    AllReduce        the replicas average their gradients; Int8BetweenHosts compresses them, as --compressor int8 does
+    Int8             each replica compresses its own, with error feedback, as under --sync ef_sgd
     Averaging        the replicas average their weights, as partial_reduce, adpsgd or local_sgd arrange it
     HetPipe          the replicas push their updates to a server
 
@@ -283,6 +284,37 @@ class AllReduce(Synchroniser):
         return self.offer(worker, worker.updates, len(worker.job.workers), gradient).wait()
 
 
+def quantise(values: Tensor) -> Tensor:
+    """Round each block of 256 values to whole multiples of 1/127 of its largest, so that a value fits in a byte."""
+    blocks = F.pad(values.float(), (0, -len(values) % 256)).view(-1, 256)
+    units = (blocks.abs().amax(1, keepdim=True) / 127).clamp(min=1e-30)
+    return ((blocks * units.reciprocal()).round() * units).flatten()[: len(values)].to(values.dtype)
+
+
+class Int8BetweenHosts(AllReduce):
+    """Each host adds up its replicas' gradients, and sends the matrices as bytes. `hosts` has that of each pipeline.
+
+    Two hosts swap their messages. Among more, each adds up a piece of all messages, and sends that as bytes again.
+    """
+
+    def __init__(self, hosts: Sequence[Hashable]) -> None:
+        super().__init__()
+        self.hosts = hosts
+
+    def combine(self, worker: Worker, gradient: Tensor) -> Waiting[Tensor]:
+        host = self.hosts[worker.pipeline]
+        host_mean = yield from self.offer(worker, (host, worker.updates), self.hosts.count(host), gradient).wait()
+        # A host's message counts once for each of its replicas, which makes it their sum.
+        mean = yield from super().combine(worker, self.as_sent(worker, host_mean))
+        if len(set(self.hosts)) > 2:
+            return self.as_sent(worker, mean)
+        return mean
+
+    def as_sent(self, worker: Worker, gradient: Tensor) -> Tensor:
+        pieces = worker.by_parameter(gradient)
+        return flatten([quantise(piece.flatten()) if piece.squeeze().dim() > 1 else piece for piece in pieces])
+
+
 class Int8(AllReduce):
     """Gradients travel as bytes, and what the rounding loses is added to the next (Karimireddy et al., 2019)."""
 
@@ -299,10 +331,7 @@ class Int8(AllReduce):
         return mean
 
     def compress(self, values: Tensor) -> Tensor:
-        """Round each block of 256 values to whole multiples of 1/127 of its largest."""
-        blocks = F.pad(values.float(), (0, -len(values) % 256)).view(-1, 256)
-        units = (blocks.abs().amax(1, keepdim=True) / 127).clamp(min=1e-30)
-        return ((blocks * units.reciprocal()).round() * units).flatten()[: len(values)].to(values.dtype)
+        return quantise(values)
 
 
 class Average(NamedTuple):
@@ -523,6 +552,7 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
     cluster = Cluster(model, slowdowns=(1, 1, 1, slowdown), batches=len(batches), accumulate=4)
     synchronisers = {
         "all-reduce": AllReduce(),
+        "all-reduce in int8": Int8BetweenHosts(["w0", "w0", "w1", "w1"]),
         "int8 with error feedback": Int8(),
         "partial reduce": cluster.averaging(partial_reduce(cluster, 1, random.Random(0))),
         "partial reduce, long rounds": cluster.averaging(partial_reduce(cluster, 3, random.Random(0))),
@@ -541,6 +571,7 @@ def main() -> None:
     print(f"{'schedule':28}{'synchroniser':30}slowdown   loss  accuracy")
     for schedule, sync, slowdown in (
         ("1F1B", "all-reduce", 1),
+        ("1F1B", "all-reduce in int8", 1),
         ("PipeDream", "all-reduce", 1),
         ("PipeDream", "HetPipe", 1),
         ("PipeDream with prediction", "all-reduce", 1),
