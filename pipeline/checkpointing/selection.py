@@ -28,7 +28,16 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 
 # A roll-back in which one of these differs is another attempt, and not a requeued job.
-ATTEMPT_OPTIONS = ("learning_rate", "lr_schedule", "momentum", "weight_decay", "clip_grad_norm", "amp", "sync")
+ATTEMPT_OPTIONS = (
+    "learning_rate",
+    "lr_schedule",
+    "momentum",
+    "weight_decay",
+    "clip_grad_norm",
+    "amp",
+    "sync",
+    "compressor",
+)
 
 
 class Selection(NamedTuple):
