@@ -84,7 +84,7 @@ def _streaming(settings: SyncConfig) -> BaseSynchroniser:
 
 
 def ef_sgd(settings: SyncConfig) -> BaseSynchroniser:
-    compressor = make_compressor(_compressor(settings) or "sign", settings)
+    compressor = make_compressor(compressor_name(settings) or "sign", settings)
     momentum = settings.momentum if momentum_before_compression(settings) else 0.0
     return EfSgd(
         compressor,
@@ -160,7 +160,7 @@ def dist_async(settings: SyncConfig) -> BaseSynchroniser:
 def _client(
     settings: SyncConfig, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
 ) -> ParameterServerClient:
-    name = _compressor(settings)
+    name = compressor_name(settings)
     return ParameterServerClient(
         compressor=None if name in (None, "none") else make_compressor(name, settings),
         seed=settings.seed,
@@ -171,14 +171,14 @@ def _client(
     )
 
 
-def _compressor(settings: CompressionConfig) -> str | None:
+def compressor_name(settings: CompressionConfig) -> str | None:
     """Return `--compressor`, or the equivalent of MXNet's `--gc-type` and `--gc-threshold`."""
     return settings.compressor if settings.gc_type == "none" else f"{settings.gc_type}:{settings.gc_threshold!r}"
 
 
 def _gradient_scale(settings: CompressionConfig) -> int:
     """Return the factor on a mean gradient before compression: 2bit's threshold refers to sums over a batch."""
-    return settings.batch_size if (_compressor(settings) or "").startswith("2bit") else 1
+    return settings.batch_size if (compressor_name(settings) or "").startswith("2bit") else 1
 
 
 def _slowmo(momentum: float | None, rate: float | None) -> OuterRule:

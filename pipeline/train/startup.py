@@ -17,6 +17,7 @@ from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
+from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.frame_stack import with_room_for_callees
@@ -51,6 +52,7 @@ from pipeline.train.attempts.workload_report import report_workload
 from pipeline.train.checks.batch_norm import warn_of_cudnn_batch_norm
 from pipeline.train.checks.data import check_same_data, stored_fingerprint
 from pipeline.train.checks.encryption import check_encryption
+from pipeline.train.checks.gathered_traffic import describe_excess_traffic
 from pipeline.train.checks.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.checks.precision import warn_of_emulated_bfloat16
 from pipeline.train.checks.preflight import check_weights
@@ -242,6 +244,7 @@ def plan_and_check(
     if trains and not collectives.is_elastic:  # all wait for the slowest device, so name it even if nothing is balanced
         profile.devices.gather(collectives)
     if trains:
+        _log_excess_traffic(plan, world)
         plan = with_measured_speed(plan, memory, collectives, profile=profile)
     if trains and is_brief:
         report_devices(plan, memory, collectives, profile=profile, heading=describe_run(plan, world))
@@ -272,6 +275,7 @@ def dry_run(decisions: Decisions, task: Task, world: World) -> None:
     plan, task, profile = _decide_plan(decisions, task, world, memory, None, elsewhere=elsewhere)
     logger.info(describe_run(plan, world))
     _log_sync_differences(plan)
+    _log_excess_traffic(plan, world)
     _log_tables(profile)
     _log_muon(settings, task)
     check_stages(plan, task, None)
@@ -352,6 +356,14 @@ def _log_tables(profile: ProfileCache) -> None:
 def _log_sync_differences(plan: RunPlan) -> None:
     line = describe_differences(plan.settings, pipelines=plan.pipelines)
     if line:
+        rank_zero_logger.info(line)
+
+
+def _log_excess_traffic(plan: RunPlan, world: World) -> None:
+    line = describe_excess_traffic(plan.settings, world.places)
+    if line.startswith("warning"):
+        rank_zero_logger.warning(line)
+    elif line:
         rank_zero_logger.info(line)
 
 
@@ -463,7 +475,8 @@ def set_up_device(settings: Settings, world: World) -> None:
     if world.device.type == "cuda":
         torch.cuda.set_device(world.device)
         configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)
-        if uses_duplex(settings.nccl_duplex, os.environ):
+        int8_beside_transfers = settings.all_reduce_codec == INT8 and max(world.placement.depths) > 1
+        if int8_beside_transfers or uses_duplex(settings.nccl_duplex, os.environ):
             order_communicators(os.environ)
 
 
