@@ -1,6 +1,7 @@
 """The README's cluster commands train the full-size models on real data, stop, resume and export.
 
-They run on CPUs as 2 stages x 2 pipelines, with small batches and a rate that suits these.
+They run on CPUs as 2 stages x 2 pipelines, with small batches and a rate that suits these; and as one replica on
+each of two hosts, under the compressed all-reduce.
 """
 
 import json
@@ -20,24 +21,39 @@ from pipeline.datasets.nlp.sentence_splitter import articles
 from tests.conftest import ROOT, large_model, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, end, heturun
 from tests.helpers.imagenet_forms import into_hub_cache
+from tests.helpers.netns import two_hosts
 from tests.unit.datasets.test_text_sources import as_parquet
 
 pytestmark = [pytest.mark.integration, pytest.mark.forkable(transformers=True), large_model]
 SMALL = "--placement 2x2 --workers 0 --disp-batches 1 --no-plots --metrics metrics.jsonl --heartbeat-timeout 60"
 
 
-def readme_command(script, data, flags):
-    """Return the words behind `heturun`, for this host and these data."""
+@pytest.fixture(params=["one host", "int8 between two hosts"])
+def net(request):
+    if request.param == "one host":
+        yield None
+        return
+    with two_hosts() as hosts:
+        (hosts.folder / "two.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]")
+        yield hosts
+
+
+def readme_command(script, data, flags, net):
+    """Return the command for these data, on this host or on those of `net`."""
     readme = (ROOT / "README.md").read_text().replace("\\\n", " ")
     (line,) = re.findall(rf"(?m)^ *heturun (--max-restarts .* {script} --preset .*)$", readme)
     replaced = {
-        "config/w0_w1.yml": ROOT / "config/local.yml",
+        "config/w0_w1.yml": ROOT / "config/local.yml" if net is None else net.folder / "two.yml",
         "python3": sys.executable,
         script: ROOT / script,
         "DIR": data,
     }
     words = [str(replaced.get(word, word)) for word in line.split()]
-    return ["--grace", "300", *words, *SMALL.split(), *flags.split()]
+    arguments = ["--grace", "300", *words, *SMALL.split(), *flags.split()]
+    if net is None:
+        return [*HETURUN, *arguments]
+    compressed = ["--no-preduce", "--pipeline", "dp", "--placement", "1x2", "--compressor", "int8"]
+    return net.command("w0", [*HETURUN, "-i", str(net.key), *arguments, *compressed])
 
 
 def stop_and_resume(command, folder, *, steps):
@@ -47,7 +63,7 @@ def stop_and_resume(command, folder, *, steps):
     log = folder / "first.log"
     with log.open("w") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        first = subprocess.Popen([*HETURUN, *command], cwd=folder, env=clean_environment(), **streams)
+        first = subprocess.Popen(command, cwd=folder, env=clean_environment(), **streams)
     try:
         while first.poll() is None and not (metrics.exists() and '"window"' in metrics.read_text()):
             time.sleep(0.05)
@@ -58,11 +74,12 @@ def stop_and_resume(command, folder, *, steps):
     stopped_at = dcp.read_values(dcp.latest(checkpoints))["updates"]
     assert 0 < stopped_at < steps, log.read_text()
 
-    second = heturun(*command, cwd=folder)
+    second = subprocess.run(command, cwd=folder, env=clean_environment(), capture_output=True, text=True, timeout=800)
     output = second.stdout + second.stderr
     assert second.returncode == 0, output
     assert re.search(rf"after {stopped_at} updates, with weights, .*the optimizer's", output), output
     assert "training data differ" not in output and "left out" not in output, output
+    assert ("all-reduce sends int8 between 2 hosts" in output) == ("int8" in command), output
     last = dcp.latest(checkpoints)
     assert dcp.read_values(last)["updates"] == steps
     return [json.loads(line) for line in metrics.read_text().splitlines()], last
@@ -74,12 +91,12 @@ def of_kind(events, kind):
 
 @thorough
 @pytest.mark.timeout(1500)
-def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path):
+def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path, net):
     from torchvision import datasets, models, transforms
 
     data = shared_data("imagenet")
     flags = "--global-batch 8 --batch-size 2 --learning-rate 0.008 --epochs 1 --max-steps 10"
-    events, last = stop_and_resume(readme_command("train_resnet.py", data, flags), tmp_path, steps=10)
+    events, last = stop_and_resume(readme_command("train_resnet.py", data, flags, net), tmp_path, steps=10)
     assert all(settings["fast_decode"] for settings in of_kind(events, "settings"))
     assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
 
@@ -96,7 +113,7 @@ def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path):
 
 @thorough
 @pytest.mark.timeout(1500)
-def test_bert_base_learns_from_the_hubs_cache_and_gives_transformers_its_loss(tmp_path):
+def test_bert_base_learns_from_the_hubs_cache_and_gives_transformers_its_loss(tmp_path, net):
     from transformers import AutoModelForMaskedLM, AutoTokenizer
 
     with shared_data("wiki/wiki.test.raw").open(encoding="utf-8") as file:
@@ -110,7 +127,7 @@ def test_bert_base_learns_from_the_hubs_cache_and_gives_transformers_its_loss(tm
     prepared = heturun("prepare-wiki", "--input", str(cache), "--output", "shards", *sizes.split(), cwd=tmp_path)
     assert prepared.returncode == 0, prepared.stderr
     flags = "--global-batch 8 --batch-size 2 --learning-rate 1e-4 --max-steps 8"
-    events, last = stop_and_resume(readme_command("train_bert.py", "shards", flags), tmp_path, steps=8)
+    events, last = stop_and_resume(readme_command("train_bert.py", "shards", flags, net), tmp_path, steps=8)
     assert heturun("export", str(last.parent), "exported", cwd=tmp_path).returncode == 0
 
     model, report = AutoModelForMaskedLM.from_pretrained(tmp_path / "exported", output_loading_info=True)

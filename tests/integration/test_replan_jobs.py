@@ -18,6 +18,7 @@ from tests.conftest import quick, thorough
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.netns import two_hosts
+from tests.helpers.replayed_jobs import largest_difference
 from tests.helpers.scripts import replan_script
 from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, RAISES, plain_weights
 
@@ -71,6 +72,21 @@ def test_workers_killed_while_training_and_during_the_relaunch_change_no_weight(
     assert "heturun: the job was relaunched 2 times: rank 1" in job.text()
     assert re.search(r"the whole job has trained .* [23] attempts", (tmp_path / "out/summary.txt").read_text())
     assert "Batch [2]" in "".join(path.read_text() for path in (tmp_path / "logs").iterdir())
+
+
+@thorough
+def test_a_relaunch_on_two_hosts_keeps_the_compressed_all_reduce(tmp_path, monkeypatch):
+    monkeypatch.setenv(FEWER_STEPS, "45")
+    flags = f"--pipeline dp --compressor int8 --batch-size {GLOBAL_BATCH // 3} --export {tmp_path}/weights.safetensors"
+    command = [replan_script.__file__, *flags.split()]
+    with two_hosts() as net, ReplanJob(tmp_path, command, [["w0", "w0", "w1"]], net=net) as job:
+        job.wait_for_training(0, 10)
+        os.kill(job.ranks()[1], signal.SIGKILL)
+        job.wait_for_training(1)
+        (tmp_path / FAST).touch()
+        assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
+    assert job.numbers(r"all-reduce sends int8 between (\d) hosts", 1) == [2], job.text()
+    assert 1e-5 < largest_difference(load_file(tmp_path / "weights.safetensors"), plain_weights()) < 0.01
 
 
 @thorough
