@@ -38,6 +38,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
 from pipeline.path_options import with_expanded_paths
 from pipeline.placement import AvailableDevice, Place, Placement
+from pipeline.planning.all_reduce_time import Backend, powersgd_s
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import costs_by_rank, kinds_of, memory_of
 from pipeline.planning.links import link_between
@@ -126,7 +127,7 @@ def simulate(
     )
     if _low_rank_share(settings) < 1 and placement.num_pipelines > 1:
         shape = f"{LOW_RANK_SIDE} x {LOW_RANK_SIDE}"
-        report += f"\nthe low-rank factors are taken to be those of {shape} matrices, and to cost no computation"
+        report += f"\nthe low-rank factors are taken to be those of {shape} matrices"
     return report
 
 
@@ -399,6 +400,8 @@ def build_job(
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),
+        backend=_all_reduce_backend(placement, costs),
+        codec=settings.all_reduce_codec or "",
         recompute=costs.recompute,
         cores=costs.cores,
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),
@@ -408,6 +411,13 @@ def build_job(
         alike=_is_memoisable(settings, sync) and not hetero.leaving,
         **_layout_fields(settings, placement, costs),
     )
+
+
+def _all_reduce_backend(placement: Placement, costs: StageCosts) -> Backend:
+    if costs.over_nccl:
+        return "nccl"
+    on_cpus = all(worker.device.kind == "cpu" for worker in placement.workers())
+    return "shared memory" if on_cpus else "gloo"
 
 
 def _is_memoisable(settings: Settings, sync: BaseSynchroniser) -> bool:
@@ -426,7 +436,13 @@ def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) 
         spec = settings.stage_placement(placement.depths[pipeline])
         sizes = stages.output_bytes, stages.sent_bytes(settings.activation_compression), stages.link_bytes(spec)
         by_pipeline.append(PipelineCosts(settings.microbatches_of(pipeline), stages.seconds, *sizes, stages.launch_s))
+    gradients = tuple(map(costs.gradients, sections))
+    compression_s = []
+    if settings.synchroniser == "powersgd" and placement.num_pipelines > 1:
+        compression_s = [sum(powersgd_s(block, on_gpu=costs.over_nccl) for block in blocks) for blocks in gradients]
     return by_pipeline[0]._asdict() | {
+        "gradients": gradients,
+        "compression_s": tuple(compression_s),
         "microbatches": settings.num_microbatches,
         "partitions": partitions,
         "by_pipeline": tuple(by_pipeline) if len(by_pipeline) > 1 else (),

@@ -22,6 +22,7 @@ from pipeline.models.partition import BALANCED, choose_partition, even_partition
 from pipeline.models.profile_file import BlockCost, DeviceCosts, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
 from pipeline.placement import Placement
+from pipeline.planning.all_reduce_time import BlockGradients, gradients_of
 from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.device_types import costs_by_rank
 from pipeline.planning.links import is_of_gpus, profiled_host
@@ -97,10 +98,11 @@ class StageCosts:
 
     def parameter_bytes(self, section: Section) -> int:
         """Return the bytes that a section trains and synchronises; a tied parameter counts only for its owner."""
-        blocks = [self.blocks[number] for number in section.blocks]
-        names = {block.name for block in blocks}
-        borrowed = sum(tie.nbytes for tie in self.tied if tie.borrower in names and not tie.frozen)
-        return sum(block.trained_bytes for block in blocks) - borrowed
+        return sum(block.nbytes for block in self.gradients(section))
+
+    def gradients(self, section: Section) -> tuple[BlockGradients, ...]:
+        """Return the gradients of each block of a section."""
+        return tuple(gradients_of(self.blocks[number], self.tied) for number in section.blocks)
 
     def link_bytes(self, spec: PipelineSpec) -> dict[TieLink, int]:
         """Return the bytes of tied parameters exchanged between each pair of workers."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 MAX_QUEUED_FORWARDS = 3  # the GPU still has two micro-batches of work when the host resumes
+KERNEL_LAUNCH_S = 1e-5  # of one small operation of torch, from Python
 
 
 class LaunchCosts(NamedTuple):

@@ -14,7 +14,7 @@ dynamic programming, which finds partitions; `layout_time.py` combines the same 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cache, cached_property
@@ -31,6 +31,7 @@ from pipeline.core.memory_footprint import NO_FOOTPRINT, STAGED_SHARE
 from pipeline.core.nccl_kernels import transfer_cost
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
+from pipeline.planning.all_reduce_time import AllReduceCost, Backend, all_reduce_cost, gradients_of, powersgd_s
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
@@ -103,6 +104,9 @@ class CostTables:
         self._launches = np.stack([_spans([b.launch_s or 0.0 for b in kind.costs[parts]]) for kind in problem.kinds])
         self._launch_times = cache(self._launch_times_of)
         self.trained = self._gradients - self._borrowed
+        self._block_gradients = [gradients_of(block, problem.tied) for block in blocks]
+        self.all_reduce = cache(self._all_reduce)
+        self.last_bucket_shares = cache(self._last_bucket_shares)
         self.exchanges = 1 / (problem.accumulate * strategy.local_steps)
         spans_updates = strategy.definition.spans_updates and not problem.flushes_each_batch
         self.batches_per_flush = problem.accumulate if spans_updates else 1
@@ -191,7 +195,43 @@ class CostTables:
         """Return (kind, i, j) seconds per batch that a device spends on averaging instead of computing."""
         rates = np.array([kind.reduce_bytes_per_s for kind in self.problem.kinds])
         seconds: Floats = self._ring_bytes(replicas) * self.exchanges / rates[:, None, None]
+        if self.strategy.synchroniser == "powersgd" and replicas > 1:
+            seconds = seconds + self._powersgd_times * self.exchanges
         return seconds
+
+    @cached_property
+    def _powersgd_times(self) -> Floats:
+        return _spans([powersgd_s(block, on_gpu=self.problem.ordered) for block in self._block_gradients])
+
+    def _all_reduce(self, hosts: tuple[str, ...]) -> AllReduceCost:
+        """Return the cost of an all-reduce among replicas on these hosts."""
+        problem = self.problem
+        backend: Backend = "gloo"
+        if problem.ordered and problem.relay_host is None:
+            backend = "nccl"
+        elif not problem.ordered and all(device.kind == "cpu" for device, _ in problem.devices):
+            backend = "shared memory"
+        return all_reduce_cost(hosts, self.line, backend=backend, codec=self.strategy.codec)
+
+    def _last_bucket_shares(self, bucket_bytes: int) -> Floats:
+        """Return the (i, j) share of a GPU's gradients that leave after its backward.
+
+        That is the largest parameter of its first block, or else a bucket that is half full.
+        """
+        if not self.problem.ordered:
+            return np.zeros_like(self.trained)
+        largest = np.array([*(block.largest_bytes for block in self._block_gradients), 0])
+        last_bytes = np.maximum(largest, bucket_bytes / 2)[:, None]
+        shares: Floats = last_bytes / np.maximum(self.trained, last_bytes)
+        return shares
+
+    def occupied_s(self, cost: AllReduceCost) -> dict[Link, float]:
+        """Return how long a byte of an all-reduce occupies each link between hosts."""
+        occupied_s = defaultdict[Link, float](float)
+        for (source, to), share in cost.between.items():
+            for link in occupied_links(source, to, self.problem.relay_host):
+                occupied_s[link] += share * self.line(source, to)[1]
+        return occupied_s
 
     def busy(self, stage: int, stages: int, *, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch of all that a stage does on its device."""
@@ -345,6 +385,7 @@ class CostTables:
         batch_s: Floats | float,
         backward_s: Floats | float,
         averaging_s: Floats | float,
+        last_bucket_s: Floats | float = 0.0,
     ) -> Floats:
         """Return the part of the replicas' exchange that no work hides, in seconds per batch.
 
@@ -354,12 +395,13 @@ class CostTables:
             batch_s: the time of a batch without it.
             backward_s: the part of an update's last backward that an all-reduce overlaps.
             averaging_s: the device's own work on the exchange, which is part of `batch_s`.
+            last_bucket_s: the part of `link_s` that an all-reduce's last bucket takes.
         """
         strategy = self.strategy
         hidden_s: Floats | float
         if strategy.synchroniser == "allreduce":
-            # The last bucket leaves after the backward, which thus hides no latency.
-            hidden_s = np.minimum(link_s, averaging_s + backward_s * self.exchanges)
+            # The last bucket leaves after the backward, which thus hides neither it nor any latency.
+            hidden_s = np.minimum(link_s - last_bucket_s, averaging_s + backward_s * self.exchanges)
         elif strategy.overlap and strategy.uses_servers and strategy.shared:
             hidden_s = batch_s - backward_s  # in simulations, only about a forward's time is hidden
         elif strategy.overlap:
@@ -394,12 +436,17 @@ class CostTables:
             link_s = np.zeros_like(link_s)
         round_trips_s = np.array([self.round_trips_s(row) for row in hosts])[:, None, None, None]
         work = np.where(np.isfinite(busy), busy, 0.0)
+        last_bucket_s: Floats | float = 0.0
+        if strategy.synchroniser == "allreduce":
+            shares = [self.last_bucket_shares(self.all_reduce(tuple(row)).bucket_bytes) for row in hosts]
+            last_bucket_s = (np.stack(shares) * self._all_reduce_times(hosts, contention=0.0))[:, None]
         exposed_s = self.exposed_exchange(
             link_s,
             round_trips_s=round_trips_s,
             batch_s=work,
             backward_s=self.backwards[kinds],
             averaging_s=self.averaging(replicas)[kinds],
+            last_bucket_s=last_bucket_s,
         )
         if strategy.updates_per_wave(len(hosts), self.problem.accumulate) > 1:  # the next wave waits for the pull
             exposed_s = np.broadcast_to(link_s, exposed_s.shape)
@@ -429,6 +476,8 @@ class CostTables:
 
         The other stages send the rest of the model, the share `contention` of it at the same time on the same links.
         """
+        if self.strategy.synchroniser == "allreduce":
+            return self._all_reduce_times(hosts, contention)
         relay_host = self.problem.relay_host
         members = [self._ring_members(row) for row in hosts]
         rings = [{(row[at - 1], row[at]) for at in range(len(row))} for row in members]
@@ -447,6 +496,25 @@ class CostTables:
                 for (_, per_byte_s), users, others in loads
             ]
             times.append(np.max(on_links, axis=0))
+        seconds: Floats = np.stack(times) * self.exchanges
+        return seconds
+
+    def _all_reduce_times(self, hosts: Sequence[Sequence[str]], contention: float) -> Floats:
+        """Return `_exchange_times` under all-reduce."""
+        costs = [self.all_reduce(tuple(row)) for row in hosts]
+        by_stage = [self.occupied_s(cost) for cost in costs]
+        all_s = defaultdict[Link, float](float)
+        for occupied_s in by_stage:
+            for link, byte_s in occupied_s.items():
+                all_s[link] += byte_s
+        stage_bytes = self.trained
+        other_stage_bytes = (stage_bytes[0, -1] - stage_bytes) * (stage_bytes > 0) / max(1, len(hosts) - 1)
+        times = []
+        for cost, occupied_s in zip(costs, by_stage, strict=True):
+            loads = {(own_s, all_s[link] - own_s) for link, own_s in occupied_s.items()}
+            on_links = [own_s * stage_bytes + contention * others_s * other_stage_bytes for own_s, others_s in loads]
+            slowest_s = np.max([cost.inside_s * stage_bytes, *on_links], axis=0)
+            times.append(slowest_s + cost.serial_s * stage_bytes)
         seconds: Floats = np.stack(times) * self.exchanges
         return seconds
 

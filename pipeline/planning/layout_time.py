@@ -274,7 +274,7 @@ class LayoutTimes:
     def _exposed_s(self, pipelines: Pipelines, batch_s: float) -> float:
         """Return the seconds per batch for which training waits for the replicas' exchange.
 
-        Each section goes round a ring of its replicas, and sections share the links between hosts. All-reduce sends
+        Each section travels between its replicas, and sections share the links between hosts. All-reduce sends
         the last section first, so under a flush only the backwards through the first i blocks hide their exchange.
         """
         strategy = self.strategy
@@ -288,26 +288,32 @@ class LayoutTimes:
         backward_s = 0.0
         exposed_s = 0.0
         for i, j, devices in self._sections(pipelines):
-            ring_s = self._exchange_s(i, j, devices)
-            for link, seconds in ring_s.items():
+            own_s = self._exchange_s(i, j, devices)
+            for link, seconds in own_s.items():
                 occupied_s[link] += seconds
-            kinds = {self.problem.devices[device][1] for device in devices}
-            section_backward_s = min(float(costs.backwards[kind, i, j]) for kind in kinds)
+            alone_s = max(own_s.values(), default=0.0)
+            hosts = tuple(map(self.problem.host_of, devices))
+            kinds = [self.problem.devices[device][1] for device in devices]
+            backwards_s = costs.backwards[kinds, i, j]
+            if not strategy.definition.splits_batches:
+                backwards_s = backwards_s * [plan.microbatches for plan in pipelines]
             if is_staggered:
-                link_s = max(ring_s.values(), default=0.0)
-                backward_s = section_backward_s
-                if not strategy.definition.splits_batches:
-                    backward_s *= min(plan.microbatches for plan in pipelines)
+                link_s = alone_s
+                backward_s = float(backwards_s.min())
             else:
                 link_s = max(occupied_s.values(), default=0.0)
-                backward_s += section_backward_s
-            averaging_s = min(float(averaging[kind, i, j]) for kind in kinds)
+                backward_s += float(backwards_s.min())
+            last_bucket_s = 0.0
+            if strategy.synchroniser == "allreduce" and (is_staggered or i == 0):
+                last_bucket_s = alone_s * float(costs.last_bucket_shares(costs.all_reduce(hosts).bucket_bytes)[i, j])
+            averaging_s = min(float(averaging[kind, i, j]) for kind in set(kinds))
             section_s = costs.exposed_exchange(
                 link_s * costs.exchanges,
-                round_trips_s=costs.round_trips_s([self.problem.host_of(device) for device in devices]),
+                round_trips_s=costs.round_trips_s(hosts),
                 batch_s=batch_s,
                 backward_s=backward_s,
                 averaging_s=averaging_s,
+                last_bucket_s=last_bucket_s * costs.exchanges,
             )
             exposed_s = max(exposed_s, float(section_s))
         # However well it overlaps, a batch takes at least as long as its busiest link.
@@ -326,10 +332,25 @@ class LayoutTimes:
     def _exchange_s(self, i: int, j: int, devices: Sequence[int]) -> dict[object, float]:
         """Return how long each link is occupied when these replicas exchange the blocks i to j - 1."""
         strategy = self.strategy
+        if strategy.synchroniser == "allreduce":
+            return self._all_reduce_s(devices, float(self._costs.trained[i, j]))
         one_per_host = list({self.problem.host_of(device): device for device in devices}.values())
         ring = one_per_host if strategy.combines_hosts and len(one_per_host) > 1 else devices
         sent_bytes = 0.0 if strategy.compressed else float(self._costs.trained[i, j]) * strategy.sent_share(len(ring))
         return self._ring_s(ring, sent_bytes)
+
+    def _all_reduce_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
+        """Return how long an all-reduce occupies each link between hosts, and each device."""
+        cost = self._costs.all_reduce(tuple(map(self.problem.host_of, devices)))
+        occupied_s: dict[object, float] = {}
+        for link, byte_s in self._costs.occupied_s(cost).items():
+            occupied_s[link] = nbytes * byte_s
+        slowest_s = max(occupied_s.values(), default=0.0)
+        if not self.problem.kind_of(devices[0]).is_cpu:  # between the CPUs of a host it is work, not waiting
+            slowest_s = max(slowest_s, nbytes * cost.inside_s)
+        for device in devices:
+            occupied_s[device] = slowest_s + nbytes * cost.serial_s
+        return occupied_s
 
     def _ring_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
         """Return how long each link of a ring is occupied. Between the CPUs of a host that is work, not waiting."""

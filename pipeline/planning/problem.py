@@ -69,6 +69,7 @@ class Strategy:
         footprint: the synchroniser's memory, if there are replicas.
         local_steps: the updates from one exchange between replicas to the next.
         compressed: the exchange sends so little that links do not limit it.
+        codec: that of all-reduce; "" if it is exact.
         min_stages: the fewest workers per pipeline that are worth trying.
         overlap: the updates that run during an exchange. All-reduce has none, but overlaps the last backward.
         in_background: no update waits for an exchange, which spans as many updates as it needs.
@@ -114,6 +115,7 @@ class Strategy:
     waits_for_transfers: bool = False
     is_variant: bool = False
     has_outer_optimiser: bool = False
+    codec: str = ""
 
     @cached_property
     def definition(self) -> Schedule:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, fields
 from typing import Any, NamedTuple
 
+from pipeline.core.all_reduce_codecs import CODECS
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, quoted
 from pipeline.core.memory_footprint import Footprint
@@ -208,6 +209,9 @@ def _read_strategy(raw: Any) -> Strategy:
     keys = [field.name for field in fields(Strategy)]
     keys.append("allows_early_backwards")  # ignored; the stored jobs of 0.4.0 and 0.5.0 have it
     strategy = JsonFields(raw, "strategy", keys)
+    codec = strategy.text("codec") if "codec" in strategy else ""
+    if codec and codec not in CODECS:
+        raise strategy.error(f"codec is {quoted(codec)}, expected {' or '.join(CODECS)}")
     return Strategy(
         _schedule(strategy, "schedule"),
         _count(strategy, "microbatches"),
@@ -216,6 +220,7 @@ def _read_strategy(raw: Any) -> Strategy:
         footprint=Footprint(*strategy.numbers("footprint", most=LARGEST_COUNT)),
         local_steps=_count(strategy, "local_steps"),
         compressed=strategy["compressed"] is True,
+        codec=codec,
         overlap=strategy.count("overlap"),
         in_background="in_background" in strategy and strategy["in_background"] is True,
         combines_hosts="combines_hosts" in strategy and strategy["combines_hosts"] is True,

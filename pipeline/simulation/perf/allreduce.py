@@ -1,6 +1,6 @@
 """Static all-reduce on a virtual clock: the real `StaticReplicas`, with reductions that take time.
 
-F B ─ R ── U       R: the slowest replica has begun its backward, and the ring has finished
+F B ─ R ── U       R: the slowest replica has begun its backward, and its last bucket has arrived
 F ─── B ─ R U
 """
 
@@ -16,9 +16,11 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.actions import Action
+from pipeline.core.round_trips import ring_latency_s
 from pipeline.core.sections import Sections
 from pipeline.loading.epochs import Segments
 from pipeline.loading.sampler import TrainSampler
+from pipeline.planning.all_reduce_time import BlockGradients, Bucket, buckets_of
 from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine
@@ -31,18 +33,28 @@ from pipeline.stage.executor import NoReducer, Reducer
 class TimedAllReduce:
     """A section's all-reduces. Each starts when all replicas have begun their last backward.
 
-    If gradients are produced during the backward, the last bucket is sent at its end.
-    """
+    A bucket leaves when it is full on all replicas, and the one before it has arrived. When that is becomes known only
+    at the backward's end, so all buckets but the last take their place on the shared links at its start.
 
-    BUCKET_BYTES = 4 << 20
+    Attributes:
+        launch_s: the time in which a GPU's host launches the codec's kernels for one update.
+    """
 
     def __init__(self, job: TimedJob, section: int, engine: Engine, network: HostLinks) -> None:
         self._engine = engine
         self._network = network
         self._hosts = job.hosts[section]
+        self._cost = job.all_reduce(section)
+        self._byte_s = self._cost.byte_s(job.link_time)
+        self._latency_s = ring_latency_s(self._hosts, lambda *link: job.speed_between(*link).latency_s)
         nbytes = job.weight_bytes[section]
-        self._last_bytes = 0 if job.early else min(nbytes, self.BUCKET_BYTES)
-        self._first_bytes = nbytes - self._last_bytes
+        blocks = job.gradients[section] if job.gradients else [BlockGradients(nbytes)]
+        self._buckets = [Bucket(nbytes, 0.0)] if job.early else buckets_of(blocks, self._cost.bucket_bytes)
+        self._last_bytes = 0 if job.early else self._buckets.pop().nbytes
+        self._first_bytes = sum(bucket.nbytes for bucket in self._buckets)
+        self.launch_s = nbytes * self._cost.launch_s
+        self._backward_began = 0.0  # both on the last replica to get there
+        self._backward_ended = 0.0
         self._come = defaultdict[tuple[str, int], int](int)
         self._due: dict[int, float] = {}
         self._over = defaultdict[int, "Future[None]"](engine.future)
@@ -54,21 +66,34 @@ class TimedAllReduce:
         shared = self._counts_shared[update]
         if self._all("have counted", update):
             del self._counts_shared[update]
-            self._engine.at(self._network.ring_due(self._hosts, 0), lambda: shared.set_result(None))
+            self._engine.at(self._engine.now + self._latency_s, lambda: shared.set_result(None))
         shared.result()
 
     def begun(self, update: int) -> None:
         """Record that a replica has begun the last backward of this update."""
         if self._all("have begun", update):
-            self._due[update] = self._network.ring_due(self._hosts, self._first_bytes)
+            self._backward_began = self._engine.now
+            self._due[update] = self._network.all_reduce_due(self._cost, self._first_bytes)
             if not self._last_bytes:
                 self._end(update)
 
-    def ended(self, update: int) -> None:
-        """Record that a replica has ended that backward."""
+    def ended(self, update: int, backward_ended: float) -> None:
+        """Record that a replica has all its gradients; a tied one may arrive after its backward has ended."""
+        self._backward_ended = max(self._backward_ended, backward_ended)
         if self._last_bytes and self._all("have ended", update):
-            self._due[update] = self._network.ring_due(self._hosts, self._last_bytes, after=self._due[update])
+            others_due = max(self._due[update], self._earliest_end_of_buckets())
+            last_due = self._network.all_reduce_due(self._cost, self._last_bytes)
+            self._due[update] = max(last_due, others_due + self._last_bytes * self._byte_s)
             self._end(update)
+
+    def _earliest_end_of_buckets(self) -> float:
+        """Return when all buckets but the last would have arrived over free links."""
+        backward_s = self._backward_ended - self._backward_began
+        end = 0.0
+        for bucket in self._buckets:
+            start = max(end, self._backward_began + bucket.ready * backward_s)
+            end = start + bucket.nbytes * self._byte_s
+        return end
 
     def wait(self, update: int) -> None:
         """Wait for the reduced gradients of this update."""
@@ -85,7 +110,7 @@ class TimedAllReduce:
         return True
 
     def _end(self, update: int) -> None:
-        self._engine.at(self._due.pop(update), lambda: self._over[update].set_result(None))
+        self._engine.at(self._due.pop(update) + self._latency_s, lambda: self._over[update].set_result(None))
 
 
 class AllReduceSimulation(TimedSimulation, Protocol):
@@ -96,11 +121,16 @@ class AllReduceSimulation(TimedSimulation, Protocol):
 
 
 class TimedReducer:
-    """One replica's `stage.executor.Reducer`, for the sections that a worker holds."""
+    """One replica's `stage.executor.Reducer`, for the sections that a worker holds.
+
+    Args:
+        computed: returns when the worker's last computation ended.
+    """
 
     bytes_sent = 0
 
-    def __init__(self, sums: Sequence[TimedAllReduce], now: Callable[[], float]) -> None:
+    def __init__(self, sums: Sequence[TimedAllReduce], now: Callable[[], float], computed: Callable[[], float]) -> None:
+        self._computed = computed
         self._sums = sums
         self._now = now
         self._update = 0
@@ -117,7 +147,7 @@ class TimedReducer:
     def finish(self) -> None:
         started = self._now()
         for all_reduce in reversed(self._sums):
-            all_reduce.ended(self._update)
+            all_reduce.ended(self._update, self._computed())
         for all_reduce in self._sums:
             all_reduce.wait(self._update)
         self._update += 1
@@ -135,7 +165,7 @@ class AllReduceReplicas(StaticReplicas):
         super().__init__(collectives, stage, plan, segments, sections=Sections(), late=frozenset())
 
     @override
-    def _make_reducer(self, late: frozenset[str]) -> Reducer:
+    def _make_reducer(self, late: frozenset[str], codec: str | None) -> Reducer:
         return self._given
 
     @override
@@ -171,7 +201,9 @@ class AllReduceWorker(TimedWorker):
         self.segments = Segments(
             step_schedule=run.segments.step_schedule, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
-        self.reducer = TimedReducer([run.sums[section] for section in self.sections], run.engine.time)
+        self.reducer = TimedReducer(
+            [run.sums[section] for section in self.sections], run.engine.time, lambda: self.last
+        )
         self.mixer = NullMixer()
         self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, self.segments)
         spec = job.shape(self.place.pipeline, replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch)
@@ -187,6 +219,10 @@ class AllReduceWorker(TimedWorker):
             return
         if action.microbatch == 0 or self.spec.ends_update(action.microbatch - 1):
             self.replicas.reducer.share(())
+
+    @override
+    def _codec_launch_s(self) -> float:
+        return sum(self.run.sums[section].launch_s for section in self.sections)
 
     @override
     def _reduced_bytes(self) -> float:

@@ -41,13 +41,21 @@ class GpuHost:
 
     Args:
         blocking: the operations for whose end the host waits.
+        codec_s: its time to launch the kernels of all-reduce's codec for one update.
 
     Attributes:
         busy_s: the time spent on launching so far.
     """
 
     def __init__(
-        self, job: TimedJob, place: Place, pipe: TimedPipe, machine: Machine, *, blocking: Collection[Op]
+        self,
+        job: TimedJob,
+        place: Place,
+        pipe: TimedPipe,
+        machine: Machine,
+        *,
+        blocking: Collection[Op],
+        codec_s: float = 0.0,
     ) -> None:
         assert job.launch_costs is not None
         self._costs = job.launch_costs
@@ -58,6 +66,7 @@ class GpuHost:
         self._engine: Engine = pipe.engine
         self._machine = machine
         self._blocking = blocking
+        self._codec_s = codec_s
         self._is_slowed = job.hetero.slows(place)
         self._queue = deque[tuple[Action | _Transfer | None, float]]()  # each with the end of its launch
         self._queued_forwards = 0
@@ -125,6 +134,8 @@ class GpuHost:
     def _launch_s(self, action: Action) -> float:
         if action.op is Op.UPDATE:
             return self._costs.update_s
+        if action.op is Op.REDUCE:
+            return self._codec_s
         share = LAUNCH_SHARES.get(action.op)
         if share is None:
             return 0.0

@@ -13,6 +13,7 @@ from pipeline.core.actions import Op
 from pipeline.core.launch_costs import LaunchCosts
 from pipeline.models.profile_file import SharedCores
 from pipeline.placement import Place
+from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradients, all_reduce_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
@@ -43,6 +44,9 @@ class TimedJob(VirtualJob):
         activation_bytes: of each stage's output for one micro-batch.
         remote_activation_bytes: the same between two hosts, where it may be compressed; empty if it is not.
         weight_bytes: of each section's weights. Equal pipelines have one section per worker.
+        gradients: those of each section's blocks; by default, a section is one block.
+        backend, codec: those of a static all-reduce.
+        compression_s: for each section, the time in which a synchroniser compresses an update's gradients.
         link_bytes: of the tied parameters that one worker sends to another.
         batch_shares: each pipeline's batch size as a fraction of `batch_size`, which scales its forwards, backwards
             and samples; empty if all have `batch_size`.
@@ -68,6 +72,10 @@ class TimedJob(VirtualJob):
     hosts: tuple[tuple[str, ...], ...]
     activation_bytes: tuple[int, ...]
     weight_bytes: tuple[int, ...]
+    gradients: tuple[tuple[BlockGradients, ...], ...] = ()
+    backend: Backend = "gloo"
+    codec: str = ""
+    compression_s: tuple[float, ...] = ()
     remote_activation_bytes: tuple[int, ...] = ()
     link_bytes: Mapping[TieLink, int] = field(default_factory=dict)
     seconds_by_worker: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(
@@ -116,6 +124,15 @@ class TimedJob(VirtualJob):
     @cached_property
     def _own_jobs(self) -> list[TimedJob]:
         return [replace(self, by_pipeline=(), **costs._asdict()) for costs in self.by_pipeline]
+
+    def link_time(self, source: str, to: str) -> tuple[float, float]:
+        """Return a link's seconds for the first byte, and per byte."""
+        latency_s, bytes_per_s = self.speed_between(source, to)
+        return latency_s, 1 / bytes_per_s
+
+    def all_reduce(self, section: int) -> AllReduceCost:
+        """Return the cost of a section's static all-reduce."""
+        return all_reduce_cost(self.hosts[section], self.link_time, backend=self.backend, codec=self.codec)
 
     def row(self, pipeline: int) -> list[Place]:
         """Return the workers of a pipeline."""

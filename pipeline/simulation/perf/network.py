@@ -3,9 +3,9 @@
     w0 ══► w1    [ 3 MB of pipeline 0 ][ 3 MB of pipeline 1 ]      bytes / rate each, one after another
     w0 ──► w0    concurrent: memory bandwidth is not shared
 
-An average is one event. In a ring of n replicas each sends 2 (n - 1) / n of its bytes to its neighbour. Elastic
-replicas combine within each host first (`replicas/p2p/routes.py`), so n counts hosts there, and each sends equal parts
-to all others. Their bytes also take the path through the host, which works on one slice while the link carries another:
+An average is one event. `planning/all_reduce_time.py` says what a static all-reduce sends. Elastic replicas combine
+within each host first (`replicas/p2p/routes.py`), and each host sends equal parts to all others. Their bytes also take
+the path through the host, which works on one slice while the link carries another:
 
     path    [ 0 ][ 1 ][ 2 ][ 3 ]                     at the rates of `core/host_path.py`
     link         [  0  ][  1  ][  2  ][  3  ]        the slower of the two, and one slice of the faster
@@ -18,11 +18,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
-from itertools import pairwise, permutations, product
+from itertools import permutations, product
 from typing import NamedTuple
 
 from pipeline.core.host_path import MEASURED_HOST_PATH
-from pipeline.core.round_trips import ring_latency_s
+from pipeline.planning.all_reduce_time import AllReduceCost, ring_share
 from pipeline.replicas.p2p.routes import in_two_phases
 from pipeline.replicas.p2p.slices import count_slices
 from pipeline.simulation.events.engine import Engine
@@ -39,7 +39,7 @@ class LinkSpeed(NamedTuple):
 
 def ring_bytes(nbytes: float, members: int) -> float:
     """Return the bytes that each member sends in a ring all-reduce of `nbytes`."""
-    return 2 * nbytes * (members - 1) / members
+    return nbytes * ring_share(members)
 
 
 class HostLinks:
@@ -123,17 +123,14 @@ class HostLinks:
         )
         return max(self._all_due(counts, nbytes), self._engine.now + max(path_s, reading_s))
 
-    def ring_due(self, hosts: Sequence[str], nbytes: float, *, after: float = 0.0) -> float:
-        """Return when a ring all-reduce among replicas on these hosts, in this order, ends.
-
-        Args:
-            after: the end of an earlier one on the same ring, whose bytes go first.
-        """
-        counts = Counter(pairwise([*hosts, hosts[0]]))
-        sent_bytes = ring_bytes(nbytes, len(hosts))
-        later_hops_s = ring_latency_s(hosts, self._latency_s) - max(self._latency_s(*hop) for hop in counts)
-        sending_s = max(sent_bytes / self._speed_between(*hop).bytes_per_s for hop in counts)
-        return max(self._all_due(counts, sent_bytes) + later_hops_s, after + sending_s)
+    def all_reduce_due(self, cost: AllReduceCost, nbytes: float) -> float:
+        """Return when an all-reduce of `nbytes` that starts now ends, but for its latency."""
+        ends = [self._engine.now + nbytes * cost.inside_s]
+        for link, share in cost.between.items():
+            ends.append(self.due(*link, nbytes * share) - self._latency_s(*link))
+        for host, share in cost.inside.items():
+            self.sent[host, host] += nbytes * share
+        return max(ends) + nbytes * cost.serial_s
 
     def _latency_s(self, source: str, to: str) -> float:
         return self._speed_between(source, to).latency_s

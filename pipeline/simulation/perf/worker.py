@@ -241,8 +241,19 @@ class TimedWorker(VirtualWorker):
     def _make_executor(self, spec: PipelineSpec) -> None:
         super()._make_executor(spec)
         if self.job.launch_costs is not None:
-            self.host = GpuHost(self.job, self.place, self.pipe, self.machine, blocking=self._blocking_ops())
+            self.host = GpuHost(
+                self.job,
+                self.place,
+                self.pipe,
+                self.machine,
+                blocking=self._blocking_ops(),
+                codec_s=self._codec_launch_s(),
+            )
             cast(TimedExecutor, self.executor).host = self.host
+
+    def _codec_launch_s(self) -> float:
+        """Return the time in which a GPU's host launches the kernels of all-reduce's codec for one update."""
+        return 0.0
 
     def _blocking_ops(self) -> set[Op]:
         """Return the operations in which a GPU's host reads a result of its device."""
@@ -348,6 +359,8 @@ class TimedWorker(VirtualWorker):
                 op: [(share * duration for duration in stage) for stage in seconds] for op, seconds in by_op.items()
             }
         updates = [stages[index].get(Op.UPDATE, 0.0) for index in self.spec.stages_of(worker).values()]
+        if job.compression_s:
+            updates += [job.compression_s[section] for section in self.sections]
         cores = job.cores.get(self.place.host)
         if cores is not None:
             by_op = {

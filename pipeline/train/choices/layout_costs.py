@@ -44,13 +44,15 @@ def strategy_of(settings: Settings) -> Strategy:
     local_steps = 1
     if registered is not None and registered.local:
         local_steps = resolve_local_steps(name, settings.local_steps)
+    has_compressor = settings.compressor is not None or (registered is not None and registered.compresses)
     strategy = Strategy(
         settings.pipeline,
         settings.num_microbatches,
         name,
         shared=name not in ASYNCHRONOUS,
         local_steps=local_steps,
-        compressed=settings.compressor is not None or (registered is not None and registered.compresses),
+        compressed=has_compressor and not settings.all_reduce_codec,
+        codec=settings.all_reduce_codec or "",
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
         in_background=name in ASYNCHRONOUS and make_synchroniser(settings).timing == "background",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from bench import gpu_profiles
 from pipeline.analysis.simulate import predict
 from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, ProfiledData, save_profile
-from pipeline.placement import Placement, rcpu
+from pipeline.placement import Placement, rcpu, rgpu
+from pipeline.planning.all_reduce_time import all_reduce_cost
 from pipeline.replan import planner
 from pipeline.replan.workload import Layout, Workload
 from pipeline.settings import fit_settings
@@ -26,11 +30,6 @@ def links(latency_s=0.0, rate=RATE):
 @pytest.mark.parametrize(
     ("collective", "hosts", "vectors"),
     [
-        ("ring_due", "ab", 1),
-        ("ring_due", "a" * 8, 2 * 7 / 8),
-        ("ring_due", "a" * 8 + "b" * 8, 2 * 15 / 16),
-        ("ring_due", "abcd", 2 * 3 / 4),
-        ("ring_due", "abab", 2 * 2 * 3 / 4),  # two hops share each link
         ("gather_due", "a" * 8, 7),
         ("gather_due", "aabb", 4),
         ("gather_due", "abc", 1),
@@ -46,8 +45,6 @@ def test_a_collective_lasts_as_long_as_its_busiest_link_carries_vectors(collecti
 @pytest.mark.parametrize(
     ("collective", "hosts", "hops"),
     [
-        ("ring_due", "ab", 3),
-        ("ring_due", "abcd", 7),
         ("gather_due", "abc", 1),
         ("mean_due", "ab", 1),
         ("mean_due", "abc", 2),
@@ -63,12 +60,96 @@ def test_messages_to_a_server_share_its_link_and_are_no_faster_than_the_host():
     assert links(rate=1e15).message_due("a", "b", NBYTES) == NBYTES / MEASURED_HOST_PATH.remote_bytes_per_s
 
 
-@pytest.mark.parametrize("hosts", ["aaaa", "aabb"])
-def test_the_buckets_of_a_ring_follow_each_other_and_all_their_bytes_are_counted(hosts):
+SIXTEEN = "a" * 8 + "b" * 8
+INT8 = 260 / 1024
+
+
+def link_time(source, to, inside_rate=10 * RATE):
+    return 0.0, 1 / (inside_rate if source == to else RATE)
+
+
+@pytest.mark.parametrize(
+    ("backend", "codec", "hosts", "sent", "inside"),
+    [
+        ("gloo", "", "ab", 1, 0),
+        ("gloo", "", SIXTEEN, 2 * 15 / 16, 0),
+        ("gloo", "", "abab", 2 * 1.5, 0),  # two hops share each link
+        ("shared memory", "", "abab", 1, 0),
+        ("shared memory", "int8", "aabc", 4 / 3 * INT8, 0),
+        # What NCCL 2.30's own tuner chooses for 25 MiB: the tree for 2 x 8 GPUs, and else the ring.
+        ("nccl", "", SIXTEEN, 1, 0),
+        ("nccl", "", "abab", 1.5, 0),
+        ("nccl", "", SIXTEEN + "c" * 8, 2 * 23 / 24, 0),
+        ("nccl", "bf16", SIXTEEN, 0.5, 0),
+        ("nccl", "int8", "aaaa", 0, 1.5),
+        ("nccl", "int8", SIXTEEN, INT8, 7 / 8 * (1 + 2 * INT8)),
+        ("nccl", "int8", "aab", INT8, 1 + 2 * INT8),
+        ("nccl", "int8", "aabbccdd", 1.5 * INT8, 1 / 2 * (1 + INT8)),
+    ],
+)
+def test_an_all_reduce_takes_as_long_as_what_leaves_a_host_and_what_moves_inside_before_and_after(
+    backend, codec, hosts, sent, inside
+):
     network = links()
-    first = network.ring_due(hosts, NBYTES)
-    assert network.ring_due(hosts, NBYTES, after=first) == pytest.approx(2 * first)
-    assert sum(network.sent.values()) == pytest.approx(2 * 4 * 1.5 * NBYTES)
+    seconds = network.all_reduce_due(all_reduce_cost(hosts, link_time, backend=backend, codec=codec), NBYTES)
+    assert network.sent["a", "b"] == pytest.approx(sent * NBYTES)
+    assert seconds == pytest.approx((sent + inside / 10) * NBYTES / RATE, rel=0.01)
+
+
+def test_nccl_keeps_its_ring_if_the_network_is_as_fast_as_the_links_inside_a_host():
+    cost = all_reduce_cost(SIXTEEN, lambda *link: link_time(*link, RATE), backend="nccl")
+    assert cost.between["a", "b"] == 2 * 15 / 16
+
+
+def steps_s(tmp_path, profile, options, devices):
+    """Return a data-parallel step's time by the partitioner, by the planner of --replan, and by the simulator."""
+    save_profile(tmp_path / "p.json", profile)
+    settings = fit_settings({"batch_size": profile.conditions.batch, "microbatches": 1, **options})
+    placement = Placement("replicas", (tuple(devices),))
+    counts = (len(profile.costs),)
+    layout = Layout((counts,) * len(devices), (1,) * len(devices), "1f1b")
+    samples = profile.conditions.batch * len(devices)
+    workload = Workload(
+        profile=profile,
+        speed=0,
+        layout=layout,
+        memory_bytes=(1e11,) * len(devices),
+        strategy=strategy_of(settings),
+        samples=samples,
+        first_pipelines=len(devices),
+    )
+    workload = Workload.from_json(workload.to_json())
+    offers = [planner.Offer(worker.device, rank=worker.rank) for worker in placement.workers()]
+    return [
+        layout_costs(settings, placement, profile, profile.data.tied).batch_s(counts),
+        samples / planner.predict(workload, offers, layout).samples_per_s,
+        samples / predict(settings, placement, profile=tmp_path / "p.json").samples_per_s,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("gbit", "options", "exposed_s"),
+    [
+        (8, {}, 0.440 - 0.049),  # the gradients cross once, and the backward hides a part
+        (8, {"compressor": "bf16"}, 0.220 - 0.049),
+        (8, {"compressor": "int8"}, 0.112 + 0.008 - 0.049),  # with NVLink's phases and the codec's passes
+        (80, {}, 0.0095),  # all is hidden but the embedding
+    ],
+)
+def test_all_time_models_agree_on_what_the_backward_of_bert_leaves_exposed(tmp_path, gbit, options, exposed_s):
+    profile = gpu_profiles.on_two_hosts(gpu_profiles.bert_on_a100(), gbit=gbit, gpu_bytes_per_s=200e9)
+    work_s = sum(cost.forward_s + cost.backward_s + cost.update_s for cost in profile.costs)
+    devices = [rgpu(host, index) for host in ("w0", "w1") for index in range(3)]
+    predicted_s = steps_s(tmp_path, profile, {"max_steps": 4, "device": "cuda", **options}, devices)
+    assert predicted_s == pytest.approx([work_s + exposed_s] * 3, rel=0.05)
+
+
+def test_powersgd_takes_time_to_compute_however_fast_the_link_is(tmp_path):
+    profile = gpu_profiles.on_two_hosts(gpu_profiles.bert_on_a100(), gbit=1000)
+    profile = replace(profile, costs=tuple(replace(cost, update_s=0.0) for cost in profile.costs))
+    options = {"max_steps": 4, "device": "cuda", "sync": "powersgd"}
+    reading_four_times_s = 4 * 440e6 / 900e9
+    assert min(steps_s(tmp_path, profile, options, [rgpu("w0", 0), rgpu("w1", 0)])) > 64 / 870 + reading_four_times_s
 
 
 @pytest.mark.parametrize(("options", "round_trips"), [({}, 3), ({"sync": "ef_sgd"}, 1.5)])
@@ -78,23 +159,5 @@ def test_a_step_between_two_distant_hosts_pays_its_round_trips(tmp_path, options
     block = BlockCost("all", 0.1, 0.2, 8, 4096)
     data = ProfiledData(("float32",), tied=())
     profile = Profile(Conditions("m", 8, "4", "cpu", "float32"), (block,), links=(link,), data=data)
-    save_profile(tmp_path / "p.json", profile)
-    settings = fit_settings({"batch_size": 8, "microbatches": 1, "max_steps": 60, **options})
-    placement = Placement("friends", ((rcpu("a", 0), rcpu("b", 0)),))
-    layout = Layout(((1,), (1,)), (1, 1), "1f1b")
-    workload = Workload(
-        profile=profile,
-        speed=0,
-        layout=layout,
-        memory_bytes=(1e9, 1e9),
-        strategy=strategy_of(settings),
-        samples=16,
-        first_pipelines=2,
-    )
-    offers = [planner.Offer(worker.device, rank=worker.rank) for worker in placement.workers()]
-    steps_s = [
-        layout_costs(settings, placement, profile, ()).batch_s((1,)),
-        16 / planner.predict(workload, offers, layout).samples_per_s,
-        16 / predict(settings, placement, profile=tmp_path / "p.json").samples_per_s,
-    ]
-    assert steps_s == pytest.approx([0.3 + 0.2 * round_trips] * 3, rel=0.05)
+    predicted_s = steps_s(tmp_path, profile, {"max_steps": 60, **options}, [rcpu("a", 0), rcpu("b", 0)])
+    assert predicted_s == pytest.approx([0.3 + 0.2 * round_trips] * 3, rel=0.05)

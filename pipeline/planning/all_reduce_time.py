@@ -1,0 +1,249 @@
+"""What an all-reduce of gradients sends, and how long it takes, for the planner and the simulator.
+
+    for N bytes on n replicas of H hosts     leaves each host
+    ring                                     2 N (n - 1) / n
+    NCCL's tree on two hosts                 N
+    CPUs, which first add inside a host      2 N (H - 1) / H
+    bf16                                     half of these
+    int8                                     a quarter of 2 N (H - 1) / H
+
+A ring or a tree uses all its links at once, so the slowest sets its pace. Under int8, a bucket's phases take turns:
+
+    [ add inside the host ][ encode ][ between the hosts ][ gather inside the host ][ decode ]
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Literal, NamedTuple
+
+from pipeline.core.all_reduce_codecs import BF16, BLOCK, CODEC_BUCKET_BYTES, INT8, ROW_BYTES, codec_in_effect
+from pipeline.core.launch_costs import KERNEL_LAUNCH_S
+from pipeline.models.profile_file import BlockCost, TiedSize
+
+Link = tuple[str, str]  # from this host to that one
+LinkTime = Callable[[str, str], tuple[float, float]]  # (from, to) -> the seconds for the first byte, and per byte
+Backend = Literal["nccl", "gloo", "shared memory"]
+
+BUCKET_BYTES = 4 << 20
+MAX_BUCKETS_PER_BLOCK = 16  # more would not change a prediction
+GPU_MEMORY_BYTES_PER_S = 900e9  # of a V100; a profile does not record it
+CPU_MEMORY_BYTES_PER_S = 20e9
+TREE_EFFICIENCY = 0.92 * 0.7  # with which NCCL's tuner credits its tree, for messages of 4 and of 25 MiB
+SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (4 * BLOCK)}  # of float32 gradients
+
+
+class Work(NamedTuple):
+    """A codec's kernels, and how many times they read or write as many bytes as their gradients have."""
+
+    kernels: int
+    passes: float
+
+
+CAST = Work(2, 3.0)  # to bfloat16 and back
+ENCODE = Work(9, 10.0)
+DECODE = Work(1, 1.25)
+DECODE_TWO = Work(3, 5.5)  # two hosts' messages, and their sum
+DECODE_PIECES = Work(2, 2.5)  # every host's piece, and their sum
+POWERSGD = Work(180, 20.0)  # the kernels are those of one block of the model
+
+
+@dataclass(frozen=True, kw_only=True)
+class AllReduceCost:
+    """The cost of an all-reduce, per byte of gradients.
+
+    Attributes:
+        between: link -> the bytes that it carries from one host to another.
+        inside: host -> the bytes that all its replicas send to each other.
+        inside_s: the time inside a host that passes beside the transfers between hosts.
+        serial_s: the time that passes before or after those transfers.
+        launch_s: the time in which a GPU's host launches the codec's kernels.
+        bucket_bytes: the size at which a bucket is closed.
+    """
+
+    between: Mapping[Link, float]
+    inside: Mapping[str, float]
+    inside_s: float = 0.0
+    serial_s: float = 0.0
+    launch_s: float = 0.0
+    bucket_bytes: int = BUCKET_BYTES
+
+    def byte_s(self, link_time: LinkTime) -> float:
+        """Return the seconds per byte, if nothing else uses the links."""
+        links_s = [share * link_time(*link)[1] for link, share in self.between.items()]
+        return max([self.inside_s, *links_s]) + self.serial_s
+
+
+def all_reduce_cost(hosts: Sequence[str], link_time: LinkTime, *, backend: Backend, codec: str = "") -> AllReduceCost:
+    """Return the cost of an all-reduce among replicas on these hosts, in this order."""
+    members = Counter(hosts)
+    codec = codec_in_effect(codec, hosts=len(members), nccl=backend == "nccl") or ""
+    if backend == "shared memory":
+        return _through_shared_memory(members, link_time, codec)
+    bucket_bytes = CODEC_BUCKET_BYTES if backend == "nccl" else BUCKET_BYTES
+    if codec == INT8:
+        return _int8_phases(members, link_time, bucket_bytes)
+
+    is_cast = codec == BF16 and len(hosts) > 1
+    share = SENT_SHARES[BF16] if is_cast else 1.0
+    if backend == "gloo":
+        cost = _ring(hosts, link_time, share)
+    elif _takes_tree(members, link_time):
+        cost = _tree(members, link_time, share)
+    else:  # NCCL's ring visits each host once, whatever the order of the ranks
+        cost = _ring(list(members.elements()), link_time, share)
+    if not is_cast:
+        return cost
+    return replace(
+        cost,
+        serial_s=CAST.passes / GPU_MEMORY_BYTES_PER_S,
+        launch_s=CAST.kernels * KERNEL_LAUNCH_S / bucket_bytes,
+        bucket_bytes=bucket_bytes,
+    )
+
+
+def ring_share(members: int) -> float:
+    """Return the bytes that each member of a ring sends, per byte of the all-reduce."""
+    return 2 * (members - 1) / members
+
+
+def _ring(hosts: Sequence[str], link_time: LinkTime, share: float) -> AllReduceCost:
+    sent = share * ring_share(len(hosts))
+    hops = Counter(pairwise([*hosts, hosts[0]]))
+    between = {(source, to): count * sent for (source, to), count in hops.items() if source != to}
+    inside = {source: count * sent for (source, to), count in hops.items() if source == to}
+    inside_s = max((sent * link_time(host, host)[1] for host in inside), default=0.0)
+    return AllReduceCost(between=between, inside=inside, inside_s=inside_s)
+
+
+def _tree(members: Counter[str], link_time: LinkTime, share: float) -> AllReduceCost:
+    """The GPUs of a host form a chain, along which the sum travels up and then down."""
+    inside = {host: 2 * share * (count - 1) for host, count in members.items() if count > 1}
+    inside_s = max((2 * share * link_time(host, host)[1] for host in inside), default=0.0)
+    return replace(_ring(list(members), link_time, share), inside=inside, inside_s=inside_s)
+
+
+def _takes_tree(members: Counter[str], link_time: LinkTime) -> bool:
+    """Return whether NCCL's tuner prefers the tree: for five GPUs or more on two hosts, if their link is the limit.
+
+    For four GPUs its choice varies with each bucket's size. Among more hosts, the tree sends as much as the ring.
+    """
+    if len(members) != 2:
+        return False
+    tree_s = _tree(members, link_time, 1.0).byte_s(link_time)
+    ring_s = _ring(list(members.elements()), link_time, 1.0).byte_s(link_time)
+    return tree_s / TREE_EFFICIENCY < ring_s
+
+
+def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: str) -> AllReduceCost:
+    """The replicas of a host each add a chunk, and exchange only that with the other hosts."""
+    passes = 0.0
+    if codec == BF16:
+        passes = CAST.passes
+    elif codec == INT8:
+        sending, receiving = _int8_work(len(members))
+        passes = sending.passes + receiving.passes
+    return AllReduceCost(
+        between=_ring(list(members), link_time, SENT_SHARES[codec]).between,
+        inside={host: count * ring_share(count) for host, count in members.items() if count > 1},
+        inside_s=max(ring_share(count) * link_time(host, host)[1] for host, count in members.items()),
+        serial_s=passes / min(members.values()) / CPU_MEMORY_BYTES_PER_S,
+    )
+
+
+def _int8_work(hosts: int) -> tuple[Work, Work]:
+    """Return the work on a host's sum until it has left, and the work on what arrives last."""
+    if hosts == 2:
+        return ENCODE, DECODE_TWO
+    # Each host adds one piece of all messages, and encodes it again.
+    kernels = 2 * ENCODE.kernels + DECODE_PIECES.kernels
+    passes = ENCODE.passes + DECODE_PIECES.passes + ENCODE.passes / hosts
+    return Work(kernels, passes), DECODE
+
+
+def _int8_phases(members: Counter[str], link_time: LinkTime, bucket_bytes: int) -> AllReduceCost:
+    """Equal hosts divide a bucket among their replicas; on unequal ones, the first replica takes all of it."""
+    hosts = list(members)
+    most = max(members.values())
+    shards = most if len(set(members.values())) == 1 else 1
+    messages = 2 if len(hosts) == 2 else 1  # that every replica decodes
+    exchanges = 1 if len(hosts) == 2 else 2
+    # A host's one network card carries its messages to all others, so they are charged to one link, as in a ring.
+    between = _ring(hosts, link_time, SENT_SHARES[INT8]).between
+
+    moved = 1 + messages * SENT_SHARES[INT8]  # inside a host: the gradients, and later the messages
+    inside = {host: moved * (count - 1) for host, count in members.items() if count > 1}
+    moved_by_one = moved * (shards - 1) / shards if shards > 1 else moved
+    inside_s = max((moved_by_one * link_time(host, host)[1] for host in inside), default=0.0)
+
+    sending, receiving = _int8_work(len(hosts))
+    passes_s = (sending.passes / shards + receiving.passes) / GPU_MEMORY_BYTES_PER_S
+    latency_s = exchanges * max(link_time(*link)[0] for link in between)
+    latency_s += 2 * max((link_time(host, host)[0] for host in inside), default=0.0)
+    kernels = sending.kernels + receiving.kernels + exchanges + 2 * bool(inside)
+    return AllReduceCost(
+        between=between,
+        inside=inside,
+        serial_s=inside_s + passes_s + latency_s / bucket_bytes,
+        launch_s=kernels * KERNEL_LAUNCH_S / bucket_bytes,
+        bucket_bytes=bucket_bytes,
+    )
+
+
+class BlockGradients(NamedTuple):
+    """The bytes of a block's gradients and of the largest of them (0 if unknown), and the time of its backward."""
+
+    nbytes: int
+    largest_bytes: int = 0
+    backward_s: float = 0.0
+
+
+def gradients_of(block: BlockCost, tied: Sequence[TiedSize]) -> BlockGradients:
+    """Return the gradients that a block's replicas exchange; a tied parameter counts only for its owner."""
+    trained = [tie for tie in tied if not tie.frozen]
+    nbytes = block.trained_bytes - sum(tie.nbytes for tie in trained if tie.borrower == block.name)
+    lent = [tie.nbytes for tie in trained if tie.owner == block.name]
+    return BlockGradients(nbytes, min(nbytes, max([block.largest_bytes, *lent])), block.backward_s)
+
+
+class Bucket(NamedTuple):
+    """A bucket's bytes, and the share of the backward that has passed when it is full."""
+
+    nbytes: float
+    ready: float
+
+
+def buckets_of(blocks: Sequence[BlockGradients], bucket_bytes: int) -> list[Bucket]:
+    """Return the buckets of these blocks, at least one, in the order in which a backward fills them.
+
+    No parameter is divided, so the last bucket of a language model holds its whole embedding. A profile has no shapes;
+    a block is taken to consist of parameters like its largest.
+
+    >>> buckets_of([BlockGradients(90, 90, 0.0), BlockGradients(40, 10, 1.0)], 20)
+    [Bucket(nbytes=20.0, ready=0.5), Bucket(nbytes=20.0, ready=1.0), Bucket(nbytes=90.0, ready=1.0)]
+    """
+    backward_s = sum(block.backward_s for block in blocks)
+    buckets = [Bucket(0.0, 0.0)]
+    passed_s = 0.0
+    for block in reversed(blocks):
+        parameters = round(block.nbytes / (block.largest_bytes or BUCKET_BYTES))
+        parameters = min(max(1, parameters), MAX_BUCKETS_PER_BLOCK)
+        for _ in range(parameters):
+            passed_s += block.backward_s / parameters
+            if not block.nbytes:
+                continue
+            filled = buckets.pop().nbytes if buckets[-1].nbytes < bucket_bytes else 0.0
+            ready = passed_s / backward_s if backward_s else 0.0
+            buckets.append(Bucket(filled + block.nbytes / parameters, ready))
+    return buckets
+
+
+def powersgd_s(block: BlockGradients, *, on_gpu: bool) -> float:
+    """Return the time in which PowerSGD computes on a block's gradients; all of it follows the backward."""
+    if not block.nbytes:
+        return 0.0
+    bytes_per_s = GPU_MEMORY_BYTES_PER_S if on_gpu else CPU_MEMORY_BYTES_PER_S
+    return POWERSGD.kernels * KERNEL_LAUNCH_S + POWERSGD.passes * block.nbytes / bytes_per_s
