@@ -63,6 +63,7 @@ class Console:
     def __init__(self, processes: Sequence[Process], log_dir: Path | None, journal: Journal | None = None) -> None:
         self.journal = journal or Journal()
         self.journal.file.warn = self._print_message
+        self._advised: set[str] = set()
         self._lock = threading.Lock()
         self._processes: dict[int, Process | Helper] = {}
         self._tails: dict[int, deque[tuple[float, str]]] = {}  # with their times
@@ -146,6 +147,12 @@ class Console:
         for line in lines:
             self.journal.add(Topic.WARNING if line.startswith(WARNINGS) else topic, line, part=part, cause=cause)
         self._print_message(*lines)
+
+    def advise(self, subject: str, line: str) -> None:
+        """Print a note, unless the job has had one on this subject, in any of its attempts."""
+        if subject not in self._advised:
+            self._advised.add(subject)
+            self.note(line)
 
     def _print_message(self, *lines: str) -> None:
         if self._err is not None:

@@ -5,6 +5,7 @@ while an attempt runs
   a host with workers asks to leave            DRAIN: save, then stop
   a host joins, an elastic job loses a         PLAN, while training goes on; DRAIN if `repays` says so. Each such
   pipeline, or a worker stays off its speed    relaunch doubles the time that must pass before the next
+  a device was left out as slow                the same; `slowdowns.py` says when, also for a change of speed
 after an attempt
   an obstacle kept a job that has trained      RELAUNCH for as long as `recovery.py` says; LEAVE_OUT a host that alone
   from its first step                          has met it, unless the job needs that host
@@ -24,17 +25,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from math import inf
-from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 from heturun.launch.supervisor.faults import Cause, Fault
 from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Recovery
+from heturun.replan.slowdowns import SlowDevices, Speeds, Spell, break_even_s
 from pipeline.placement import Device
 
-OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
-CLEARLY_OFF = 1.8  # the same for a short measurement, which a busy moment on one host can distort
-MOSTLY = 0.8  # the share of its recent measurements that must be off
-LEAST_MEASUREMENTS = 3
 MIN_GAIN = 1.1
 HORIZON_S = 600.0  # a relaunch that the job does not need must repay its pause within this time
 WORKER_LOSSES = 5  # attempts in a row that may lose a worker without saving; the script may be what kills it
@@ -50,11 +47,13 @@ class ReplanRules(NamedTuple):
         wait_s: how long a job that cannot go on waits for hosts.
         patience_s: how long a worker must stay off its predicted speed.
         max_restarts: how often a script that fails by itself starts again.
+        weighs_spells: a change of speed must also have cost about as much as answering it does.
     """
 
     wait_s: float = WAIT_S
     patience_s: float = 30.0
     max_restarts: int = 0
+    weighs_spells: bool = True
 
 
 class Step(Enum):
@@ -75,14 +74,18 @@ class Decision(NamedTuple):
     """A step, and its reason for the user.
 
     Attributes:
-        restores: for PLAN, whether devices are idle that have trained before.
+        restores: for PLAN, whether devices do less than they have done before.
         delay_s: how long to wait before the next attempt.
+        spell: for PLAN, the change of speed that is the reason.
+        retries: for PLAN, whether the devices that were left out as slow are to count as healthy.
     """
 
     step: Step
     reason: str = ""
     restores: bool = False
     delay_s: float = 0.0
+    spell: Spell | None = None
+    retries: bool = False
 
 
 class Situation(NamedTuple):
@@ -96,6 +99,9 @@ class Situation(NamedTuple):
         lost: the pipelines that an elastic job has lost.
         saves: whether the workers have begun to train, which they say before their first update is seen.
         left_out: the hosts and devices that get no worker for now, since they have failed.
+        slow: the devices that have no worker since they were slow.
+        workers: how many devices have one.
+        is_uneven: their benchmarks differ, and the layout has not been planned for that.
     """
 
     hosts: frozenset[str]
@@ -105,6 +111,13 @@ class Situation(NamedTuple):
     lost: frozenset[int] = frozenset()
     saves: bool = False
     left_out: frozenset[Part] = frozenset()
+    slow: frozenset[Device] = frozenset()
+    workers: int = 1
+    is_uneven: bool = False
+
+    @property
+    def idle_share(self) -> float:
+        return len(self.slow) / (len(self.slow) + self.workers)
 
 
 class Ending(NamedTuple):
@@ -154,7 +167,6 @@ class ReplanState:
         transfer_s: how much of that pause the transfer of state was predicted to take.
         training_since: when the running attempt began to train.
         considered: the situation that was last planned for; None if the layout is a guess.
-        times: the recent measurements, as (time, worker -> measured over predicted compute time).
         optional: the recent relaunches that the job did not need.
         proven: the hosts that have trained.
         fruitless: why the attempts since the last save have ended.
@@ -167,7 +179,8 @@ class ReplanState:
     transfer_s: float = 0.0
     training_since: float = inf
     considered: Situation | None = None
-    times: tuple[tuple[float, Mapping[str, float]], ...] = ()
+    speeds: Speeds = field(default_factory=Speeds)
+    slow_devices: SlowDevices = field(default_factory=SlowDevices)
     optional: int = 0
     proven: frozenset[str] = frozenset()
     fruitless: tuple[Cause, ...] = ()
@@ -194,7 +207,7 @@ class ReplanState:
             hosts &= self.considered.hosts
             left_out |= self.considered.left_out
         considered = None if hosts is None else Situation(hosts, left_out=left_out)
-        return replace(self, training_since=inf, considered=considered, times=())
+        return replace(self, training_since=inf, considered=considered, speeds=self.speeds.afresh())
 
     def waited(self, now: float) -> ReplanState:
         """Return the state after a wait for hosts, which is no part of a relaunch's cost."""
@@ -209,35 +222,15 @@ class ReplanState:
             paused_at=None,
             pause_s=now - self.paused_at,
             training_since=now,
+            speeds=self.speeds.resumed(now, now - self.paused_at),
             proven=self.proven | used,
             history=self.recovery.trains(*(Part(Kind.HOST, host) for host in used)),
         )
 
     def measured(self, times: Mapping[str, float], now: float) -> ReplanState:
         """Return the state with each worker's ratio of measured to predicted compute time since the last call."""
-        # The newest of the old measurements stays, so that those kept span the whole of `patience_s`.
-        old = [entry for entry in self.times if entry[0] <= now - self.rules.patience_s]
-        first = min(len(old) - 1, len(self.times) + 1 - LEAST_MEASUREMENTS)
-        return replace(self, times=(*self.times[max(0, first) :], (now, times)))
-
-    @property
-    def ratios(self) -> dict[str, float]:
-        """Each worker's typical ratio of measured to predicted compute time."""
-        workers = self.times[-1][1] if self.times else {}
-        return {name: median(times[name] for _, times in self.times if name in times) for name in workers}
-
-    @property
-    def trusted_ratios(self) -> dict[str, float]:
-        """The `ratios` for planning. Until they span `patience_s`, those that do not clearly differ count as equal."""
-        ratios = self.ratios
-        if not ratios or self._has_measured_since(self.times[-1][0] - self.rules.patience_s):
-            return ratios
-        usual = median_low(ratios.values())
-        similar = {name: usual for name, ratio in ratios.items() if usual / CLEARLY_OFF < ratio < usual * CLEARLY_OFF}
-        return ratios | similar
-
-    def _has_measured_since(self, start: float) -> bool:
-        return len(self.times) >= LEAST_MEASUREMENTS and self.times[0][0] <= start
+        speeds = replace(self.speeds, patience_s=self.rules.patience_s)
+        return replace(self, speeds=speeds.measured(times, now))
 
     def decide(self, situation: Situation, now: float) -> tuple[ReplanState, Decision | None]:
         """Return the new state and what to do about a running attempt. After PLAN, call it only once that is done."""
@@ -253,7 +246,9 @@ class ReplanState:
             if before is not None:  # a host that goes and comes back meanwhile counts as having joined
                 before = before._replace(hosts=before.hosts & situation.hosts)
             return replace(self, considered=before), None
-        return replace(self, considered=situation), self._why_plan(situation, now)
+        slow = self.slow_devices.observed(situation.idle_share, self.speeds, now, training_since=self.training_since)
+        decision = replace(self, slow_devices=slow)._why_plan(situation, now)
+        return replace(self, considered=situation, slow_devices=slow), decision
 
     def _why_plan(self, situation: Situation, now: float) -> Decision | None:
         """Return the decision to plan, if anything has changed since the last plan."""
@@ -268,21 +263,44 @@ class ReplanState:
         recovered = [part for part in self.considered.left_out - situation.left_out if part.host in situation.hosts]
         if recovered:
             return Decision(Step.PLAN, f"{', '.join(sorted(map(str, recovered)))} can be tried again", restores=True)
-        reason = self._off_speed(now)
-        return Decision(Step.PLAN, reason) if reason else None
+        spell = self.speeds.due(now)
+        if spell is not None:
+            return Decision(Step.PLAN, spell.describe(), restores=not spell.is_slower, spell=spell)
+        if situation.is_uneven and self.speeds.confirm_predictions:
+            return Decision(Step.PLAN, "the devices differ in speed")
+        if now >= self.slow_devices.retry_at(situation.idle_share, self.pause_s):
+            devices = ", ".join(sorted(map(str, situation.slow)))
+            return Decision(Step.PLAN, f"{devices} may no longer be slow", restores=True, retries=True)
+        return None
 
     def planned(self) -> ReplanState:
         """Return the state after planning, whose predictions account for all that was measured."""
-        return replace(self, times=())
+        return replace(self, speeds=self.speeds.afresh())
+
+    def retried(self) -> ReplanState:
+        """Return the state after planning with the devices that were left out as slow."""
+        return replace(self, slow_devices=self.slow_devices.tried())
+
+    def weighed(self, spell: Spell, gain: float, now: float, *, transfer_s: float = 0.0) -> tuple[ReplanState, bool]:
+        """Return the new state, and whether to relaunch now for a spell, with a layout that `repays`."""
+        if self.rules.weighs_spells and not self.slow_devices.on_trial:
+            due_at = spell.since + break_even_s(self._next_pause_s(transfer_s), gain)
+            if now < due_at:
+                return replace(self, speeds=self.speeds.postponing(due_at)), False
+        # A small gain is taken only after a long wait, which says nothing about the length of spells.
+        speeds = replace(self.speeds, answered=spell if gain >= MIN_GAIN else None)
+        slow_devices = replace(self.slow_devices, measuring_s=speeds.span_s)
+        return replace(self, speeds=speeds, slow_devices=slow_devices), True
+
+    def _next_pause_s(self, transfer_s: float) -> float:
+        """Return the last pause, with `transfer_s` for the next relaunch's state in place of that one's transfer."""
+        return max(0.0, self.pause_s - self.transfer_s) + transfer_s
 
     def repays(
         self, current: float, proposed: float, *, left_s: float = inf, transfer_s: float = 0.0, restores: bool = False
     ) -> bool:
-        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`.
-
-        The pause is the last one, with `transfer_s` for this relaunch's state in place of that one's transfer.
-        """
-        pause_s = max(0.0, self.pause_s - self.transfer_s) + transfer_s
+        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`."""
+        pause_s = self._next_pause_s(transfer_s)
         if restores and proposed >= RESTORING_GAIN * current:
             remaining_s = min(left_s, RESTORING_HORIZON_S)
             if proposed * (remaining_s - pause_s) > current * remaining_s:
@@ -434,25 +452,6 @@ class ReplanState:
         doublings = max(0, self.optional - 1)
         return self.pause_s * ((1 << doublings) - 1)
 
-    def _off_speed(self, now: float) -> str:
-        """Name the worker that has been furthest off its prediction throughout the last `patience_s`."""
-        if not self._has_measured_since(now - self.rules.patience_s):
-            return ""
-        off = {}
-        for name in self.times[-1][1]:
-            factors = [_relative(times, name) for _, times in self.times]
-            slower = [factor >= OFF for factor in factors]
-            faster = [factor <= 1 / OFF for factor in factors]
-            # It must be off in one direction at the first measurement, at the last, and at most of them.
-            if any(side[0] and side[-1] and sum(side) >= MOSTLY * len(side) for side in (slower, faster)):
-                off[name] = median(factors)
-        if not off:
-            return ""
-        name = max(off, key=lambda worker: (round(max(off[worker], 1 / off[worker]), 3), off[worker]))
-        if off[name] > 1:
-            return f"{name} is {off[name]:.1f} times slower than predicted"
-        return f"{name} is {1 / off[name]:.1f} times faster than predicted"
-
 
 Availability = frozenset[tuple[str, bool]]  # each host or failed device, and whether it may get workers
 
@@ -492,15 +491,6 @@ class HostWait:
         if now >= self.deadline:
             return self, WaitStep.TIME_OUT
         return self, WaitStep.WAIT
-
-
-def _relative(times: Mapping[str, float], name: str) -> float:
-    """Return a worker's ratio over the others' median: an error that all predictions share moves no cut."""
-    if name not in times:
-        return 1.0
-    others = [ratio for other, ratio in times.items() if other != name] or [1.0]
-    nearest_median = min(max(times[name], median_low(others)), median_high(others))
-    return times[name] / nearest_median
 
 
 def _hosts(names: frozenset[str]) -> str:

@@ -8,14 +8,17 @@ the hosts that are there now ─────────────────
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, islice
 from math import inf
+from statistics import median_low
 from typing import Any
 
 from heturun.launch.events import JobEvent, Published
 from heturun.replan.admission import Member
+from heturun.replan.slowdowns import OFF
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.sections import format_partitions
 from pipeline.models.profile_file import LinkCost
@@ -173,6 +176,35 @@ class Replanner:
             slowdown = ratio * forecast.slowdowns[rank]
             self._offers[device] = self._offers.get(device, Offer(device))._replace(slowdown=slowdown)
         self._forecast = None
+
+    def has_uneven_devices(self) -> bool:
+        """Return whether the running devices are predicted to differ in speed, so that none seems a straggler."""
+        forecast = self.forecast()
+        return forecast is not None and forecast.speed_range >= OFF
+
+    def draft(self) -> Replanner:
+        """Return a copy with which to plan for speeds that may not last."""
+        draft = copy(self)
+        draft._offers = dict(self._offers)
+        return draft
+
+    def accept(self, draft: Replanner) -> None:
+        """Take over the speeds of devices and links that a `draft` has planned with."""
+        self._offers = draft._offers
+        self._links = draft._links
+        self._forecast = None
+
+    def left_out_as_slow(self, hosts: Collection[str]) -> frozenset[Device]:
+        """Return the devices of these hosts that have no worker, and were slower than the others when they had one."""
+        slowdowns = {device: offer.slowdown for device, offer in self._offers.items() if offer.slowdown}
+        running = [slowdowns.pop(device) for device in set(self._running) if device in slowdowns]
+        least = OFF * median_low(running or [1.0])
+        return frozenset(device for device, slowdown in slowdowns.items() if device.host in hosts and slowdown >= least)
+
+    def forget_slowdowns(self, devices: Collection[Device]) -> None:
+        """Take these idle devices to be as close to their benchmarks as the others."""
+        for device in devices:
+            self._offers[device] = self._offers[device]._replace(slowdown=None)
 
     def give_less(self, member: Member) -> None:
         """Plan a host with less memory than it needed in the last attempt, in which it has failed."""

@@ -11,15 +11,18 @@ from heturun.replan.host_pool import HostPool
 from heturun.replan.policy import (
     Decision,
     ReplanState,
+    Situation,
     Step,
 )
 from heturun.replan.replanned_job import ReplannedJob
-from heturun.replan.replanner import Launch, Replanner
+from heturun.replan.replanner import NAME, Launch, Replanner
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 from heturun.replan.speed_trial import SpeedMeter, SpeedTrials, corrected_proposer
 from heturun.replan.waiting import in_background
+from pipeline.sync.registry import ASYNCHRONOUS
 
 MEASURE_S = 1.0  # between two polls of the workers' speeds
+SHORT_SPELLS = 2  # after which partial reduce is advised
 
 
 class _Proposal(NamedTuple):
@@ -27,6 +30,23 @@ class _Proposal(NamedTuple):
 
     launch: Launch | None
     lacking_frozen: dict[str, float]
+
+
+class _Planning(NamedTuple):
+    """The reason for a proposal, and the replanner that makes it: the job's own, or a draft."""
+
+    decision: Decision
+    replanner: Replanner
+    proposal: Future[_Proposal]
+
+
+class _Change(NamedTuple):
+    """A layout, its gain in progress as predicted and as corrected by trials, and the time to transfer the state."""
+
+    launch: Launch
+    predicted_gain: float
+    gain: float
+    transfer_s: float
 
 
 def _compared(speed: float, launch: Launch, other_speed: float, other: Launch) -> str:
@@ -72,8 +92,9 @@ class Review:
         self._hosts = hosts
         self._keeper = keeper
         self._objection = objection
-        self._planning: tuple[Decision, Future[_Proposal]] | None = None  # the reason, and the proposal
+        self._planning: _Planning | None = None
         self._meter = SpeedMeter(state.rules.patience_s)
+        self._is_planned = replanner.launch.placement.name == NAME  # else the layout is the user's
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
 
@@ -84,7 +105,12 @@ class Review:
         self._count_losses(job, now)
         leaving = [member.name for member in members if member.leaving]
         situation = job.situation([member.name for member in members if not member.leaving], leaving)
-        situation = situation._replace(left_out=self._hosts.left_out())
+        situation = situation._replace(
+            left_out=self._hosts.left_out(),
+            slow=self._replanner.left_out_as_slow(situation.hosts),
+            workers=len(job.plan.processes),
+            is_uneven=self.trained is not None and not self._is_planned and self._replanner.has_uneven_devices(),
+        )
         self._hosts.release([name for name in leaving if name not in (*situation.used, situation.coordinator)])
         if now >= self._measure_at:
             self._measure(job, situation.used, now)
@@ -110,18 +136,27 @@ class Review:
             return self._judge(job, situation.lost, now)
         self.state = state
         if decision is not None and self._replanner.forecast() is not None:
-            self.calibrate(job)
-            propose = corrected_proposer(
-                self._replanner,
-                self.trials,
-                self._hosts.working(),
-                afresh=self.guessed,
-                without=self._hosts.failed_devices(),
-            )
-            first_host = job.plan.who(0).host
-            proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
-            self._planning = decision, proposal
+            self._plan(job, decision, situation)
         return None
+
+    def _plan(self, job: ReplannedJob, decision: Decision, situation: Situation) -> None:
+        """Start planning. New speeds stay in a draft, so that the measurements go on showing how long a spell lasts."""
+        if decision.spell is not None:
+            replanner = self._replanner.draft()
+            replanner.calibrate(self._ratios_by_rank(job))
+        elif decision.retries:
+            replanner = self._replanner.draft()
+            replanner.forget_slowdowns(situation.slow)
+        else:
+            replanner = self._replanner
+            self.calibrate(job)
+            self._is_planned = True
+        propose = corrected_proposer(
+            replanner, self.trials, self._hosts.working(), afresh=self.guessed, without=self._hosts.failed_devices()
+        )
+        first_host = job.plan.who(0).host
+        proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
+        self._planning = _Planning(decision, replanner, proposal)
 
     def _count_losses(self, job: ReplannedJob, now: float) -> None:
         """Keep a device or a joined host out of the next layouts if an elastic job loses pipelines through it."""
@@ -142,6 +177,12 @@ class Review:
             return None
         if baseline.launch == running or not self._hosts.can_run(baseline.launch):
             self.trials = self.trials.ended()
+            return None
+        is_same_shape = set(baseline.launch.placement.depths) == set(running.placement.depths)
+        is_same_hosts = set(running.placement.hosts) <= set(baseline.launch.placement.hosts)
+        is_comparable = self.state.slow_devices.on_trial or (is_same_shape and is_same_hosts)
+        if is_comparable and self._meter.spans(self._meter.window_s) and self.state.speeds.off:
+            self.trials = self.trials.ended()  # a device is to blame, and the planner will learn of that
             return None
         self.trials, faster = self.trials.judge(running, self._meter)
         if faster is None:
@@ -176,30 +217,66 @@ class Review:
         if compute_s:
             ratios = {rank: forecast.slowdown(rank, compute_s[rank]) / forecast.slowdowns[rank] for rank in compute_s}
             self.state = self.state.measured({str(job.plan.who(rank)): ratios[rank] for rank in ratios}, now)
+        has_replicas = forecast.placement.num_pipelines > 1
+        waits_for_slowest = has_replicas and job.plan.options.synchroniser not in ASYNCHRONOUS
+        if waits_for_slowest and self.state.speeds.short_spells >= SHORT_SPELLS:
+            problem = "slowdowns come and go faster than relaunches can follow"
+            job.console.advise("--preduce", f"{problem}; under partial reduce (--preduce), no replica waits for them")
+
+    def _ratios_by_rank(self, job: ReplannedJob) -> dict[int, float]:
+        ratios = self.state.speeds.trusted_ratios
+        return {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
 
     def calibrate(self, job: ReplannedJob) -> None:
         """Correct the planner's speeds of the devices by what has been measured."""
-        ratios = self.state.trusted_ratios
-        self._replanner.calibrate(
-            {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
-        )
+        self._replanner.calibrate(self._ratios_by_rank(job))
         self.state = self.state.planned()
 
     def _judge(self, job: ReplannedJob, lost: frozenset[int], now: float) -> Decision | None:
         """Decide to drain if planning has finished, and its layout is worth the pause."""
-        if self._planning is None or not self._planning[1].done():
+        planning = self._planning
+        if planning is None or not planning.proposal.done():
             return None
-        decision, future = self._planning
-        reason = decision.reason
+        decision = planning.decision
         self._planning = None
         self.guessed = False
+        if decision.retries:
+            self.state = self.state.retried()
+        change = self._worthwhile_change(job, planning, lost)
+        if decision.spell is not None:
+            if change is not None:
+                self.state, is_due = self.state.weighed(decision.spell, change.gain, now, transfer_s=change.transfer_s)
+                if not is_due:
+                    lasted_s = self.state.speeds.due_at - decision.spell.since
+                    waiting = f"{decision.reason}; a relaunch follows once such a change has lasted {lasted_s:.0f} s"
+                    job.console.advise("--replan-after", f"{waiting} (--replan-after)")
+                    return None
+            self._replanner.accept(planning.replanner)
+            self.state = self.state.planned()
+        if change is None:
+            return None
+        if decision.retries:
+            self._replanner.accept(planning.replanner)
+
+        self.state = self.state.draining(now, optional=True, transfer_s=change.transfer_s)
+        self.proposal = change.launch
+        if lost or change.predicted_gain == inf:  # a layout with a lost pipeline is none to go back to
+            self.trials = self.trials.ended()
+        else:
+            self.trials = self.trials.begun(planning.replanner.launch, self._meter, gain=change.predicted_gain)
+        return Decision(Step.DRAIN, decision.reason)
+
+    def _worthwhile_change(self, job: ReplannedJob, planning: _Planning, lost: frozenset[int]) -> _Change | None:
+        """Return the proposal if it would repay its pause, or else say why the layout stays."""
+        decision, replanner, future = planning
+        reason = decision.reason
         error = future.exception()
         if error is not None:  # the job can go on without another layout
             job.console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
             return None
         launch, lacking_frozen = future.result()
-        current_speed = self._replanner.speed_without(lost)
-        running = self._replanner.launch
+        current_speed = replanner.speed_without(lost)
+        running = replanner.launch
         current = current_speed * running.efficiency
         if lost and launch is not None and self.trials.trust(launch) < 1 and self._hosts.can_run(running):
             launch = self.trials.better(running, launch)
@@ -209,7 +286,7 @@ class Review:
             return None
         predicted = launch.progress
         proposed = self.trials.expected(launch, running)
-        transfer_s = self._replanner.transfer_s(launch, lacking_frozen, lost)
+        transfer_s = replanner.transfer_s(launch, lacking_frozen, lost)
         left_s = self._left_s()
         if not self.state.repays(current, proposed, left_s=left_s, transfer_s=transfer_s, restores=decision.restores):
             why = f"{_compared(proposed / launch.efficiency, launch, current_speed, running)} would not repay the pause"
@@ -222,13 +299,9 @@ class Review:
             self.why_unchanged = f"the layout stays, since {why}"
             job.console.note(f"{reason}; {self.why_unchanged}")
             return None
-        self.state = self.state.draining(now, optional=True, transfer_s=transfer_s)
-        self.proposal = launch
-        if lost or not current:  # a layout with a lost pipeline is none to go back to
-            self.trials = self.trials.ended()
-        else:
-            self.trials = self.trials.begun(running, self._meter, gain=predicted / current)
-        return Decision(Step.DRAIN, reason)
+        if not current:
+            return _Change(launch, inf, inf, transfer_s)
+        return _Change(launch, predicted / current, proposed / current, transfer_s)
 
     def _left_s(self) -> float:
         """Estimate how much longer the running attempt would train."""

@@ -71,6 +71,7 @@ class Forecast:
         schedule: what replaces --pipeline; None if the user has chosen that.
         efficiency: the estimate of its sample efficiency.
         merit: what ranks it among other layouts; see `packing.merit`.
+        speed_range: the speed of its fastest device over that of its slowest.
     """
 
     layout: Layout
@@ -82,6 +83,7 @@ class Forecast:
     schedule: str | None = None
     efficiency: float = 1.0
     merit: float = 0.0
+    speed_range: float = 1.0
 
     @property
     def progress(self) -> float:
@@ -354,9 +356,11 @@ class _CostModel:
         self._slowdowns = [offer.slowdown or typical_slowdown for offer in offers]
         kind_of: dict[_Capacity, int] = {}
         devices = []
+        self._speeds = []
         for offer, capacity in zip(offers, self._capacities(offers, room), strict=True):
             kind = kind_of.setdefault(capacity, len(kind_of))
             devices.append((offer.device, kind))
+            self._speeds.append(capacity.speed)
 
         problem = Problem(
             kinds=tuple(self._device_kind(capacity, strategy.microbatches) for capacity in kind_of),
@@ -592,6 +596,7 @@ class _CostModel:
                 busy_s.append(work.seconds(pipeline.microbatches) * self._workload.accumulate)
 
         offers = _devices_of(pipelines)
+        speeds = [self._speeds[offer] for offer in offers]
         return Forecast(
             layout=layout,
             placement=self.times.problem.placement(name, pipelines),
@@ -602,4 +607,5 @@ class _CostModel:
             schedule=layout.schedule if self._workload.other_schedule else None,
             efficiency=self.times.efficiency(pipelines).value,
             merit=merit(self.times, pipelines) * self.microbatch_size,
+            speed_range=max(speeds) / min(speeds),
         )

@@ -20,6 +20,7 @@ from heturun.replan.policy import (
     Situation,
     Step,
 )
+from heturun.replan.slowdowns import Spell
 from pipeline.cluster.snapshots.plan import SnapshotId, copies, newest_complete, obsolete
 from tests.conftest import thorough
 
@@ -48,14 +49,14 @@ def test_a_short_measurement_moves_work_only_on_a_clear_difference(seconds, slow
     state = training()
     for now in range(seconds):
         state = state.measured({"x": 2.0, "y": 2.0 * slower}, now)
-    assert state.trusted_ratios == {"x": 2.0, "y": 2.0 * planned}
+    assert state.speeds.trusted_ratios == {"x": 2.0, "y": 2.0 * planned}
 
 
 def test_a_worker_that_stays_slow_is_named_once_the_patience_is_over() -> None:
     even = {"x": 1.0, "y": 1.0, "z": 1.0}
     slow = {"x": 1.0, "y": 3.0, "z": 1.0}
     assert decisions(training(), [even] * 20 + [slow] * 40) == [
-        (50, Decision(Step.PLAN, "y is 3.0 times slower than predicted"))
+        (50, Decision(Step.PLAN, "y is 3.0 times slower than predicted", spell=Spell("y", 20, 3.0)))
     ]
     assert decisions(training(), [{"x": 1.0, "y": 3.0}] * 40)[0][1].reason == "y is 3.0 times slower than predicted"
     assert decisions(training(), ([slow] * 9 + [{**slow, "x": 3.0, "z": 3.0}]) * 4)[0][0] == 30
