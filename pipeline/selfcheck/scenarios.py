@@ -81,6 +81,18 @@ SCENARIOS = {
     "allreduce": Scenario(
         entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: all-reduce", spreads_over="replicas"
     ),
+    "allreduce-bf16": Scenario(
+        entry_point="pipeline.selfcheck.with_fit:Bfloat16AllReduce",
+        help="fit: all-reduce in bf16",
+        spreads_over="replicas",
+        tolerance=0.05,
+    ),
+    "allreduce-int8": Scenario(
+        entry_point="pipeline.selfcheck.with_fit:Int8AllReduce",
+        help="fit: all-reduce in int8",
+        spreads_over="replicas",
+        tolerance=0.05,
+    ),
     "v": Scenario(entry_point="pipeline.selfcheck.with_fit:ChunkedV", help="fit: V schedule, chunked loss"),
     "bfloat16": Scenario(
         entry_point="pipeline.selfcheck.with_fit:Bfloat16", help="fit: bfloat16 weights", tolerance=0.25

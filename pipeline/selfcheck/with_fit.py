@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -10,6 +13,7 @@ from torch.utils.data import default_collate
 from typing_extensions import override
 
 from pipeline.api.quantize import quantize
+from pipeline.core.all_reduce_codecs import BF16, INT8, PRETEND_HOSTS
 from pipeline.selfcheck.experiment import (
     LEARNING_RATE,
     STEPS,
@@ -63,6 +67,46 @@ class Fit(Experiment):
             self._loss(model, rows[first : first + self.global_batch_size]).backward()
             optimizer.step()
         return updates_between(initial, trained_weights(model))
+
+
+class Int8AllReduce(Fit):
+    """The replicas count as at least two hosts. They must stay near the exact loop, and send fewer bytes."""
+
+    codec = INT8
+    largest_share = 0.3  # of the bytes that an exact all-reduce sends between hosts
+    saving = "the bytes that compression saves"
+
+    @override
+    def reference(self) -> Outcome:
+        return Outcome(super().reference().updates, {self.saving: torch.tensor(1.0)})
+
+    @override
+    def run(self) -> Outcome:
+        os.environ[PRETEND_HOSTS] = "2"
+        try:
+            _, exact_bytes = self._fit("none")
+            updates, sent_bytes = self._fit(self.codec)
+        finally:
+            del os.environ[PRETEND_HOSTS]
+        is_compressed = 0 < sent_bytes <= self.largest_share * exact_bytes
+        return Outcome(updates, {self.saving: torch.tensor(float(is_compressed))})
+
+    def _fit(self, compressor: str) -> tuple[dict[str, Tensor], int]:
+        """Return the updates and the bytes between hosts, which only the main rank has."""
+        model = self._build()
+        initial = trained_weights(model)
+        result = fit_with_sgd(model, self._rows(), compressor=compressor, out="codec", no_plots=True)
+        if not result.is_main:
+            return {}, 0
+        totals = json.loads(Path("codec/summary.json").read_text())["totals"]
+        return updates_between(initial, result.weights), totals.get("bytes_between_hosts", 0)
+
+
+class Bfloat16AllReduce(Int8AllReduce):
+    """The same in bfloat16."""
+
+    codec = BF16
+    largest_share = 0.55
 
 
 class ChunkedV(Fit):

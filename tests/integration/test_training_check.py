@@ -21,7 +21,7 @@ HELPERS = "from tests.helpers import training_check; training_check"
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout
-    assert "14 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert "16 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
     assert "of the transfers" in done.stdout
     assert done.returncode == ("WRONG" in done.stdout)  # such as a container's small /dev/shm
     assert not list(tmp_path.iterdir())
@@ -41,7 +41,7 @@ def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
 @thorough
 def test_every_kind_of_layout_passes_on_three_simulated_gpus(tmp_path):
     require_support()
-    names = ("preduce", "allreduce", "v", "trainer")
+    names = ("preduce", "allreduce", "allreduce-int8", "v", "trainer")
     done = run_check(tmp_path, *names, prepare=f"{HELPERS}.simulate_gpus(3)")
     assert verdicts(done.stdout) == dict.fromkeys(names, "passed"), done.stdout
     assert " 0 failed" in done.stdout and "3 GPU(s) trained" in done.stdout, done.stdout
