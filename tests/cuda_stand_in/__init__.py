@@ -13,6 +13,8 @@ fitting torch, the calling test is skipped.
 An NCCL kernel holds SMs from its start, and a computation beside it is slower by their share. cuDNN's channels-last
 BatchNorm is a cooperative kernel, which waits until no NCCL kernel is running. NCCL_LAUNCH_ORDER_IMPLICIT is obeyed.
 
+A call that it does not implement raises `RuntimeError`, unless it only sets or releases something.
+
 Limits: whatever is read from a device is the float32 1. Copies and collectives take no time and no SMs, and libraries
 need no workspace. A process has one device's memory and default stream. There is no Triton, and none of the driver's
 own time on the host. Under an ideal host, no kernel overtakes a cooperative one that already has its time.

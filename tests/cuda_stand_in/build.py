@@ -24,6 +24,11 @@ _HEADERS = (_PACKAGES / "nvidia/cu13/include", _PACKAGES / "triton/backends/nvid
 _CALLERS = ("libc10_cuda.so", "libtorch_cuda.so", "libtorch_python.so")
 _REPLACED = re.compile(r" U ((?:__cudaGetKernel|__cudaP|cuda|cudnn|cublas|nccl)\w*)")
 _NEEDS_NO_DEVICE = re.compile(r"ErrorString|ErrorName|ncclGetLastError|GetVersion|GetProperty|CudartVersion")
+# What these set or release is never read, so they succeed without a definition in the sources.
+_HAS_NO_EFFECT = re.compile(
+    r"^__cuda|Set|Destroy|Finalize|ncclCommAbort|LastError|cublasGet\w+Mode|cublasLt\w+Create|cudnnCreate\w+Descriptor"
+    r"|cudaHost(Unr|R)egister|ExchangeStreamCaptureMode|cudaDeviceCanAccessPeer"
+)
 
 
 def why_unsupported() -> str | None:
@@ -56,13 +61,20 @@ def library_directory() -> Path:
     return directory
 
 
+def _default_definition(name: str) -> str:
+    body = f'throw std::runtime_error("the CUDA stand-in does not implement {name}");'  # torch may ignore a status
+    if _HAS_NO_EFFECT.search(name):
+        body = "return 0;"
+    return f'extern "C" __attribute__((weak)) int {name}() {{ {body} }}\n'
+
+
 def _compile(sources: list[Path], directory: Path) -> None:
-    """Build the library. Every function that torch calls and the sources lack does nothing, and succeeds."""
+    """Build the library, with a default for every function that torch calls and the sources lack."""
     callers = [_PACKAGES / "torch" / "lib" / name for name in _CALLERS]
     symbols = subprocess.check_output(["nm", "--dynamic", "--undefined-only", *callers], text=True, timeout=120)
     names = sorted({name for name in _REPLACED.findall(symbols) if not _NEEDS_NO_DEVICE.search(name)})
     defaults = directory / "defaults.cpp"
-    defaults.write_text("".join(f'extern "C" __attribute__((weak)) int {name}() {{ return 0; }}\n' for name in names))
+    defaults.write_text("#include <stdexcept>\n" + "".join(map(_default_definition, names)))
     combined = directory / "combined.cpp"  # the standard headers are parsed only once
     combined.write_text("".join(f'#include "{source}"\n' for source in sources))
     options = ["-std=c++20", "-O1", "-Wall", "-fPIC", "-shared", "-pthread", f"-Wl,-soname,{LIBRARY}"]

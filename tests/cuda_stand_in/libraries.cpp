@@ -30,6 +30,12 @@ int cublasCreate_v2(LibraryHandle** handle) { return answer(handle, new LibraryH
 int cublasSetStream_v2(LibraryHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
 int cublasGemmStridedBatchedEx() { return count(LIBRARY_CALLS); }
 int cublasSgemmStridedBatched() { return count(LIBRARY_CALLS); }
+int cublasDgemm_v2() { return count(LIBRARY_CALLS); }
+int cublasDgemv_v2() { return count(LIBRARY_CALLS); }
+int cublasSgemv_v2() { return count(LIBRARY_CALLS); }
+int cublasDdot_v2() { return count(LIBRARY_CALLS); }
+int cublasSdot_v2() { return count(LIBRARY_CALLS); }
+int cublasDotEx() { return count(LIBRARY_CALLS); }
 int cublasLtMatmul() { return count(LIBRARY_CALLS); }
 
 int cublasSgemm_v2(LibraryHandle* handle, int, int, int rows, int columns, int depth) {

@@ -172,7 +172,10 @@ int ncclCommCount(Communicator* communicator, int* size) { return answer(size, c
 int ncclCommUserRank(Communicator* communicator, int* rank) { return answer(rank, communicator->rank); }
 int ncclAllReduce() { return count(NCCL_LAUNCHES); }
 int ncclAllGather() { return count(NCCL_LAUNCHES); }
+int ncclAlltoAll() { return count(NCCL_LAUNCHES); }
 int ncclBcast() { return count(NCCL_LAUNCHES); }
+int ncclReduce() { return count(NCCL_LAUNCHES); }
+int ncclReduceScatter() { return count(NCCL_LAUNCHES); }
 
 int ncclGroupStart() {
     open_groups++;

@@ -28,13 +28,14 @@ never completes (DEADLOCK). Memory that is freed without a needed `record_stream
 device that its process does not use, go to `counters.faults` (FREED, CONTEXT), which fails `run` and `check`.
 
 NCCL (see nccl.py for the rules): `new_group(backend="nccl")`, sends, receives, `batch_isend_irecv`, all-reduce,
-broadcast, all-gather, and `dist.ProcessGroupNCCL(store, rank, size, options)` with `abort` and the watchdog.
+broadcast, all-gather, reduce, the `*_single` collectives, and `dist.ProcessGroupNCCL(store, rank, size, options)` with
+`abort` and the watchdog. Any other collective raises `Fault`.
 `flatten_parameters` moves an RNN's weights as cuDNN does. The first `query()` of an event is always False.
 
 `Machine(lazy_loading=False)` lets a job get past deadlocks that only lazy kernel loading causes.
 
 Limits: a kernel behind an unfinished NCCL operation blocks the host until that completes, except for allocations and
-for copies and pointwise arithmetic on a side stream. Host threads count as one. Backward runs on the default stream.
+for copies and simple arithmetic on a side stream. Host threads count as one. Backward runs on the default stream.
 There are no cuDNN or fused attention kernels, no torch.compile and no allocator, and it says nothing about speed.
 """
 

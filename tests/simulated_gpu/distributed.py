@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -9,12 +10,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 from torch.utils._python_dispatch import _disable_current_modes
+from torch.utils._pytree import tree_leaves
 
 from tests.simulated_gpu import streams
 from tests.simulated_gpu.faults import Fault, counters, where
 from tests.simulated_gpu.memory import host_view, memory_of
 from tests.simulated_gpu.nccl import Options, ProcessGroupNCCL
 
+_NOT_SIMULATED = ("gather", "scatter", "reduce_scatter", "all_to_all", "all_reduce_coalesced", "all_gather_coalesced")
 _real = SimpleNamespace(**vars(c10d), abort=dist.ProcessGroup.abort)
 _groups: dict[dist.ProcessGroup, SimpleNamespace] = {}  # those with NCCL: its stand-in, and the backend asked for
 
@@ -148,6 +151,42 @@ def all_gather(tensor_list, tensor, group=None, async_op=False):
     return _real.all_gather(tensor_list, tensor, group, async_op)
 
 
+def reduce(tensor, dst=None, *, group=None, async_op=False, group_dst=None):
+    if nccl := _nccl(group, tensor):
+        return _result(nccl.reduce(tensor, _group_rank(group, dst, group_dst)), async_op)
+    return _real.reduce(tensor, dst, group=group, async_op=async_op, group_dst=group_dst)
+
+
+def reduce_scatter_single(output, tensor, *, group=None, async_op=False):
+    if nccl := _nccl(group, tensor):
+        return _result(nccl.reduce_scatter_single(output, tensor), async_op)
+    return _real.reduce_scatter_single(output, tensor, group=group, async_op=async_op)
+
+
+def all_gather_single(output, tensor, group=None, async_op=False):
+    if nccl := _nccl(group, tensor):
+        return _result(nccl.all_gather_single(output, tensor), async_op)
+    return _real.all_gather_single(output, tensor, group, async_op)
+
+
+def all_to_all_single(output, tensor, *, group=None, async_op=False):
+    if nccl := _nccl(group, tensor):
+        return _result(nccl.alltoall_base(output, tensor, [], []), async_op)
+    return _real.all_to_all_single(output, tensor, group=group, async_op=async_op)
+
+
+def _only_on_the_host(name: str):
+    """Return a collective that refuses device tensors, which Gloo would move without NCCL's rules."""
+
+    @functools.wraps(getattr(_real, name))
+    def collective(*args, **options):
+        if any(isinstance(each, Tensor) and each.is_cuda for each in tree_leaves((args, options))):
+            raise Fault(f"not simulated: {name} of a CUDA tensor ({where()})")
+        return getattr(_real, name)(*args, **options)
+
+    return collective
+
+
 def _abort(group) -> None:
     if group in _groups:
         _groups[group].nccl.abort()
@@ -158,7 +197,9 @@ def _abort(group) -> None:
 def patch() -> None:
     """Put the functions above in the place of torch's. Its own `send` calls `isend`."""
     groups = init_process_group, new_group, get_backend_config
-    for function in (*groups, isend, irecv, recv, batch_isend_irecv, all_reduce, broadcast, all_gather):
+    transfers = isend, irecv, recv, batch_isend_irecv
+    collectives = all_reduce, broadcast, all_gather, reduce, reduce_scatter_single, all_gather_single, all_to_all_single
+    for function in (*groups, *transfers, *collectives, *map(_only_on_the_host, _NOT_SIMULATED)):
         setattr(dist, function.__name__, function)
         setattr(c10d, function.__name__, function)
     dist.ProcessGroupNCCL = ProcessGroupNCCL

@@ -130,7 +130,7 @@ class Call:
 
     def _can_defer(self, stream: streams.Stream) -> bool:
         """Whether the host can continue before this kernel has its inputs: simple arithmetic on a side stream."""
-        simple = torch.Tag.pointwise in self.op.tags or self.name in ("copy_", "clone", "zero_", "fill_")
+        simple = torch.Tag.pointwise in self.op.tags or self.name in ("copy_", "clone", "zero_", "fill_", "amax", "sum")
         return simple and not stream.is_default and all(memory_of(tensor) for tensor, _ in self.operands)
 
     def _compute(self, stream: streams.Stream, deferred: bool):

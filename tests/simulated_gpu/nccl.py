@@ -182,6 +182,29 @@ class ProcessGroupNCCL:
         gather = Operation("all_gather", [tensor], outputs, lambda gloo, host: gloo.allgather([host[1:]], host[:1]))
         return self._launch([gather])
 
+    def reduce(self, tensor: Tensor, root: int) -> Work:
+        reads, writes = ([], [tensor]) if root == self._rank else ([tensor], [])
+        return self._launch([Operation("reduce", reads, writes, lambda gloo, host: gloo.reduce(host[0], root))])
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor) -> Work:
+        def start(gloo, host):
+            host[1] = host[0].view(self._size, -1)[self._rank]
+            return gloo.allreduce(host[:1])
+
+        self._check_shard(output, tensor)
+        return self._launch([Operation("reduce_scatter", [tensor], [output], start)])
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor) -> Work:
+        self._check_shard(tensor, output)
+        return self.allgather(list(output.view(self._size, -1)), tensor)
+
+    def _check_shard(self, shard: Tensor, whole: Tensor) -> None:
+        """NCCL lets the two overlap only where the shard is this rank's own part of the whole."""
+        offset = shard.data_ptr() - whole.data_ptr()
+        is_misplaced = -shard.nbytes < offset < whole.nbytes and offset != self._rank * shard.nbytes
+        if is_misplaced or whole.nbytes != self._size * shard.nbytes:
+            raise Fault(f"NCCL got a shard of {shard.nbytes} bytes at {offset} of {whole.nbytes} ({where()})")
+
     def alltoall_base(self, output: Tensor, tensor: Tensor, output_sizes: list[int], sizes: list[int]) -> Work:
         def start(gloo, host):
             return gloo.alltoall_base(host[1], host[0], output_sizes, sizes)
