@@ -120,6 +120,7 @@ class BackgroundWrite:
         saved: the published checkpoint; None if there is none, also because this pipeline was declared lost meanwhile.
         error: why it could not be written.
         size_bytes: about what all stages write, in this write and the one that it waits for.
+        duration_s: until the checkpoint was published.
     """
 
     task: DiskTask
@@ -138,6 +139,7 @@ class BackgroundWrite:
         self._generation = generation
         self._cancelled = threading.Event()
         self.saved: Path | None = None
+        self.duration_s = 0.0
         self.error: Exception | None = None
 
     @classmethod
@@ -187,12 +189,14 @@ class BackgroundWrite:
 
     def _run(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any], after: BackgroundWrite | None) -> None:
         request = self._request
+        began = monotonic()
         try:
             if after is not None:
                 after.task.future.result()
             self._write_part(tensors)
             if self._stage == 0:
                 self.saved = self._commit(values)
+                self.duration_s = monotonic() - began
         except (OSError, TypeError, ValueError) as error:
             if not self._cancelled.is_set() and not self._is_fenced():  # else others may have removed its files
                 self.error = UserError(f"checkpoint {request.directory}, step {request.step}: {first_line(error)}")

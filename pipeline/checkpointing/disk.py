@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from math import inf
 from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
@@ -74,18 +75,24 @@ class DiskTask(NamedTuple):
 
 
 class Disk:
-    """One rank's calls to a disk; `is_optional` and `size_bytes` are as in `disk_patience_s`."""
+    """One rank's calls to a disk; `is_optional` and `size_bytes` are as in `disk_patience_s`.
 
-    def __init__(self, timeout_s: float, *, name: str = "the disk") -> None:
+    Args:
+        grace_s: what is left of a grace period, after which no call is waited for.
+    """
+
+    def __init__(self, timeout_s: float, *, name: str = "the disk", grace_s: float = inf) -> None:
+        self._grace_ends_at = monotonic() + grace_s
         self._name = name
         self._timeout_s = timeout_s
         self._overdue: DiskTask | None = None
         self._hangs = 0
 
     def patience_s(self, *, is_optional: bool, size_bytes: int = 0) -> float:
-        return disk_patience_s(
+        patience_s = disk_patience_s(
             timeout_s=self._timeout_s, is_optional=is_optional, hangs=self._hangs, size_bytes=size_bytes
         )
+        return min(patience_s, self._grace_ends_at - monotonic())
 
     def call(self, work: Callable[[], T], *, is_optional: bool = False, size_bytes: int = 0) -> T:
         """Return the result of `work`.
@@ -125,4 +132,6 @@ class Disk:
             self.call(work, is_optional=True)
 
     def _no_answer(self, task: DiskTask) -> UserError:
+        if monotonic() + SLICE_S > self._grace_ends_at:
+            return UserError("--grace leaves no time for it")
         return UserError(f"{self._name} has not answered for {task.age_s:.0f} s (if it is only slow, raise --timeout)")

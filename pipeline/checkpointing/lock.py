@@ -7,7 +7,8 @@ process on this host has ended and it is no longer touched, or if it is another 
 long. Its age is measured by the file system's clock, so the hosts' clocks need not agree.
 
 A job that is saving for the last time, as after the loss of its launcher, also touches DIR/.lock-ending. A new job
-waits for that one before it chooses the checkpoint to resume.
+waits for that one before it chooses the checkpoint to resume. A process that has lost contact with its job touches only
+that file, so the lock's age tells it whether the rest of the job lives (`emergency.py`).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from pipeline.errors import UserError
 logger = get_logger(__name__)
 
 NAME = ".lock"
-ENDING = ".lock-ending"
+ENDING = f"{NAME}-ending"
 TOUCH_S = 1.0
 DEAD_S = DEADLINES.dead_lock_s
 SILENT_S = DEADLINES.silent_lock_s
@@ -106,7 +107,7 @@ class DirectoryLock:
     Args:
         shared: whether other processes of the job may continue after this one has ended.
         touches: whether this process currently is one of those that touch the lock.
-        is_ending: whether this process has been asked to save and stop.
+        is_ending: whether this process has been asked to save and stop, or may have to save alone.
         clock, sleep: used while waiting to see whether another job's lock is stale.
     """
 
@@ -120,9 +121,11 @@ class DirectoryLock:
         clock: Callable[[], float],
         sleep: Callable[[float], None],
         is_ending: Callable[[], bool] = lambda: False,
+        name: str = NAME,
     ) -> None:
         self._is_ending = is_ending
-        self.path = directory / NAME
+        self.path = directory / name
+        self._ending = directory / f"{name}-ending"
         self.job = job
         self._directory = directory
         self._shared = shared
@@ -150,14 +153,40 @@ class DirectoryLock:
             raise UserError(f"--checkpoint {self._directory}: cannot be written: {reason}") from error
         return run
 
+    def wait_and_take(self) -> None:
+        """Take the lock once its holder has released it or has died; `stop` ends the wait. Raises `OSError`."""
+        while not self._stopped.is_set() and not self._create(run=""):
+            lock = self._read()
+            if lock is not None and self._judge(lock) == "free":
+                self._remove(lock)
+            else:
+                self._sleep(POLL_S)
+
+    def last_touched(self) -> float | None:
+        """Return when the lock was last touched, by the file system's clock; None unless this job holds it."""
+        lock = self._read_own()
+        return None if lock is None else lock.touched
+
+    def falls_silent(self) -> bool:
+        """Wait to see whether this job holds the lock, and all its processes have ceased to touch it."""
+        deadline = self._clock() + DEAD_S + 2 * TOUCH_S
+        while self._clock() < deadline:
+            touched = self.last_touched()
+            if touched is None:
+                return False
+            if self._now() - touched > DEAD_S:
+                return True
+            self._sleep(POLL_S)
+        return False
+
     def release(self) -> None:
         """Remove the lock, if this job holds it."""
         self.stop()
         try:
-            lock = self._read()
-            if lock is not None and lock.owner is not None and lock.owner.job == self.job:
+            lock = self._read_own()
+            if lock is not None:
                 self._remove(lock)
-                self.path.with_name(ENDING).unlink(missing_ok=True)
+                self._ending.unlink(missing_ok=True)
         except OSError as error:  # the checkpoints are safe, whatever happens to the lock
             logger.warning(f"warning: the lock {self.path} cannot be released: {error}")
 
@@ -169,13 +198,10 @@ class DirectoryLock:
     def _refresh(self) -> None:
         while not self._stopped.wait(TOUCH_S):
             try:
-                if not self._touches():
-                    continue
-                lock = self._read()
-                if lock is not None and lock.owner is not None and lock.owner.job == self.job:
+                if self._touches() and self._read_own() is not None:
                     os.utime(self.path)
-                    if self._is_ending():
-                        self.path.with_name(ENDING).touch()
+                if self._is_ending() and self._read_own() is not None:
+                    self._ending.touch()
             except FileNotFoundError:
                 continue  # another process of the job has released it
             except OSError as error:
@@ -212,10 +238,7 @@ class DirectoryLock:
             if lock is None:
                 break
             owner = lock.owner
-            here = this_host()
-            alive = owner is not None and owner.host == here and _is_running(owner)
-            age_s = self._now() - lock.touched
-            verdict = judge(owner, job=self.job, here=here, alive=alive, age_s=age_s)
+            verdict = self._judge(lock)
             if verdict == "ours":
                 return owner
             has_changed = lock.state != first_seen.state  # touched or replaced, so its job is alive
@@ -234,6 +257,12 @@ class DirectoryLock:
             self._sleep(POLL_S)
         return None
 
+    def _judge(self, lock: _LockFile) -> LockState:
+        owner = lock.owner
+        here = this_host()
+        alive = owner is not None and owner.host == here and _is_running(owner)
+        return judge(owner, job=self.job, here=here, alive=alive, age_s=self._now() - lock.touched)
+
     def _remove(self, examined: _LockFile) -> None:
         """Remove the lock that was examined; if another has replaced it meanwhile, put that back."""
         aside = self.path.with_name(f"{NAME}.{secrets.token_hex(8)}")
@@ -249,6 +278,12 @@ class DirectoryLock:
 
     def _read(self) -> _LockFile | None:
         return _read_lock(self.path)
+
+    def _read_own(self) -> _LockFile | None:
+        lock = self._read()
+        if lock is None or lock.owner is None or lock.owner.job != self.job:
+            return None
+        return lock
 
     def _now(self) -> float:
         """Return the current time on the file system's clock."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from time import monotonic, sleep
@@ -22,6 +23,7 @@ from torch import Tensor
 
 from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
 from pipeline.checkpointing.disk import Disk
+from pipeline.checkpointing.emergency import SaverElection
 from pipeline.checkpointing.last_save import report_save
 from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
@@ -42,6 +44,7 @@ logger = get_logger(__name__)
 SHARED = "shared"
 REPLICA = "replica"
 
+EXIT_S = 2.0  # of the grace period, which the per-replica state leaves for the job to end in order
 AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
 
 
@@ -54,6 +57,7 @@ class CheckpointStore:
     Attributes:
         run: the id of the run, once this rank has taken the lock; else "".
         failure: why the newest checkpoint is missing; "" if it is not.
+        save_s: how long this rank's last shared checkpoint took.
     """
 
     def __init__(self, settings: CheckpointConfig, collectives: Collectives, resume: ResumeState | None = None) -> None:
@@ -67,6 +71,9 @@ class CheckpointStore:
         self._writes: list[tuple[str, BackgroundWrite]] = []  # those of one sync point, in order, with their kinds
         self._has_warned_of_delay = False  # of these writes
         self._buffers: dict[str, StagingBuffers] = {}
+        self._saves_alone = False
+        self._has_warned_of_grace = False
+        self.save_s = 0.0
         self._is_over_quota = False  # a quota shows only when a write fails
         self.failure = ""
 
@@ -91,10 +98,10 @@ class CheckpointStore:
             self._directory,
             collectives.job,
             shared=collectives.is_elastic,
-            touches=collectives.is_writer_candidate,
+            touches=lambda: collectives.is_writer_candidate() and collectives.is_in_contact(),
             clock=monotonic,
             sleep=sleep,
-            is_ending=lambda: bool(current_watch().number),
+            is_ending=self._is_ending,
         )
         try:
             claim_error = None
@@ -113,6 +120,38 @@ class CheckpointStore:
                 self.disk.clean_up(self._lock.release)
             raise
         self.disk.clean_up(self._lock.release)
+
+    def _is_ending(self) -> bool:
+        is_signalled = bool(current_watch().number) and self._collectives.is_writer_candidate()
+        return is_signalled or not self._collectives.is_in_contact()
+
+    @contextmanager
+    def turn_to_save_alone(self, step: int, *, may_be_cut_off: bool) -> Iterator[bool]:
+        """Yield whether this pipeline writes the emergency checkpoint, in the body; called by all its stages.
+
+        Raises:
+            UserError: the disk fails or hangs.
+        """
+        from pipeline.checkpointing.dcp import WriterGroup
+
+        world = self._collectives.world
+        self._saves_alone = True
+        election = None
+        if self._lock is not None:
+            election = SaverElection(self._lock, world.pipeline, clock=monotonic, sleep=sleep)
+
+        def wins() -> bool:
+            assert election is not None, "only the first stage calls this"
+            return self.disk.call(partial(election.wins, step, may_be_cut_off=may_be_cut_off))
+
+        stages = WriterGroup(world.pipeline_group())
+        try:
+            with stages.reporting(f"checkpoint {self._directory}, step {step}"):
+                has_won = stages.from_first(wins)
+            yield has_won
+        finally:
+            if election is not None:
+                self.disk.clean_up(election.close)
 
     def _raise_everywhere(self, error: UserError | None) -> None:
         """Raise the lead's error; in a static job on all ranks, which would otherwise wait for it."""
@@ -182,6 +221,7 @@ class CheckpointStore:
             is_optional=self._is_optional(background),
             finite=finite,
         )
+        began = monotonic()
         try:
             saved = self._write(SHARED, request, background=background)
         except UserError as error:
@@ -189,7 +229,18 @@ class CheckpointStore:
             return None
         if saved is not None:
             self._saved(saved, step)
+            self._note_duration(monotonic() - began, is_periodic=background)
         return saved
+
+    def _note_duration(self, save_s: float, *, is_periodic: bool) -> None:
+        self.save_s = save_s
+        grace_s = self._settings.grace_s
+        if is_periodic and save_s > grace_s and self._collectives.world.stage == 0 and not self._has_warned_of_grace:
+            self._has_warned_of_grace = True
+            logger.warning(
+                f"warning: a checkpoint took {save_s:.1f} s, and --grace is {grace_s:g}, so SIGTERM may end the job "
+                "without one; raise --grace and your scheduler's limit, or use a faster disk"
+            )
 
     def _saved(self, checkpoint: Path, step: int) -> None:
         self.failure = ""
@@ -216,6 +267,10 @@ class CheckpointStore:
 
         if self._directory is None:
             return
+        disk = self.disk
+        watch = current_watch()
+        if watch.number and not background:
+            disk = Disk(self._collectives.world.timeout_s, grace_s=watch.left_s - EXIT_S)
         request = CheckpointRequest(
             directory=replica_folder(self._directory, self._collectives.world.pipeline),
             step=step,
@@ -225,7 +280,7 @@ class CheckpointStore:
             group=group,
             writer=lambda: self.writer()._replace(is_per_replica=True),
             ask=check_may_write,
-            disk=self.disk,
+            disk=disk,
             is_optional=self._is_optional(background),
         )
         try:
@@ -313,6 +368,7 @@ class CheckpointStore:
             elif kind == SHARED and write.saved is not None:
                 saved = write.saved
                 self._saved(saved, write.step)
+                self._note_duration(write.duration_s, is_periodic=True)
         return saved
 
     def _failed(self, kind: str, error: UserError) -> None:
@@ -349,6 +405,8 @@ class CheckpointStore:
     def writer(self) -> Writer:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""
         assert self._lock is not None, "only the first stage calls this"
+        if self._saves_alone and self._lock.last_touched() is None:
+            raise UserError(f"--checkpoint {self._directory}: another job has taken it over")
         self.run = self._lock.take(self.run or self._collectives.job)
         generation, generations = self._collectives.generations()
         world = self._collectives.world

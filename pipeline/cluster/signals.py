@@ -24,6 +24,7 @@ from typing import Any
 
 from pipeline.cluster.launcher_client import ACK_S, LauncherClient
 from pipeline.cluster.secure.channel import ControlMessage
+from pipeline.core.deadlines import time_to_average_s
 from pipeline.errors import Preempted
 
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -79,6 +80,15 @@ class SignalWatch:
     def is_out_of_time(self, work_s: float = 0.0) -> bool:
         """Return whether `work_s` more seconds of training would leave too little of a grace period to save."""
         return monotonic() + work_s > self._signalled_at + TRAINING_SHARE * self._grace_s
+
+    @property
+    def left_s(self) -> float:
+        """The rest of the grace period; infinite without a signal."""
+        return self._signalled_at + self._grace_s - monotonic()
+
+    def left_to_average_s(self, *, save_s: float) -> float:
+        """Return what is left of `time_to_average_s`."""
+        return self._signalled_at + time_to_average_s(self._grace_s, save_s=save_s) - monotonic()
 
     def announcement(self, number: int, pipeline: int | None) -> str:
         """Return who stops on the signal `number`, and why; `pipeline` is None if all do."""

@@ -12,6 +12,8 @@ import os
 from dataclasses import dataclass
 
 VARIABLE = "HETURUN_DEADLINES"
+AVERAGING_SHARES = (0.2, 0.7)  # the least and the most of a grace period that elastic replicas have for their average
+SAVE_MARGIN = 1.5  # a save may take so many times as long as the last one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,3 +53,13 @@ class Deadlines:
 
 
 DEADLINES = Deadlines(**json.loads(os.environ.get(VARIABLE) or "{}"))
+
+
+def time_to_average_s(grace_s: float, *, save_s: float) -> float:
+    """Return how long after a signal the replicas must have averaged, if the last save took `save_s`.
+
+    >>> [time_to_average_s(25, save_s=save_s) for save_s in (0, 10, 20)]
+    [17.5, 10.0, 5.0]
+    """
+    least_s, most_s = (share * grace_s for share in AVERAGING_SHARES)
+    return max(least_s, min(most_s, grace_s - SAVE_MARGIN * save_s))

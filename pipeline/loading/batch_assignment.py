@@ -69,6 +69,15 @@ class SegmentBatches:
         return self.plan.batch_length(self.batch_index(k))
 
 
+@dataclass(frozen=True)
+class DataPace:
+    """The job's way through the data: from the global batch `position`, by `stride` per batch, to before `stop`."""
+
+    position: int
+    stride: int
+    stop: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class BatchAssignment(SegmentBatches):
     """A segment's batches in a run that was planned in advance.
@@ -76,13 +85,21 @@ class BatchAssignment(SegmentBatches):
     Attributes:
         samples: what the loader reads, from micro-batch `begin` to `end` (None: to its end). Assignments that share
             this object are read without restarting the loader.
+        pace: if set, it numbers the updates, in place of this pipeline's own batches.
     """
 
     segments: Segments
     samples: MicrobatchSampler
     begin: int
     end: int | None
+    pace: DataPace | None = None
 
     def update(self, microbatch: int) -> int:
         """Return the zero-based number of the update that a micro-batch contributes to."""
-        return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))
+        k = microbatch // self.plan.microbatches
+        pace = self.pace
+        if pace is None:
+            return self.segments.update(self.batch_index(k))
+        accumulate = self.segments.step_schedule.accumulate
+        batches_before = (k - self.first) // accumulate * accumulate
+        return self.segments.update(min(pace.position + batches_before * pace.stride, pace.stop - 1))

@@ -132,6 +132,9 @@ class Collectives(Protocol):
     def is_lead_pipeline(self) -> bool:
         """Return whether this pipeline does the job's one-time set-up, such as locking the checkpoint directory."""
 
+    def is_in_contact(self) -> bool:
+        """Return whether this rank knows that its job goes on; safe to call from any thread."""
+
     def is_writer_candidate(self) -> bool:
         """Return whether this pipeline writes the checkpoints, or stands by to take that over."""
 
@@ -257,6 +260,9 @@ class StaticCollectives:
 
     def is_lead_pipeline(self) -> bool:
         return self.world.pipeline == 0
+
+    def is_in_contact(self) -> bool:
+        return True
 
     def is_writer_candidate(self) -> bool:
         return self.world.pipeline == 0

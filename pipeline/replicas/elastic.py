@@ -8,11 +8,11 @@
 A pipeline's segment ends when the coordinator has no batch left for it, at the same batch on all its stages. All live
 replicas of each section then average their weights and norm statistics, and copy the first one's other buffers.
 If a lost pipeline has left batches untrained, they reopen the segment for those, and average again.
+Replicas that all apply the same update also drain after every fault, and heal (`healing.py`).
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -22,15 +22,15 @@ from math import hypot
 from time import perf_counter, sleep
 from typing import Annotated, Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
+from pipeline.coordination.rpc.messages import OUT_OF_TIME, SegmentProgress
 from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.agreement import Fold
-from pipeline.core.peers import Group, endpoint_in
-from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
-from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource, SegmentBatches
+from pipeline.core.peers import Group
+from pipeline.errors import CoordinatorLost, Fenced
+from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource, DataPace, SegmentBatches
 from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
@@ -39,15 +39,17 @@ from pipeline.replicas.collectives import Done
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.hand_back import ElasticHandBack, HandBackTerms, Untrained
+from pipeline.replicas.healing import Healer
 from pipeline.replicas.health import ReplicaHealth
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sections import SectionMixer, SectionThreads
+from pipeline.replicas.state_transfer import pull_state, state_checksum, without_sync_keys
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.report.training_log import TrainingLog
 from pipeline.stage.executor import HandBack, Reducer
 from pipeline.stage.weight_average import WeightAverage
-from pipeline.sync.protocol import BaseSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 
 
 class ReplicaSection(NamedTuple):
@@ -64,6 +66,18 @@ class ReplicaSection(NamedTuple):
     begin: Callable[[], object]
     copy_buffers: Callable[[Group], bool]
     health: ReplicaHealth
+
+
+class EmergencyOffer(NamedTuple):
+    """What a stage could save without the other pipelines.
+
+    Attributes:
+        batches: of the step schedule, up to the last update before which it knows all batches to be trained.
+        version: the same on all stages of a pipeline if their states belong together.
+    """
+
+    batches: int
+    version: tuple[int, int]
 
 
 class _AverageResult(NamedTuple):
@@ -172,7 +186,15 @@ class ElasticReplicas:
         self._begins_after_copy = self.sync.timing == "delayed"  # so that no initial outer state crosses the link
         self._state: ReplicaState
         self._states: list[ReplicaState]  # of each section
-        self._last_batch_index = 0  # the global index of the last batch trained here
+        self._healer: Healer | None = None
+        if is_in_lockstep(self.sync) and isinstance(segments, Segments):
+            self._healer = Healer(elastic_group, own_keys=self.sync.per_replica_keys, now=now, pause=pause)
+        self._progress: SegmentProgress | None = None  # at the last drain, once a fault has paused this job
+        self._is_current = False  # whether its state is that of a live replica, and no copy that is old or under way
+        self._done_before = 0  # the global batch at the last sync point
+        self._averaging_since: float | None = None
+        self._average_s = 0.0  # the duration of the last final average
+        self._is_at_sync_point = False
         self._first_unlogged = 0  # this pipeline's first batch that the event log does not have yet
         self._live: Sequence[int] = ()
         self._local_weights: list[Tensor] | None = None  # by section, while the mean is swapped in
@@ -220,6 +242,7 @@ class ElasticReplicas:
         if not elastic_group.agree(_Loaded(restored)).on_all:
             for section in self._sections:  # some replicas have no checkpoint of their own, so all reset the counters
                 section.sync.load_values({})
+            self._reset_residuals()
         if restored or self._begins_after_copy:
             self._reset_sync()
         for section, section_state in zip(self._sections, self._states, strict=True):
@@ -228,6 +251,19 @@ class ElasticReplicas:
         # draws do not repeat.
         self.mixer.step = self._segments.updates_before(0)
         state.weights_replaced(0)
+        self._is_current = True
+
+    def _reset_residuals(self) -> None:
+        """Only the mean of all replicas' residuals is owed to the weights, so some of them are a false gradient."""
+        keys = self.sync.residual_keys
+        if not keys:
+            return
+        for section in self._sections:
+            state = section.sync.state()
+            if not keys.isdisjoint(state):
+                section.sync.load_state({key: tensor for key, tensor in state.items() if key not in keys})
+        if self._log is not None and self._segments.updates_before(0):
+            self._log.info("all residuals start at zero: the checkpoint does not have those of exactly these replicas")
 
     def _reset_sync(self) -> None:
         for section in self._sections:
@@ -245,12 +281,10 @@ class ElasticReplicas:
             frozen = state.frozen() if self._compares_frozen else {}
             tensors, values = state.state_dict()
             others = {name: tensor for name, tensor in tensors.items() if name not in frozen}
-            text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
             frozen_digest = f"{checksum(frozen):08x}"
             all_frozen |= frozen
             frozen_digests.append(frozen_digest)
-            state_checksum = checksum({**others, "": text})
-            state_digests.append(f"{frozen_digest}{state_checksum:08x}")
+            state_digests.append(f"{frozen_digest}{state_checksum(others, values):08x}")
         is_alike = self._are_alike(state_digests)
         if is_alike or not self._compares_frozen:
             return is_alike
@@ -301,6 +335,8 @@ class ElasticReplicas:
         """
         self._common_frozen = {}
         self.owes_batches = False
+        self._is_current = False
+        self._is_at_sync_point = False
         self.segment = copied = -1  # a replica that copies this one now has to retry
         if not self._follows_team_leader:
             copied = self._copy_live_replica()
@@ -320,6 +356,11 @@ class ElasticReplicas:
             self._reset_sync()
         self.segment = welcome.segment
         self.k = welcome.k
+        self._reopenings = welcome.reopenings
+        if self._healer is None:
+            self._is_current = not self._group.client.has_ended
+        else:
+            self._healer.copies = 0
         # in step with the other replicas
         self.mixer.step = max(self._segments.updates_before(self.segment), welcome.step)
         self._state.weights_replaced(self.k * self._microbatches)
@@ -355,11 +396,14 @@ class ElasticReplicas:
         """Return the state of a section for a replica that joins; called by a thread of the transport."""
         started = self._now()
         log_state = None if self._log is None else self._log.running_state()
-        tensors, values = self._states[position].state_dict()
+        offers = [] if self._healer is None else self._healer.offers
+        tensors, values = offers[position] if offers else self._states[position].state_dict()
         paused_s = self._now() - started
         self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
         sync_values = {"sync": dict(self._sections[position].sync.values())} if self._group.sections else {}
         description = {"states": values, "segment": self.segment, "log": log_state, **sync_values}
+        if offers:
+            description["heals"] = True
         common_frozen = self._common_frozen
         if common_frozen:
             tensors = {name: tensor for name, tensor in tensors.items() if name not in common_frozen}
@@ -368,35 +412,25 @@ class ElasticReplicas:
 
     def _pull_state(self, source: int, address: str) -> int | str:
         """Pull and load a replica's sections; return the earliest segment that they were in, or why that failed."""
-        addresses = [endpoint_in(address, position) for position in range(len(self._sections))]
-        if not all(addresses):
-            return f"pipeline {source} is still starting"
-        pulled = []
-        asked_at = []
-        try:
-            for endpoint, address_of_section in zip(self._group.endpoints, addresses, strict=True):
-                asked_at.append(self._now())
-                pulled.append(endpoint.p2p.pull_state(source, address_of_section))
-        except GroupBroken:
-            return f"pipeline {source} went away"
-        except PeerLost as error:
-            return str(error)
-        # What several sections have, such as a tied weight, is taken from the first.
-        tensors = {name: tensor for section_tensors, _ in reversed(pulled) for name, tensor in section_tensors.items()}
-        states = {name: state for _, values in reversed(pulled) for name, state in values["states"].items()}
-        if any(values.get("without_frozen") for _, values in pulled):
+        pulled = pull_state(self._group, source, address, self._now)
+        if isinstance(pulled, str):
+            return pulled
+        tensors = pulled.tensors
+        if any(values.get("without_frozen") for values in pulled.descriptions):
             if not self._common_frozen:  # this replica had no part in the comparison
                 return f"pipeline {source} is still starting"
             tensors = self._common_frozen | tensors
-        local = self._state.load_state_dict(tensors, states)
         is_rejoining = self.segment < 0
-        for section, (_, values), asked in zip(self._sections, pulled, asked_at, strict=True):
+        if is_rejoining and self._healer is not None:  # its own are of batches that others have trained since
+            tensors = without_sync_keys(tensors, self.sync.per_replica_keys)
+        local = self._state.load_state_dict(tensors, pulled.values)
+        for section, values, asked in zip(self._sections, pulled.descriptions, pulled.asked_at, strict=True):
             if "sync" in values:
                 section.sync.load_values(values["sync"])
             if is_rejoining and self._log is not None and values.get("log"):
                 self._log.take_over(values["log"], age_s=self._now() - asked)
         self._group.event_log.note_state("took", _without_sync_state(local), giver=source)
-        segment: int = min(values["segment"] for _, values in pulled)
+        segment: int = min(values["segment"] for values in pulled.descriptions)
         return segment
 
     # --- a segment
@@ -414,11 +448,11 @@ class ElasticReplicas:
             self._continue_with_local_weights()
             self._group.client.reopen(self.segment, self._reopenings)
         else:
-            self._reopenings = 0
             self._group.begin_segment(self.segment)
             self._group.client.begin(self.segment, *self._segments.batch_indices(self.segment))
         self._dispatcher.begin(self.segment, self.k)
         self._first_unlogged = self.k
+        self._is_at_sync_point = False
         return self.k, self._dispatcher
 
     def begin_segment(self) -> BatchAssignment:
@@ -433,7 +467,15 @@ class ElasticReplicas:
             samples=DispatchedSampler(sampler, self._dispatcher),
             begin=first * sampler.microbatches,
             end=None,
+            pace=self._pace(),
         )
+
+    def _pace(self) -> DataPace | None:
+        if self._progress is None:
+            return None
+        first, stop = self._segments.batch_indices(self.segment)
+        position = self._progress.position if self.owes_batches else first
+        return DataPace(position, self._progress.stride, stop)
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         self.after_batch(assignment, microbatch // self._microbatches)
@@ -442,7 +484,8 @@ class ElasticReplicas:
         """Report this pipeline's batches up to `k` as done."""
         self.share_buffers()
         batch_index = assignment.batch_index(k)
-        self._last_batch_index = batch_index
+        if self._healer is not None and self._healer.has_broken:
+            self._group.client.pause()
         if self._group.stage == 0:
             self._group.client.done(k)
         if self._group.event_log.open:
@@ -468,13 +511,20 @@ class ElasticReplicas:
 
     def make_hand_back(self, assignment: BatchAssignment, terms: HandBackTerms) -> HandBack | None:
         shares_gradients = "gradients" in self.sync.acts_on  # others would apply a part of the update
-        if shares_gradients or terms.has_fixed_order:
+        if shares_gradients and self.sync.uses_servers:
             return None
+        may_leave_gaps = not shares_gradients and not terms.has_fixed_order
+
+        def is_out_of_time(work_s: float) -> bool:
+            if self._group.client.has_ended:  # an emergency checkpoint counts none of the batches under way
+                return True
+            return may_leave_gaps and terms.is_out_of_time(work_s)
+
         self._hand_back = ElasticHandBack(
             first=assignment.first * terms.microbatches,
             per_update=terms.accumulate * terms.microbatches,
             depth=terms.depth,
-            is_out_of_time=terms.is_out_of_time,
+            is_out_of_time=is_out_of_time,
             on_decision=self._stop_taking_batches,
         )
         return self._hand_back
@@ -502,10 +552,14 @@ class ElasticReplicas:
         assert self._dispatcher.end is not None, "the segment has ended"
         self.k = self._dispatcher.end
         self.mixer.drain()
-        if not self._interruptible:  # else the end is not known yet
-            self._answer_last_probes()
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
+        if self._healer is not None:
+            self._heal(self._healer)
+            if self.owes_batches:
+                return
+        if not self._interruptible:  # else the end is not known yet
+            self._answer_last_probes()
         self._group.release_buffers()  # the buffers of updates and of this average differ in size
         sections = self._sections
         states = self._states
@@ -513,7 +567,13 @@ class ElasticReplicas:
             section.health.before_round(state.read(), self.mixer.step)
             for section, state in zip(sections, states, strict=True)
         ]
-        means, members = self._average(local)
+        try:
+            means, members = self._average(local)
+        finally:
+            self._averaging_since = None
+        self._is_at_sync_point = not self.owes_batches
+        if self._is_at_sync_point:
+            self._done_before = min(self._handed_back, default=self._segments.batch_indices(self.segment)[1])
         for endpoint in self._group.endpoints:
             endpoint.p2p.memory.clear()
         self.distance = hypot(*(state.distance(mean) for state, mean in zip(states, means, strict=True)))
@@ -534,6 +594,28 @@ class ElasticReplicas:
         except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
             self._live = members
         self.writer_pipeline = min(self._live, default=self.writer_pipeline)
+
+    def _heal(self, healer: Healer) -> None:
+        """Wait until all have drained, learn whether batches are owed, and heal if there has been a fault."""
+        client = self._group.client
+        self._threads.map(
+            lambda endpoint: client.final(self.segment, 0, endpoint.section).result(), self._group.endpoints
+        )
+        key = f"{self.segment}/{self._reopenings}"
+        progress, may_be_apart = healer.examine(key, self.mixer.step)
+        if may_be_apart:
+            for section, state in zip(self._sections, self._states, strict=True):
+                section.health.screen(state.read())  # a replica that has diverged is fenced, and is no source
+            is_new = not self._is_current
+            self.mixer.step = healer.heal(
+                key, self._state, self._states, step=self.mixer.step, is_new=is_new, backoff=self._backoff()
+            )
+            self._is_current = True
+            self._reset_sync()  # as loading has done on those that have copied
+            self._state.weights_replaced(self.k * self._microbatches)
+        self.owes_batches = progress.owes_batches
+        if progress.has_ever_paused:
+            self._progress = progress
 
     def _average(self, local: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[int]]:
         """Return each section's mean over the live replicas, and the pipelines that took part."""
@@ -570,7 +652,7 @@ class ElasticReplicas:
         """
         client = self._group.client
         has_lost_any = any(client.generations.values())
-        if self._group.stage > 0 or not has_lost_any:
+        if self._group.stage > 0 or not has_lost_any or self._healer is not None:
             return False
         return bool(client.owed_batches().result().batch_indices)
 
@@ -586,7 +668,10 @@ class ElasticReplicas:
         group = client.final(self.segment, attempt, endpoint.section).result()
         lost = client.lost_servers
         context = replace(self._group.context_of(endpoint), overwrites=overwrites)
+        began = self._now()
+        self._averaging_since = began
         mean = drive_generator(sync.final_average(x, group), context)  # None: the survivors try again
+        self._average_s = self._now() - began
         return _AverageResult(group, mean if copy_buffers(group) else None, lost)
 
     def _learn_end(self) -> int:
@@ -613,6 +698,7 @@ class ElasticReplicas:
                 self._reset_sync()  # as a run that resumes from this checkpoint will
         self._local_weights = None
         self.owes_batches = False
+        self._reopenings = 0
         self.segment += 1
 
     def _continue_with_local_weights(self) -> None:
@@ -682,15 +768,45 @@ class ElasticReplicas:
         if self._group.client.fenced:  # the request above was made in its new generation
             raise Fenced(f"pipeline {self._group.pipeline} was declared lost before its checkpoint was written")
 
-    def emergency_checkpoint_step(self) -> int | None:
-        """Return the batches done if this is the lowest live pipeline, which then writes without the coordinator."""
-        client = self._group.client
-        if client.fenced or self._group.pipeline != min(client.live, default=0):
+    # --- when the job cannot reach a sync point
+
+    def reach_sync_point_within(self, left_s: float, *, whole_job: bool) -> None:
+        """After a signal, have the job stopped if the measured rounds need more than `left_s`; from any thread."""
+        if self._is_at_sync_point or self.segment < 0:
+            return
+        needed_s = max(self._average_s, *(endpoint.p2p.round_s() for endpoint in self._group.endpoints))
+        averaging_since = self._averaging_since
+        if averaging_since is not None:
+            needed_s = max(0.0, needed_s - (self._now() - averaging_since))
+        if needed_s > left_s:
+            self._group.client.out_of_time(whole_job=whole_job)
+
+    @property
+    def is_out_of_time(self) -> bool:
+        """Whether the job has been stopped because a signal has left no time to average."""
+        return str(self._group.client.failure) == OUT_OF_TIME
+
+    @property
+    def is_fenced(self) -> bool:
+        return self._group.client.fenced
+
+    def emergency_offer(self) -> EmergencyOffer | None:
+        """Return what this stage could save after the job has failed; None if it has no live replica's state."""
+        if self.is_fenced or not self._is_current:
             return None
+        segments = self._planned
+        schedule = segments.step_schedule
+        done_before = max(self._done_before, self._group.client.done_before)
+        batches = schedule.start
+        if done_before > segments.batch_index(schedule.start):
+            batches = schedule.batch_after(segments.update(done_before))
+        copies = 0 if self._healer is None else self._healer.copies
+        return EmergencyOffer(batches, (self.k, copies))
+
+    def write_alone(self) -> None:
+        """Make this pipeline the writer, which asks no coordinator."""
         self.writer_pipeline = self._group.pipeline
         self._writes_alone = True
-        step_schedule = self._planned.step_schedule
-        return step_schedule.batch_after(step_schedule.updates_after(self._planned.batch(self._last_batch_index)))
 
     # --- statistics
 

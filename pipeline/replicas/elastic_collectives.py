@@ -54,6 +54,7 @@ from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.report.event_log import EventLog
 from pipeline.report.training_log import AsynchronousExchange, MetricsExchange
 from pipeline.sync import make_synchroniser
+from pipeline.sync.protocol import is_in_lockstep
 from pipeline.sync.registry import GOSSIPING
 from pipeline.transport import device_waiter
 from pipeline.transport.shared_memory import log_fallback
@@ -119,6 +120,7 @@ def make_job_rules(
         servers=servers,
         server_replicas=settings.server_replicas if servers else 1,
         depths=depths if len(set(depths)) > 1 else (),
+        lockstep=settings.accumulate if is_in_lockstep(sync) else 0,
     )
 
 
@@ -213,6 +215,7 @@ class ElasticCollectives:
             following = (world.control.lookup, client)
             DeviceThread(target=follow_successors, args=following, name="failover").start()
         p2p.on_broken = client.suspect
+        client.on_failure = self.elastic_group.break_rounds
         client.report_rounds(self.elastic_group.current_round)
         event_log.note("hello")
         self.welcome = client.hello()
@@ -381,6 +384,14 @@ class ElasticCollectives:
 
     def is_writer_candidate(self) -> bool:
         return self.world.pipeline in sorted(self.elastic_group.client.live)[:MAX_WRITERS]
+
+    def is_in_contact(self) -> bool:
+        return self._client.is_in_contact
+
+    def stop_waiting(self) -> None:
+        """Give up a coordinator that is silent, since a signal leaves no time to wait for it."""
+        if not self.is_in_contact() and not self._client.has_ended:
+            self._client.give_up_coordinator("--grace leaves no time to wait for another")
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return self.elastic_group.client.generation, self.elastic_group.client.generations

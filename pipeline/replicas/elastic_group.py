@@ -174,6 +174,12 @@ class ElasticGroup:
             for carrier in endpoint.carriers:
                 carrier.forget(pipeline)
 
+    def break_rounds(self) -> None:
+        """End all present and future waits for peers, since no coordinator will say which of them are lost."""
+        for endpoint in self.endpoints:
+            for peer in (self.pipeline, *self.client.peers, *self.servers):
+                endpoint.p2p.lost(peer)
+
     def on_joined(self, pipeline: int, generation: int) -> None:
         self.update_peers()
 

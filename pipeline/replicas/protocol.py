@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
@@ -45,6 +45,9 @@ class ReplicaState(Protocol):
 
     def frozen(self) -> dict[str, Tensor]:
         """Return those tensors of `state_dict` that training does not change, without copying them."""
+
+    def statistics(self) -> Collection[str]:
+        """Return the names that the running statistics of norm layers have in `state_dict`."""
 
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         """Load another replica's `state_dict` bit for bit, and return this replica's tensors afterwards."""
@@ -144,9 +147,6 @@ class Replicas(Protocol):
 
     def check_may_write(self) -> None:
         """Raise `Fenced` if this pipeline may no longer publish a checkpoint; called by all its stages."""
-
-    def emergency_checkpoint_step(self) -> int | None:
-        """When the job cannot continue, return the number of batches done if this pipeline is to save, else None."""
 
     def sync_stats(self) -> dict[str, float]:
         """Return cumulative statistics of the synchronisation; {} for static replicas."""

@@ -266,9 +266,6 @@ class StaticReplicas:
     def check_may_write(self) -> None:
         return None
 
-    def emergency_checkpoint_step(self) -> int | None:
-        return None
-
     def sync_stats(self) -> dict[str, float]:
         return {}
 

@@ -201,6 +201,11 @@ class BaseSynchroniser(OldSynchroniserNames):
         """The `state_keys` whose values differ between replicas."""
         return self.state_keys & {ERROR}
 
+    @property
+    def residual_keys(self) -> frozenset[str]:
+        """The `per_replica_keys` that hold what a replica has yet to send, and that no other may send again."""
+        return self.state_keys & {ERROR}
+
     def state(self) -> dict[str, Tensor]:
         """Return the state tensors; they may be live tensors rather than copies."""
         return {}
@@ -268,6 +273,12 @@ def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "state_
 def is_asynchronous(sync: BaseSynchroniser) -> bool:
     """Return whether no replica waits for the slowest."""
     return not sync.equal_batches and not sync.bounds_staleness and sync.partners != "all"
+
+
+def is_in_lockstep(sync: BaseSynchroniser) -> bool:
+    """Return whether all replicas apply the same update, and so never exchange weights during a segment."""
+    combines_all = sync.acts_on == {"gradients"} and sync.partners == "all"
+    return combines_all and sync.equal_batches and sync.at_sync_point == "average"
 
 
 def begin_anew(sync: BaseSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:

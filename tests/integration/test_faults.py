@@ -161,7 +161,7 @@ def test_a_coordinator_that_cannot_be_replaced_ends_the_job_at_a_checkpoint_that
     folder = tmp_path / "ck"
     options = {"stages": 2, "pipelines": 2, "preduce": True}
     with tiny_job(tmp_path, epoch_s=3.0, checkpoint=str(folder), **options) as job:
-        job.wait_for_updates(10, within_s=TIMEOUT_S)
+        job.wait_for_updates(20, within_s=TIMEOUT_S)  # a resume repeats the last few
         coordinator = next_coordinator(job, [])
         os.kill(coordinator, signal.SIGSTOP)  # so that it writes no new journal
         shutil.rmtree(psutil.Process(coordinator).environ()["HETURUN_JOURNAL"])

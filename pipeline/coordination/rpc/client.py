@@ -157,6 +157,7 @@ class Client(ClientApi):
             if self._closed:
                 return
             self._closed = True
+            self.on_failure = None
             self._session.end(_closed)
             events = self._session.events()
             self._wake_thread()
@@ -173,6 +174,11 @@ class Client(ClientApi):
                 self._newest = (number, address)
                 self._woken = True
                 self._wake_thread()
+
+    @property
+    def is_in_contact(self) -> bool:
+        """Whether the job goes on, and its coordinator has answered within a heartbeat timeout."""
+        return not self.has_ended and not self._session.overdue(time.monotonic())
 
     def expect_no_successor(self) -> None:
         """From now on, the coordinator is lost as soon as its port refuses connections."""
@@ -223,6 +229,7 @@ class Client(ClientApi):
                 self._on_server(event.server)
             else:
                 self._on_joined(event.pipeline, event.generation)
+        self._announce_failure()
 
     # --- the thread
 
@@ -241,6 +248,7 @@ class Client(ClientApi):
                 self._futures = {}
             for number, future in futures.items():
                 _resolve(future, Resolved(number, error=self.failure))
+            self._announce_failure()
             self._dispose()
 
     def _connect_and_serve(self) -> None:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
@@ -27,8 +27,12 @@ from pipeline.coordination.rpc.messages import (
     Leave,
     ListOwedBatches,
     NextBatch,
+    OutOfTime,
+    PauseSegment,
     ProposeFirst,
+    ReadProgress,
     ReopenSegment,
+    SegmentProgress,
     SegmentRange,
     SendToLogger,
     ServerFilled,
@@ -42,9 +46,25 @@ from pipeline.core.peers import Group
 
 
 class ClientApi(ABC):
-    """One worker's requests, and its view of the job's membership."""
+    """One worker's requests, and its view of the job's membership.
+
+    Attributes:
+        on_failure: called once, on any thread, when `failure` is set. It must not block.
+    """
 
     _session: Session
+    on_failure: Callable[[], object] | None = None
+
+    def _announce_failure(self) -> None:
+        on_failure = self.on_failure
+        if on_failure is not None and self.has_ended:
+            self.on_failure = None
+            on_failure()
+
+    @property
+    def done_before(self) -> int:
+        """The global batch before which all are finished, as far as this worker knows."""
+        return self._session.done_before
 
     @property
     def generation(self) -> int:
@@ -78,8 +98,8 @@ class ClientApi(ABC):
 
     @property
     def has_ended(self) -> bool:
-        """Whether the session is over, as when the coordinator is lost for good."""
-        return self._session.ended
+        """Whether the coordinator is lost for good, or has stopped the job."""
+        return self._session.failure is not None
 
     @property
     def returned_servers(self) -> Mapping[int, str]:
@@ -123,6 +143,18 @@ class ClientApi(ABC):
     def reopen(self, segment: int, reopenings: int) -> None:
         """Have the segment's untrained batches handed out again. Every worker calls it; the first call counts."""
         self.ask(ReopenSegment(segment, reopenings))
+
+    def pause(self) -> None:
+        """Have replicas in lockstep drain soon, since an exchange has broken."""
+        self.ask(PauseSegment())
+
+    def progress(self) -> Future[SegmentProgress]:
+        """Request the segment's progress; a first stage calls it once it has its final group."""
+        return self.ask(ReadProgress())
+
+    def out_of_time(self, *, whole_job: bool) -> None:
+        """Report that a signal leaves no time to average. The job stops, unless enough other pipelines stay."""
+        self.ask(OutOfTime(whole_job))
 
     def batch_index(self, segment: int, k: int) -> Future[int | None]:
         """Request the global index of this pipeline's k-th batch, or None if its share of the segment ends at k."""

@@ -27,6 +27,7 @@ class Welcome(NamedTuple):
     Attributes:
         late: the job is already running, so the worker must copy state first.
         step: the last step after which all live replicas synchronised.
+        reopenings: of the segment.
     """
 
     generation: int
@@ -34,6 +35,7 @@ class Welcome(NamedTuple):
     segment: int
     k: int
     step: int = 0
+    reopenings: int = 0
 
 
 _ERRORS: Mapping[str, Callable[[str], Exception]] = {

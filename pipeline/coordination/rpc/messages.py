@@ -20,6 +20,7 @@ MAX_WORKERS = 1 << 20  # per job
 FRAME_BYTES = 1 << 20  # the longest message that the coordinator accepts
 HANG_CHECKS = 20  # heartbeats, and checks for hung pipelines, per timeout at least
 PROBE = "consensus/"  # begins the keys of gathers that no worker waits for
+OUT_OF_TIME = "the replicas cannot average within --grace"  # why a job stops after `OutOfTime`
 MAX_IN_FLIGHT = 128  # unanswered requests per worker; must exceed the number that wait for other workers
 
 
@@ -28,7 +29,7 @@ class JobRules:
     """The job's configuration, which every worker sends and which must be equal for all.
 
     `policy`, `max_group`, `connect_within`, `wait` and `seed` configure the group scheduler (`groups.policy.Rules`);
-    `even`, `fixed` and `team` configure the `WorkQueue`. `hosts[stage][pipeline]` serves groups inside a host.
+    `even`, `fixed`, `team` and `lockstep` configure the `WorkQueue`. `hosts[stage][pipeline]` serves groups in a host.
     `servers` is the number of parameter servers, and `server_replicas` the number of copies of each shard.
     `depths` has the workers of each pipeline if they differ; `stages` is then the largest, and `hosts` is padded.
     """
@@ -49,6 +50,7 @@ class JobRules:
     servers: int = 0
     server_replicas: int = 1
     depths: tuple[int, ...] = ()
+    lockstep: int = 0
 
     def __post_init__(self) -> None:
         stages = self.stages
@@ -130,6 +132,7 @@ class WelcomeReply(NamedTuple):
         late: the worker must copy a live replica's state first.
         returned_servers: (number, address) of the parameter servers that came back after a loss.
         step: the last step of this segment after which all replicas synchronised, for algorithms that do.
+        reopenings: of this segment.
     """
 
     generation: int
@@ -142,6 +145,7 @@ class WelcomeReply(NamedTuple):
     lost_servers: tuple[int, ...] = ()
     returned_servers: tuple[tuple[int, str], ...] = ()
     step: int = 0
+    reopenings: int = 0
 
 
 class BeginSegment(NamedTuple):
@@ -157,6 +161,37 @@ class ReopenSegment(NamedTuple):
 
     segment: int
     reopenings: int
+
+
+class PauseSegment(NamedTuple):
+    """Report a broken exchange between replicas in lockstep, which then drain in order to heal."""
+
+
+class ReadProgress(NamedTuple):
+    """Ask how far the segment has come, once all pipelines have drained."""
+
+
+class SegmentProgress(NamedTuple):
+    """Where replicas in lockstep stand in their segment.
+
+    Attributes:
+        position: the global batch index that the trained batches amount to.
+        stride: how far each further batch of a pipeline advances it.
+        is_paused: whether a fault has ended the pipelines' shares.
+        has_ever_paused: whether that has happened in this job.
+    """
+
+    owes_batches: bool
+    position: int
+    stride: int
+    is_paused: bool
+    has_ever_paused: bool
+
+
+class OutOfTime(NamedTuple):
+    """Report that a signal, to this pipeline or to the `whole_job`, leaves no time for a final average."""
+
+    whole_job: bool
 
 
 class CutSegment(NamedTuple):
@@ -189,10 +224,14 @@ class NextBatch(NamedTuple):
 
 
 class BatchGranted(NamedTuple):
-    """The batch index, or None at the end of the pipeline's share; `more` grants batches k + 1, ... in advance."""
+    """The batch index, or None at the end of the pipeline's share; `more` grants batches k + 1, ... in advance.
+
+    All global batches before `done_before` are finished, which a pipeline must know to save without the coordinator.
+    """
 
     batch_index: int | None
     more: tuple[int, ...]
+    done_before: int = 0
 
 
 class ForecastBatches(NamedTuple):
@@ -376,6 +415,9 @@ REQUESTS: dict[str, RequestKind] = {
     "sections": RequestKind(HoldSections, Peers, survives_fence=True),
     "begin": RequestKind(BeginSegment, Ack, waited_for=False),
     "reopen": RequestKind(ReopenSegment, Ack, waited_for=False),
+    "pause": RequestKind(PauseSegment, Ack, waited_for=False),
+    "progress": RequestKind(ReadProgress, SegmentProgress),
+    "out of time": RequestKind(OutOfTime, Ack, waited_for=False),
     "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
     "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # likewise
     "forecast": RequestKind(ForecastBatches, BatchList, survives_fence=True),
@@ -504,9 +546,10 @@ class ForwardedValue(NamedTuple):
 
 
 class JobStopped(NamedTuple):
-    """The job stops, because too few pipelines are left."""
+    """The job stops, because too few pipelines are left or have time to average; `done_before` as in a grant."""
 
     text: str
+    done_before: int = 0
 
 
 class Superseded(NamedTuple):

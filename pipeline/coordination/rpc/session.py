@@ -119,6 +119,7 @@ class Session:
         live, peers, generations: the membership as last heard, with the addresses of this stage's replicas.
         lost_servers, returned_servers: the lost parameter servers, and the addresses of those that came back.
         failure: makes the error with which all further requests fail, if any.
+        done_before: the global batch before which all are finished, as last heard.
         ended: whether the session is closed.
         current_round: returns what heartbeats report of the worker's peer-to-peer round (`Ping`).
     """
@@ -142,6 +143,7 @@ class Session:
         self.returned_servers: Mapping[int, str] = {}
         self.failure: Failure | None = None
         self.ended = False
+        self.done_before = 0
         self.current_round: CurrentRound = lambda: ((), 0.0, None)
         self.state_source = -1  # the pipeline last named as the source of state
         self.max_silence_s = max_silence_s or max(MIN_SILENCE_S, 5 * hello.rules.heartbeat_timeout_s)
@@ -364,7 +366,8 @@ class Session:
                 return self.group_of(reply)
             case WelcomeReply():
                 return self._welcomed(reply)
-            case BatchGranted(batch_index, more):
+            case BatchGranted(batch_index, more, done_before):
+                self.done_before = max(self.done_before, done_before)
                 self._store_granted(waiting, more)
                 return batch_index
             case Gathered(value, rows):
@@ -397,7 +400,7 @@ class Session:
         self.generations = _numbered(reply.generations)
         self._catch_up_with_servers(reply)
         self._forget_generation()
-        return Welcome(reply.generation, reply.late, reply.segment, reply.k, reply.step)
+        return Welcome(reply.generation, reply.late, reply.segment, reply.k, reply.step, reply.reopenings)
 
     def _store_granted(self, waiting: PendingRequest, more: tuple[int, ...]) -> None:
         """Store batches granted in advance, unless they belong to an earlier generation."""
@@ -422,7 +425,8 @@ class Session:
                 self._fence(generation, text)
             case ForwardedValue(value):
                 self._forwarded.append(value)
-            case JobStopped(text):
+            case JobStopped(text, done_before):
+                self.done_before = max(self.done_before, done_before)
                 self.fail(lambda: TooFewReplicas(text))
             case Superseded(text) if not any(isinstance(one.request, Hello) for one in self._waiting.values()):
                 self.fail(lambda: Replaced(text))

@@ -30,8 +30,11 @@ from pipeline.coordination.rpc.messages import (
     Leave,
     ListOwedBatches,
     NextBatch,
+    OutOfTime,
+    PauseSegment,
     Peers,
     ProposeFirst,
+    ReadProgress,
     Refusal,
     ReopenSegment,
     SegmentRange,
@@ -105,6 +108,12 @@ def leave(job: JobState, requester: Requester, request: Leave, now: float) -> Me
     return Ack()
 
 
+def out_of_time(job: JobState, requester: Requester, request: OutOfTime, now: float) -> Message:
+    if job.is_live(requester.member):
+        job.out_of_time(job.membership.pipeline_of(requester.member), whole_job=request.whole_job)
+    return Ack()
+
+
 def diverged(job: JobState, requester: Requester, request: Diverged, now: float) -> Message:
     member = requester.member
     if job.is_live(member):
@@ -166,7 +175,20 @@ def reopen(job: JobState, requester: Requester, request: ReopenSegment, now: flo
     is_due = request.segment == job.segment.segment and job.closing and request.reopenings > job.reopenings
     if is_due and job.is_live(requester.member):
         job.reopen()
+        job.admit(now)
     return Ack()
+
+
+def pause(job: JobState, requester: Requester, request: PauseSegment, now: float) -> Message:
+    if job.is_live(requester.member):
+        job.work_queue.pause()
+    return Ack()
+
+
+def progress(job: JobState, requester: Requester, request: ReadProgress, now: float) -> Message:
+    if not job.is_live(requester.member):
+        return Refusal("fenced", job.membership.pipeline_of(requester.member).why)
+    return job.work_queue.progress()
 
 
 def cut(job: JobState, requester: Requester, request: CutSegment, now: float) -> Message:
@@ -192,7 +214,7 @@ def batch_index(job: JobState, requester: Requester, request: NextBatch, now: fl
     pipeline.keep(segment, k, granted)
     if segment not in job.first_batch_at:
         job.first_batch_at = {segment: now}
-    return BatchGranted(granted, more=tuple(job.work_queue.ahead(pipeline.index, k)))
+    return BatchGranted(granted, tuple(job.work_queue.ahead(pipeline.index, k)), job.work_queue.done_before())
 
 
 def forecast(job: JobState, requester: Requester, request: ForecastBatches, now: float) -> Message:
@@ -306,7 +328,10 @@ HANDLERS: dict[type[Message], Handler] = {
     Leave: leave,
     ListOwedBatches: owed,
     NextBatch: batch_index,
+    OutOfTime: out_of_time,
+    PauseSegment: pause,
     ProposeFirst: first,
+    ReadProgress: progress,
     ReopenSegment: reopen,
     StateCopied: refreshed,
     ServerFilled: server_filled,

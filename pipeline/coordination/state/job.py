@@ -14,6 +14,7 @@ from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import (
     HANG_CHECKS,
+    OUT_OF_TIME,
     PROBE,
     REQUESTS,
     AwaitClock,
@@ -73,7 +74,9 @@ class JobState:
         self._serializer = serializer
         self.membership = Membership(rules)
         self.replies = ReplyCache(serializer)
-        self.work_queue = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
+        self.work_queue = WorkQueue(
+            rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team, lockstep=rules.lockstep
+        )
         self.clock = WaveClock(rules.stages)
         self._timers: dict[Requester, int] = {}  # requests that wait for the wave clock -> the value they need
         self.gathers = Gathers(rules.stages)
@@ -327,9 +330,10 @@ class JobState:
     def welcome(self, member: Member, present: CurrentMembership | None = None) -> WelcomeReply:
         present = present or self.membership.present(member)
         next_k = self.work_queue.next_k(member.pipeline)
-        return self.membership.welcome(
+        welcome = self.membership.welcome(
             member, present, segment=self.segment.segment, next_k=next_k, step=self._synced_step
         )
+        return welcome._replace(reopenings=self.reopenings)
 
     def is_live(self, member: Member) -> bool:
         return self.membership.pipelines[member.pipeline].phase == "live"
@@ -538,12 +542,23 @@ class JobState:
         """Return whether enough pipelines are left, and stop the job if not."""
         too_few = self.membership.too_few()
         if self.stopped is None and too_few is not None:
-            self.stopped = too_few
-            self.notes.append(self.stopped)
-            self.replies.push(JobStopped(self.stopped), self.membership.members.values())
-            for requester, _ in self.membership.asking():
-                self.reply(requester, Refusal("too few", self.stopped))
+            self._stop(too_few)
         return self.stopped is None
+
+    def out_of_time(self, pipeline: FailureDomain, *, whole_job: bool) -> None:
+        """Stop the job, so that one pipeline saves without an average, unless enough pipelines will go on."""
+        for teammate in self.membership.team_of(pipeline):
+            teammate.is_out_of_time = True
+        staying = [other for other in self.membership.of("live") if not other.is_out_of_time]
+        if whole_job or len(staying) < self.rules.min_replicas:
+            self._stop(OUT_OF_TIME)
+
+    def _stop(self, why: str) -> None:
+        self.stopped = why
+        self.notes.append(why)
+        self.replies.push(JobStopped(why, self.work_queue.first_owed()), self.membership.members.values())
+        for requester, _ in self.membership.asking():
+            self.reply(requester, Refusal("too few", why))
 
     def begin(self, segment: BeginSegment) -> None:
         """Start handing out the batches of a new segment."""
@@ -555,7 +570,12 @@ class JobState:
         self._leave_sync_point()
 
     def reopen(self) -> None:
-        """Hand out the segment's untrained batches. It stays `closing`, so it is not cut, and no pipeline joins it."""
+        """Hand out the segment's untrained batches.
+
+        It stays `closing`, so it is not cut, and no pipeline joins it. Not so in lockstep: most of it may be left.
+        """
+        if self.rules.lockstep:
+            self._closing = -1
         self.reopenings += 1
         self.work_queue.reopen()
         self._leave_sync_point()

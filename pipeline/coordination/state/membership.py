@@ -165,6 +165,7 @@ class FailureDomain:
     incarnation: int = 0
     why: str = ""  # why it was declared lost
     recovers: bool = False  # it was last lost only because it diverged
+    is_out_of_time: bool = False  # a signal will end it before the next sync point
     diverged_at: list[int] = field(default_factory=list)  # its k at recent divergences
     active_at: float = 0.0  # the time of its last request
     members: dict[int, Member] = field(default_factory=dict)  # by stage
@@ -181,6 +182,7 @@ class FailureDomain:
         """Mark the pipeline as lost and start a new generation."""
         self.take("lose")
         self.generation += 1
+        self.is_out_of_time = False
         self.state_source = None
         self.why = f"pipeline {self.index} was declared lost: {why}"
 

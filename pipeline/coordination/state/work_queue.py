@@ -9,6 +9,7 @@ A pipeline that reads ahead gets a forecast of its next batches. That binds nobo
 pipeline may take those batches over.
 
 A pipeline may be lost after the others' shares have ended. They then reopen the segment, and train what it held.
+Replicas in lockstep do so after every fault, which pauses the segment, so that they can heal (`replicas/healing.py`).
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ from itertools import islice
 from math import ceil, inf
 from statistics import median_high
 
+from pipeline.coordination.rpc.messages import SegmentProgress
+
 HISTORY_SIZE = 8  # batch times kept per pipeline
 MIN_SAMPLES = 4  # batch times needed to trust a speed: two batches reported together seem instant
 MAX_PER_REPORT = 2  # of those times; else one early report of an update's batches would outvote all others
 MAX_GRANT = 4  # the most batches granted per request
 SPARE = 8  # batches that must remain, per pipeline, for each one granted in advance
+SCANNED_PER_GRANT = 16  # shares, on average, to find the first unfinished batch
 MARGIN = 0.9  # the others count as sooner if they need less than this fraction of the time
 
 
@@ -34,6 +38,7 @@ class _Share:
     """One team's share of the current segment."""
 
     live: bool = True
+    is_waiting: bool = False  # it has joined replicas in lockstep, and gets no batch until they have healed
     next_k: int = 0
     first_k: int = 0  # of this segment
     end: int | None = None  # the k at which its share ends
@@ -61,9 +66,10 @@ class WorkQueue:
             rest.
         fixed: with `even`, each pipeline trains only its own share; that of a lost one is skipped until it rejoins.
         team: this many neighbouring pipelines get the same batches, split each between them, and are lost together.
+        lockstep: the batches per update if all replicas apply the same updates, else 0.
     """
 
-    def __init__(self, pipelines: int, *, even: bool, fixed: bool = False, team: int = 1) -> None:
+    def __init__(self, pipelines: int, *, even: bool, fixed: bool = False, team: int = 1, lockstep: int = 0) -> None:
         self.segment = -1
         self.skipped: list[int] = []  # in the whole job
         self._even = even
@@ -79,6 +85,13 @@ class WorkQueue:
         self._returned: list[int] = []  # a heap
         self._prefetched = 0  # the number of such batches in all shares
         self._least_s = inf  # the shortest typical batch time seen
+        self._done_before = 0
+        self._scan_credit = 0
+        self._lockstep = lockstep
+        self._pause_after: int | None = None  # the batches after which every share ends
+        self._pauses_next_shares = False
+        self._has_ever_paused = False
+        self._progress: SegmentProgress | None = None  # once all have drained
 
     @property
     def over(self) -> bool:
@@ -100,6 +113,50 @@ class WorkQueue:
         """The `undone` batches, without the fixed shares of lost pipelines."""
         skipped = {batch_index for share in self._shares if not share.live for batch_index in share.reserved}
         return tuple(batch_index for batch_index in self.undone if batch_index not in skipped)
+
+    def first_owed(self) -> int:
+        """Return the first batch that is `owed`, or else the end of the segment."""
+        candidates = [self._next, *self._returned[:1]]
+        for share in self._shares:
+            if share.live:
+                candidates += [*share.in_flight.values(), *islice(share.reserved, 1), *share.prefetched]
+        return min(candidates)
+
+    def done_before(self) -> int:
+        """Return a recent `first_owed`, at a cost that does not grow with the number of pipelines."""
+        self._scan_credit += SCANNED_PER_GRANT
+        if self._scan_credit >= len(self._shares):
+            self._scan_credit = 0
+            self._done_before = self.first_owed()
+        return self._done_before
+
+    def pause(self) -> None:
+        """In lockstep, end all shares after the first update that covers the batches granted so far."""
+        if not self._lockstep:
+            return
+        self._has_ever_paused = True
+        if self._progress is not None or self.segment < 0:
+            self._pauses_next_shares = True
+        elif self._pause_after is None:
+            granted = max((share.next_k - share.first_k for share in self._open), default=0)
+            self._pause_after = ceil(granted / self._lockstep) * self._lockstep
+
+    def progress(self) -> SegmentProgress:
+        """Return the segment's progress once all have drained; it stays the same until new shares are opened."""
+        if self._progress is not None:
+            return self._progress
+        if self._fixed:
+            for share in self._shares:
+                if share.is_waiting:
+                    self._catch_up(share)
+            position = self.first_owed()
+            stride = len(self._shares)
+        else:
+            position = self.end - len(self.owed)
+            stride = sum(share.live for share in self._shares)
+        is_paused = self._pause_after is not None
+        self._progress = SegmentProgress(position < self.end, position, stride, is_paused, self._has_ever_paused)
+        return self._progress
 
     def next_k(self, pipeline: int) -> int:
         """Return the number of the first batch that this pipeline's team has not requested."""
@@ -128,6 +185,12 @@ class WorkQueue:
 
     def reopen(self) -> None:
         """Give the live pipelines, which have all drained, new shares of the batches that are `owed`."""
+        if self._fixed and self._lockstep:
+            reserved = [share.reserved for share in self._shares]
+            self._open_shares()
+            for share, batch_indices in zip(self._shares, reserved, strict=True):
+                share.reserved = batch_indices
+            return
         self._returned = list(self.owed)
         self._next = self._stop
         self._open_shares()
@@ -135,7 +198,11 @@ class WorkQueue:
             self._deal_anew()
 
     def _open_shares(self) -> None:
+        self._pause_after = 0 if self._pauses_next_shares else None
+        self._pauses_next_shares = False
+        self._progress = None
         for share in self._shares:
+            share.is_waiting = False
             share.first_k = share.next_k
             share.last_done = None
             share.end = None if share.live else share.next_k
@@ -254,6 +321,10 @@ class WorkQueue:
         return batch_index
 
     def _give(self, share: _Share) -> int | None:
+        if self._pause_after is not None and share.next_k - share.first_k >= self._pause_after:
+            return None
+        if share.reserved and self._returned and self._returned[0] < share.reserved[0]:
+            return heappop(self._returned)  # in order, since the learning rate and a resume go by the position
         if share.reserved:
             return share.reserved.popleft()
         if not self._left() or self._others_are_sooner(share):
@@ -326,6 +397,7 @@ class WorkQueue:
         share.last_done = None
         share.in_flight = {}
         self._open.discard(share)
+        self.pause()
 
     def _return(self, batch_indices: Iterable[int]) -> None:
         for batch_index in batch_indices:
@@ -343,14 +415,20 @@ class WorkQueue:
         share.in_flight = {}
         share.recent_s.clear()
         share.batch_s = None
-        if self._fixed:
+        if self._lockstep:
+            share.is_waiting = True
+            share.end = k
+            self._open.discard(share)
+            self.pause()
+        elif self._fixed:
             self._catch_up(share)
         elif self._even:
             self._deal_anew()
 
     def _catch_up(self, share: _Share) -> None:
         """Skip reserved batches until the share has no more left than the others."""
-        others = [len(other.reserved) for other in self._shares if other is not share and other.live]
+        training = [other for other in self._shares if other.live and not other.is_waiting]
+        others = [len(other.reserved) for other in training if other is not share]
         while others and len(share.reserved) > max(others):
             share.reserved.popleft()
 

@@ -94,6 +94,8 @@ class Communicator(ABC):
         self.sent = SentBytes()
         self.hosts: Sequence[str] = ()
         self._open_rounds: list[Round] = []  # oldest first
+        self._opened_at: dict[Round, float] = {}
+        self._last_round_s = 0.0
         self.waiter = waiter
         self.copier = HostCopier(waiter)
 
@@ -240,13 +242,21 @@ class Communicator(ABC):
         active = Round(self, self._mailbox, number, expected, stream=stream)
         with self._mailbox.round(number, stream):
             self._open_rounds.append(active)
+            self._opened_at[active] = active.began
             try:
                 yield active
+                self._last_round_s = self.now() - self._opened_at[active]
             except GroupBroken as broken:
                 active.abort_round(broken.pipeline)
                 raise
             finally:
                 self._open_rounds.remove(active)
+                del self._opened_at[active]
+
+    def round_s(self) -> float:
+        """Return the duration of the last complete round, or the age of an open one if that is more; thread-safe."""
+        ages_s = [self.now() - opened_at for opened_at in self._opened_at.copy().values()]
+        return max([self._last_round_s, *ages_s])
 
     def current_round(self) -> tuple[tuple[int, ...], float]:
         """Return the members of the oldest open round, if any, and the seconds since its last progress; thread-safe."""

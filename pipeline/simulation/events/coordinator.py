@@ -22,6 +22,7 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import (
     Bye,
     Hello,
+    JoinGroup,
     Ping,
     PipelineLost,
     RequestHeader,
@@ -81,6 +82,7 @@ class VirtualCoordinator:
         self.state_machine = CoordinatorStateMachine(engine.now, make_scheduler, serializer)
         self._lines: dict[bytes, VirtualConnection] = {}
         self._wake_at: float | None = None
+        self.has_power = True
 
     def join(self, client: VirtualClient) -> VirtualConnection:
         line = self._make_line(client)
@@ -98,6 +100,8 @@ class VirtualCoordinator:
         self._send(self.state_machine.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
 
     def _send(self, outgoing: Outgoing) -> None:
+        if not self.has_power:
+            return
         self._bring(outgoing)
         wake = self.state_machine.next_wake
         if wake is not None and (self._wake_at is None or wake < self._wake_at):
@@ -253,6 +257,7 @@ class VirtualClient(ClientApi):
 
     Attributes:
         waited: request type -> the longest wait for a reply, in seconds.
+        last_round: the number of the last group that it has been given for an update.
     """
 
     def __init__(
@@ -275,6 +280,7 @@ class VirtualClient(ClientApi):
         self.waited: defaultdict[type, float] = defaultdict(float)
         self.line = coordinator.join(self)
         self._wake_at = -1.0
+        self.last_round = -1
 
     def hello(self) -> Welcome:
         future = self.ask(self._session.hello)
@@ -330,6 +336,7 @@ class VirtualClient(ClientApi):
             self.line.send(payload)
         for event in self._session.events():
             self._dispatch(event)
+        self._announce_failure()
         wake = self._session.next_wake
         if wake < inf and wake != self._wake_at:
             self._wake_at = wake
@@ -340,6 +347,8 @@ class VirtualClient(ClientApi):
             future, kind, asked = self._futures.pop(event.number)
             self.waited[kind] = max(self.waited[kind], self._engine.now - asked)
             if event.error is None:
+                if kind is JoinGroup:
+                    self.last_round = event.value.round
                 future.set_result(event.value)
             else:
                 future.set_exception(event.error)

@@ -25,6 +25,7 @@ class FakeWeights:
         vectors: how many weight-sized vectors are concatenated in `x`.
         initial: the first value of `x`.
         moved: the sum of all steps.
+        squares: the sum of their squares, which stands in for the optimiser's state.
         corrected: the sum of all corrections of parts.
         trained: stands in for the stage's `Weights`.
     """
@@ -33,6 +34,7 @@ class FakeWeights:
     size = 2
     vectors = 1
     waited_s = 0.0
+    squares = 0.0
     scaler = LossScaler()
     parts: tuple[Part, ...] = ()
 
@@ -167,6 +169,7 @@ class FakeWeights:
         self.updates += 1
         self.x = self.x + step
         self.moved = self.moved + step
+        self.squares += float(step.dot(step))
 
 
 class ManyWeights(FakeWeights):

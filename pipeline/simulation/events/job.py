@@ -39,6 +39,7 @@ from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker, Watched
+from pipeline.sync.protocol import is_in_lockstep
 
 OVERTAKEN = "the average of a stage before waits"  # such a group is exempt from the connectivity bound
 
@@ -144,6 +145,9 @@ class JobRun:
         means: (segment, section) -> each replica's weights after the final average.
         sync_points: segment -> the batches after which the workers have ended it.
         written: the batches after which a pipeline has written a checkpoint.
+        after_rounds: (stage, round) -> the different states in which that exchange of gradients has left its members.
+        after_segments: (section, segment) -> the same at a sync point. Both begin with the first loss.
+        ending: the fault that has ended the job from outside, if any.
         timeouts: the workers that have failed after a timeout, with the pipelines that were live then.
         scheduler: the group scheduler, made by `schedulers` when the job starts.
         watched: wraps a worker's action handlers, for tracing.
@@ -173,6 +177,7 @@ class JobRun:
                 "policy": "partial" if sync.partners == "none" else sync.partners,
                 "even": sync.equal_batches,
                 "team": job.team,
+                "lockstep": job.accumulate if is_in_lockstep(sync) else 0,
                 "seed": job.seed,
                 "wait": "adaptive" if sync.timing == "blocking" else "hidden",
                 "heartbeat_timeout_s": 0.5,
@@ -211,6 +216,10 @@ class JobRun:
         self.discarded: Counter[int] = Counter()
         self.sync_points: defaultdict[int, set[int]] = defaultdict(set)
         self.written: set[int] = set()
+        self.after_rounds: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
+        self.after_segments: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
+        self.ending: Fault | None = None
+        self._congestion_s = 0.0  # that every message between replicas takes longer
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
             self._start(pipeline, 0)
@@ -227,7 +236,7 @@ class JobRun:
         return self.scheduler
 
     def _make_links(self) -> VirtualNetwork:
-        return VirtualNetwork(self.engine, lambda source, to, nbytes: self._delay_s())
+        return VirtualNetwork(self.engine, lambda source, to, nbytes: self._delay_s() + self._congestion_s)
 
     def _make_pipe(self, pipeline: int) -> Pipe:
         return Pipe(self.engine, self._delay_s)
@@ -279,6 +288,9 @@ class JobRun:
         return [self.workers[pipeline, stage] for stage in range(self.job.depth(pipeline))]
 
     def _inject(self, fault: Fault) -> None:
+        if fault.kind in ("power cut", "terminated"):
+            self._end(fault)
+            return
         if fault.pipeline == COORDINATOR:
             assert isinstance(self.coordinator, ReplaceableCoordinator)
             self.coordinator.inject(fault.kind, fault.seconds)
@@ -303,6 +315,18 @@ class JobRun:
                 self.engine.at(self.engine.now + fault.seconds, partial(self.engine.thaw, worker.machine))
         else:
             self._kill(fault.pipeline, fault.seconds)
+
+    def _end(self, fault: Fault) -> None:
+        self.ending = fault
+        self.engine.at(self.engine.now + fault.seconds, self.engine.stop)
+        if fault.kind == "terminated":
+            self._congestion_s = fault.seconds
+            for worker in self.workers.values():
+                worker.terminate(fault.seconds)
+            return
+        self.coordinator.has_power = False
+        for worker in self._of(fault.pipeline):  # whose connections fall silent, and do not break
+            self.engine.kill(worker.machine)
 
     def _all_copies_count(self) -> bool:
         """Whether one server can fail without taking the last usable copy of any weights with it.
@@ -335,13 +359,16 @@ class JobRun:
 
     def _restart(self, pipeline: int, incarnation: int) -> None:
         self._restarting -= 1
-        self._start(pipeline, incarnation)
+        if self.ending is None:
+            self._start(pipeline, incarnation)
 
     # --- observations
 
     def stopped(self, worker: VirtualWorker, segment: int) -> None:
         for section, numbers in worker.sections.items():
             self.means[segment, section].append(numbers.read())
+            if worker.has_seen_loss and is_in_lockstep(worker.sync):
+                self.after_segments[section, segment].add(worker.common_state(section))
         self.sync_points[segment].add(worker.segments.end(segment))
 
     def footprint(self) -> object:

@@ -29,12 +29,15 @@ class Fault(NamedTuple):
     Two kinds end a segment early, in an `interruptible` job. "checkpoint": one stage finds a timed checkpoint due.
     "signalled": the same, but its team then leaves the job, and restarts after `seconds`.
 
+    Two kinds end the job after `seconds`. "power cut": the pipeline and the coordinator fall silent for good.
+    "terminated": all workers are signalled, and no further message between replicas arrives in time.
+
     `pipeline` may also be a parameter server (`pipeline.core.peers`), which is spared while it holds the only copy of a
     shard, or `COORDINATOR`, which is replaced `seconds` after it was killed, or once it has been frozen for too long.
     """
 
     at: float
-    kind: Literal["killed", "frozen", "cut", "stuck", "diverged", "checkpoint", "signalled"]
+    kind: Literal["killed", "frozen", "cut", "stuck", "diverged", "checkpoint", "signalled", "power cut", "terminated"]
     pipeline: int
     stage: int
     seconds: float

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -17,6 +17,7 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.agreement import Fold
+from pipeline.core.deadlines import time_to_average_s
 from pipeline.core.peers import server
 from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
@@ -30,7 +31,7 @@ from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.builder import ReplicaBuilder, ReplicaOptions, Runtime, SectionParts, StageParts
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.collectives import Sums
-from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic import ElasticReplicas, EmergencyOffer
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
@@ -55,7 +56,7 @@ from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
-from pipeline.sync.protocol import BaseSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.loop.watchdog`
 ASK_EVERY_S = 0.02  # between the requests to end a segment early
@@ -77,6 +78,7 @@ class Simulation(Protocol):
     done: Counter[int]
     discarded: Counter[int]
     written: set[int]
+    after_rounds: defaultdict[tuple[int, int], set[str]]
     watched: Watched
 
     @property
@@ -162,15 +164,23 @@ class VirtualEarlyGradients:
 
 
 class VirtualState:
-    """The `ReplicaState` of a worker's sections, which are given by number."""
+    """The `ReplicaState` of a worker's sections, which are given by number.
+
+    Attributes:
+        earlier_changes: by section, the changes on the servers that the synchroniser had counted when it was loaded.
+    """
 
     def __init__(self, sections: Mapping[int, FakeWeights], syncs: Mapping[int, BaseSynchroniser]) -> None:
         self._sections = sections
         self._syncs = syncs
+        self.earlier_changes: defaultdict[int, float] = defaultdict(float)
         self._numbers = next(iter(sections.values()))  # vectors are only read and written one section at a time
 
     def frozen(self) -> dict[str, Tensor]:
         return {}
+
+    def statistics(self) -> frozenset[str]:
+        return frozenset()
 
     def of_section(self, number: int) -> VirtualState:
         return VirtualState({number: self._sections[number]}, self._syncs)
@@ -188,17 +198,22 @@ class VirtualState:
         self._numbers.write(x)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        states = {
-            number: {"x": weights.read(), **self._syncs[number].state()} for number, weights in self._sections.items()
-        }
-        return {f"{number}.{key}": tensor for number, state in states.items() for key, tensor in state.items()}, {}
+        tensors = {}
+        values = {}
+        for number, weights in self._sections.items():
+            tensors[f"{number}.x"] = weights.read()
+            tensors |= {f"sync.{number}.{key}": tensor.clone() for key, tensor in self._syncs[number].state().items()}
+            if weights.squares:
+                values[f"{number}.squares"] = weights.squares
+        return tensors, values
 
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         for number, numbers in self._sections.items():
-            state = {
-                name.partition(".")[2]: tensor for name, tensor in tensors.items() if name.startswith(f"{number}.")
-            }
-            numbers.write(state.pop("x"))
+            numbers.write(tensors[f"{number}.x"])
+            numbers.squares = values.get(f"{number}.squares", 0.0)
+            prefix = f"sync.{number}."
+            state = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+            self.earlier_changes[number] += self._syncs[number].notes().get("changes", 0)
             self._syncs[number].load_state(state)
         return {f"{number}.x": numbers.x for number, numbers in self._sections.items()}
 
@@ -241,6 +256,10 @@ class VirtualWorker:
         self._interrupt: Fault | None = None  # until the next vote
         self._elastic: ElasticReplicas | None = None
         self.ends: dict[int, int | None] = {}  # segment -> the first batch after it
+        self.counted = 0  # the batches that its updates have covered
+        self.has_trained = False  # as a live member, since it last joined
+        self.has_seen_loss = False  # when it last drained
+        self.emergency_offer: EmergencyOffer | None = None
         self._connect()
         run.engine.spawn(self.machine, self.live)
 
@@ -285,6 +304,7 @@ class VirtualWorker:
             endpoint.shares = sharding.even(len(run.servers.stores) or 1)
         self.elastic_group.min_slice_bytes = job.min_slice_bytes
         p2p.on_broken = self.client.suspect
+        self.client.on_failure = self.elastic_group.break_rounds
         if job.has_fault("stuck"):
             self.client.report_rounds(self.elastic_group.current_round)
 
@@ -303,6 +323,8 @@ class VirtualWorker:
             self.ended = "the job was over"
         except (CoordinatorLost, TooFewReplicas) as error:
             self.ended = f"{type(error).__name__}: {error}"
+            if self._elastic is not None:
+                self.emergency_offer = self._elastic.emergency_offer()
         except _Left as left:
             self.run.left(self, left.args[0])
             return
@@ -337,7 +359,8 @@ class VirtualWorker:
         if on_device and isinstance(self.transport, OrderedPipeEnd):
             self.elastic_group.client = cast(ClientApi, ObservedGroups(self.client, self.transport))
         plan = replace(self.run.plan, microbatches=job.microbatches)  # a timed pipeline may have its own number
-        self.replicas = replicas = self._elastic = self._make_builder().build(self.segments, plan, late=late)
+        replicas = self._make_builder().build(self.segments, plan, late=late, on_rejoin=self._rejoined)
+        self.replicas = self._elastic = replicas
         self.mixer = replicas.mixer
         spec = job.shape(
             self.place.pipeline,
@@ -347,6 +370,10 @@ class VirtualWorker:
             paced=sync.bounds_staleness,
         )
         self._make_executor(spec)
+
+    def _rejoined(self) -> None:
+        self.has_trained = False
+        self.replica_state.earlier_changes.clear()
 
     def _make_sync(self, section: int) -> BaseSynchroniser:
         return self.job.sync()
@@ -466,6 +493,7 @@ class VirtualWorker:
         self.counted = work.first
         self.executor.run(self._program(self.spec.for_segment(work.first, mixed=self.mixer.step), work))
         self.position = f"at the end of segment {self.replicas.segment}"
+        self.has_seen_loss = self._elastic is not None and any(self.client.generations.values())
 
     def _program(self, spec: PipelineSpec, feed: Iterable[int]) -> Program:
         return program(schedule_of(self.job.schedule), spec, self.place.stage, feed)
@@ -484,6 +512,24 @@ class VirtualWorker:
             if self._elastic is not None and self.client.fenced:
                 self.run.discarded.update(batch_indices)
         self.counted = k + 1
+        if self._elastic is None or self.client.fenced or self.client.failure is not None:
+            return
+        self.has_trained = True
+        is_after_loss = any(self.client.generations.values())
+        if is_after_loss and not self.job.sections and is_in_lockstep(self.sync) and not self.has_diverged:
+            outcome = f"{self.common_state(self.place.stage)} at the rate of update {self.work.update(microbatch)}"
+            self.run.after_rounds[self.place.stage, self.client.last_round].add(outcome)
+
+    @property
+    def has_diverged(self) -> bool:
+        return any(numbers.x.isnan().any() for numbers in self.sections.values())
+
+    def common_state(self, section: int) -> str:
+        """Describe what replicas have in common if all apply the same update."""
+        numbers = self.sections[section]
+        sync = self.syncs[section]
+        shared = {key: x.tolist() for key, x in sorted(sync.state().items()) if key not in sync.per_replica_keys}
+        return f"{numbers.x.tolist()} {numbers.squares} {shared}"
 
     def on_sync_point(self, segment: int) -> None:
         assert self._elastic is not None
@@ -511,6 +557,20 @@ class VirtualWorker:
         if self.job.interruptible and self._interrupt is None:
             self._interrupt = fault
             self.run.engine.spawn(self.machine, ask)
+
+    def terminate(self, grace_s: float) -> None:
+        """Act as on a signal to the whole job."""
+        engine = self.run.engine
+        deadline = engine.now + time_to_average_s(grace_s, save_s=0.0)
+
+        def ask() -> None:
+            while not self.ended:
+                if self._elastic is not None:
+                    self._elastic.reach_sync_point_within(deadline - engine.now, whole_job=True)
+                engine.sleep(grace_s / 20)
+
+        self.interrupt(Fault(engine.now, "checkpoint", self.place.pipeline, self.place.stage, 0.0))
+        engine.spawn(self.machine, ask)
 
     def _vote_and_checkpoint(self, replicas: ElasticReplicas, live: int) -> None:
         """Signalled teams leave after the checkpoint, unless no other would remain."""

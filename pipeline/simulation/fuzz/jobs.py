@@ -13,7 +13,9 @@ The invariants:
 - An average gives all members the same bits, of the mean of their vectors; a broken one changes no slice of them.
 - A round in the background sends only finite, current parts. Each that returns is corrected exactly once, and without
   losses a replica averages all its weights equally often.
-- Replicas that share gradients do not drift apart.
+- Replicas that share gradients do not drift apart. A few updates after a fault, and at every later sync point, they
+  have the same weights, optimiser state, shared state of the synchroniser and learning rate again.
+- If the first host loses power, or a signal comes while no round can finish, a whole replica saves (`endings.py`).
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
 - Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
 - A pipeline that hangs is dropped before any other times out, and one that diverges spoils no other.
@@ -53,6 +55,7 @@ from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.simulation.fuzz.endings import ending_faults, ending_violations
 from pipeline.sync.compression.cast import Uncompressed
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.sign import ScaledSign
@@ -82,6 +85,7 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import BaseSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
+FEW_UPDATES = 8  # for which a fault may leave replicas apart: those in flight, and those granted in advance
 STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
 STALL_TIMEOUT_S = 12.0  # --timeout of jobs whose pipelines all freeze
 ONE_ELEMENT = 8  # bytes: half of the jobs average their weights in slices of this size, and on a thread
@@ -228,6 +232,11 @@ def random_case(seed: int, *, unequal: bool = False) -> Case:
         harmless = [fault for fault in faults if fault.pipeline == COORDINATOR or fault.kind == "checkpoint"]
         return case.but(faults=(*harmless, *_stall(case.job)), timeout_s=STALL_TIMEOUT_S)
     return case.but(faults=faults)
+
+
+def with_ending(case: Case) -> Case:
+    """Return the job as one with checkpoints that is ended from outside."""
+    return case.but(faults=ending_faults(case.job), interruptible=True, timeout_s=VirtualJob.timeout_s)
 
 
 def _stall(job: VirtualJob) -> Iterator[Fault]:
@@ -377,6 +386,10 @@ def _may_stay_diverged(job: VirtualJob) -> bool:
 
 
 def _violations(case: Case, run: JobRun) -> Iterator[str]:
+    yield from _lockstep_violations(run)
+    if run.ending is not None:
+        yield from ending_violations(run)
+        return
     if run.unfinished():
         yield f"stuck: {'; '.join(run.unfinished())}"
         return
@@ -409,6 +422,21 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
         if worker.ended == "finished":
             for section in worker.sections:
                 yield from _server_violations(run, worker, section)
+
+
+def _lockstep_violations(run: JobRun) -> Iterator[str]:
+    """Report replicas that all apply the same update, and that a fault has left apart."""
+    for stage in range(run.job.stages):
+        rounds = sorted(number for of_stage, number in run.after_rounds if of_stage == stage)
+        updates_apart = 0
+        for number in rounds:
+            states = run.after_rounds[stage, number]
+            updates_apart = updates_apart + 1 if len(states) > 1 else 0
+            if updates_apart > FEW_UPDATES:
+                yield f"replicas of stage {stage} have been apart for {updates_apart} updates: {sorted(states)}"
+    for (section, segment), states in run.after_segments.items():
+        if len(states) > 1:
+            yield f"replicas of stage {section} are apart after segment {segment}: {sorted(states)}"
 
 
 def _checkpoint_violations(run: JobRun) -> Iterator[str]:
@@ -493,7 +521,7 @@ def _part_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
 
 def _server_violations(run: JobRun, worker: VirtualWorker, section: int) -> Iterator[str]:
     """Report servers whose count of applied changes differs from this worker's."""
-    changes = worker.syncs[section].notes().get("changes")
+    changes = worker.syncs[section].notes().get("changes", 0) + worker.replica_state.earlier_changes[section]
     ring = worker.elastic_group.comm_context.ring
     whose = worker.place.pipeline
     for piece in worker.syncs[section].slices:
@@ -574,6 +602,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     failures = 0
     for seed in range(options.first, options.first + options.jobs):
         case = random_case(seed, unequal=options.unequal or draw(seed, 17) % 4 == 0)
+        if case.sync in GRADIENT_SYNCS and draw(seed, 42) % 4 == 0:  # far more than a few updates
+            case = case.but(samples=100 * case.job.pipelines)
+        if draw(seed, 41) % 6 == 0:
+            case = with_ending(case)
         violation = first_violation(case)
         if violation:
             failures += 1

@@ -92,6 +92,11 @@ class Dgc(GradientSynchroniser):
     def per_replica_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED})
 
+    @property
+    @override
+    def residual_keys(self) -> frozenset[str]:
+        return self.per_replica_keys
+
     @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts = parts

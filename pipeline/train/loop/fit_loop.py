@@ -74,6 +74,7 @@ class FitLoop(Worker):
     def build(self) -> None:
         self.step_schedule = self.plan.steps
         self.batches = self.step_schedule.start  # done at the last sync point
+        self._validated = self.batches  # and at the last validation
         self.assignment: BatchAssignment  # of the current segment
         self.job_ended = False  # whether the job has ended without this rank
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
@@ -98,7 +99,9 @@ class FitLoop(Worker):
             info=logger.debug if self.settings.logs_steps else self.log.info,  # each of those lines has the time left
             warning=self.log.warning,
         )
-        self._interrupts = Interrupts(self.step_schedule, self.world, self.replicas, self._wants_sync_point)
+        self._interrupts = Interrupts(
+            self.step_schedule, self.world, self.replicas, self._wants_sync_point, self.session.keep_time_to_save
+        )
 
     @override
     def plan_segments(self) -> tuple[Segments, TrainSampler]:
@@ -194,8 +197,9 @@ class FitLoop(Worker):
             self._finish()
         except JobOver:
             self.job_ended = True
-        except (CoordinatorLost, TooFewReplicas):
-            self.checkpoints.save_emergency()
+        except (CoordinatorLost, TooFewReplicas) as error:
+            self._stop_position = None
+            self.session.save_after(error, validated=self._validated)
             raise
         finally:
             self._close_feeds()
@@ -471,6 +475,7 @@ class FitLoop(Worker):
             if rate_message:
                 self.log.info(rate_message)
         self.monitor.evaluated(self.batches, metrics)
+        self._validated = self.batches
         step = self.step_schedule.updates_after(self.batches)
         if self._best_weights is not None and self.monitor.best.step == step:
             self._best_weights.keep(step)

@@ -25,15 +25,22 @@ class Interrupts:
 
     Args:
         wants_cut: returns whether a clock or a callback on this rank waits for a sync point; any thread may call it.
+        after_signal: called regularly, on another thread, once an elastic job's rank has been signalled.
     """
 
     def __init__(
-        self, step_schedule: StepSchedule, world: World, replicas: Replicas, wants_cut: Callable[[], bool]
+        self,
+        step_schedule: StepSchedule,
+        world: World,
+        replicas: Replicas,
+        wants_cut: Callable[[], bool],
+        after_signal: Callable[[], None],
     ) -> None:
         self._step_schedule = step_schedule
         self._world = world
         self._replicas = replicas
         self._wants_cut = wants_cut
+        self._after_signal = after_signal
         self._watch = current_watch()
         self._early_stop: EarlyStop | None = None
 
@@ -70,6 +77,8 @@ class Interrupts:
             while not finished.wait(ROUND_S):
                 if self._watch.number or self._wants_cut():
                     replicas.request_sync_point()
+                if self._watch.number:
+                    self._after_signal()
 
         thread = threading.Thread(target=ask, name="early stop", daemon=True)
         thread.start()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf
 from pathlib import Path
+from signal import SIGTERM
 from time import monotonic
 from typing import Annotated, Any, NamedTuple
 
@@ -23,9 +24,10 @@ from pipeline.cluster.standby.recorder import end_recording
 from pipeline.core.agreement import Fold
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.options.value_parsers import duration_s
-from pipeline.errors import Preempted, UserError, attempt
+from pipeline.errors import CoordinatorLost, Preempted, TooFewReplicas, UserError, attempt
 from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
@@ -211,6 +213,32 @@ class Session:
             assert isinstance(replicas, ElasticReplicas)
             replicas.leave()
         raise Preempted(signal, whole_job=whole_job)
+
+    def keep_time_to_save(self) -> None:
+        """After a signal, give up an elastic job's average if it would leave no time to save; any thread, alone."""
+        watch = current_watch()
+        worker = self._worker
+        replicas = worker.replicas
+        if watch.is_drain or worker.settings.checkpoint is None or self._world.num_pipelines == 1:
+            return
+        if isinstance(replicas, ElasticReplicas) and isinstance(self._collectives, ElasticCollectives):
+            left_s = watch.left_to_average_s(save_s=worker.checkpoints.save_s)
+            replicas.reach_sync_point_within(left_s, whole_job=watch.whole_job)
+            if left_s < 0:
+                self._collectives.stop_waiting()
+
+    def save_after(self, error: CoordinatorLost | TooFewReplicas, *, validated: int) -> None:
+        """Write the emergency checkpoint of an elastic job; `validated` as in `CheckpointManager.save_emergency`.
+
+        Raises:
+            Preempted: the error comes from `keep_time_to_save`.
+        """
+        replicas = self._worker.replicas
+        may_be_cut_off = isinstance(error, CoordinatorLost)
+        is_settled = self._worker.checkpoints.save_emergency(may_be_cut_off=may_be_cut_off, validated=validated)
+        if isinstance(replicas, ElasticReplicas) and replicas.is_out_of_time:
+            # The launcher ends all pipelines once one says that the whole job has stopped.
+            raise Preempted(current_watch().number or SIGTERM, whole_job=is_settled) from None
 
     # --- saving, after `batches` batches
 

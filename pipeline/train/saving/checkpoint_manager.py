@@ -1,11 +1,12 @@
 """The checkpoint manager of one rank: saves and resumes checkpoints, loads --init and writes --export.
 
     DIR/step-00000100/              written by one pipeline: the whole state, with the mean of the replicas' weights
-    DIR/replica-2/step-00000100/    written just before by pipeline 2: its per-replica state, if there is any
+    DIR/replica-2/step-00000100/    written by pipeline 2: its per-replica state, if there is any
 
 A run that resumes with the same number of pipelines restores each replica's state. With any other number all start from
 the mean, and so does a pipeline that has no checkpoint of its own because it was lost at that sync point. Under
---replan such a pipeline inherits the optimiser's state of one earlier replica, and its residuals start at zero.
+--replan such a pipeline inherits the optimiser's state of one earlier replica. Residuals are restored on all replicas
+or on none.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import torch
 from pipeline.checkpointing.directory import find_replica_checkpoint, find_replica_checkpoints, find_step, run_of
 from pipeline.checkpointing.disk import Disk
 from pipeline.checkpointing.divergence import DivergenceCheck
+from pipeline.checkpointing.emergency import SAVED_BY
 from pipeline.checkpointing.export_metadata import (
     MODEL_FILES,
     export_metadata,
@@ -44,13 +46,14 @@ from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
-from pipeline.errors import UserError, attempt
+from pipeline.errors import PeerLost, UserError, attempt, one_line
 from pipeline.loading.epochs import DataPosition
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
 from pipeline.replan.snapshots import Contents, Snapshots
 from pipeline.replicas.collectives import Collectives, Problem
+from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
@@ -273,9 +276,12 @@ class CheckpointManager:
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get("unvalidated", False)
         self._resumed_has_average = any(name.startswith(AVERAGE) for name in shapes)
-        if self._settings.attempt is not None:  # the writer's residuals would count once for each replica
+        residuals: tuple[str, ...] = ()  # the writer's would count once for each replica
+        if self._settings.attempt is not None:
             residuals = tuple(kind for kind in self._replicas.per_replica_kinds if kind.startswith("sync."))
-            shapes = {name: shape for name, shape in shapes.items() if not kind_of(name).startswith(residuals)}
+        elif isinstance(self._replicas, ElasticReplicas) and values.get("pipelines") != self._world.num_pipelines:
+            residuals = tuple(f"sync.{key}" for key in self._replicas.sync.residual_keys)
+        shapes = {name: shape for name, shape in shapes.items() if not kind_of(name).startswith(residuals)}
         if self._settings.evaluate:  # only the weights have to fit
             values["states"] = without_optimizer(values["states"])
         else:
@@ -291,6 +297,8 @@ class CheckpointManager:
         report = self._states.load_report(shapes, values["states"])
         origin = "a snapshot" if local_snapshot(resume.folder) else resume.folder
         self._log.info(f"resumed from {origin} after {resume.updates} updates, {report}")
+        if SAVED_BY in values:
+            self._log.info(f"pipeline {values[SAVED_BY]} wrote that checkpoint alone, without an average")
         sync_warning = synchroniser_warning(values["settings"], self._settings, origin=origin)
         if sync_warning and not self._settings.evaluate:
             rank_zero_logger.warning(sync_warning)
@@ -338,12 +346,13 @@ class CheckpointManager:
         folder = None
         if kinds and self._resumed_from is not None:
             folder = find_replica_checkpoint(self._resumed_from, self._world.pipeline)
-        if kinds and folder is None and self._settings.attempt is not None and self._plan.resume is not None:
+        if kinds and self._settings.attempt is not None and self._plan.resume is not None:
             earlier = find_replica_checkpoints(Path(self._plan.resume.folder))
-            kinds = tuple(kind for kind in kinds if kind == "optim")
-            if earlier and kinds:  # inherit the optimiser's state of an earlier replica
+            if folder is None or len(earlier) < self._world.num_pipelines:
+                kinds = tuple(kind for kind in kinds if kind == "optim")
+            if folder is None and earlier:  # inherit the optimiser's state of an earlier replica
                 folder = earlier[self._world.pipeline % len(earlier)]
-        if folder is None:
+        if folder is None or not kinds:
             return False
         from pipeline.checkpointing import dcp
 
@@ -361,7 +370,7 @@ class CheckpointManager:
     # --- saving
 
     def save(self, batches: int, *, stopping: bool = False, unvalidated: bool = False) -> None:
-        """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
+        """Write the shared checkpoint and the per-replica ones at the sync point after `batches` batches.
 
         They are written in the background, except at the end of the run, if pipelines are `stopping` on a signal, and
         for a task with `make_writer`, whose writer may read the checkpoint at its next event.
@@ -375,8 +384,17 @@ class CheckpointManager:
         with self._deferring_failure(batches):
             self.poll()
         self.unvalidated = unvalidated
-        self._save_replica(batches, background=background)
-        self._save_shared(batches, background=background, last=stopping)
+        if stopping:  # time may run out, and a resume can do without the per-replica state
+            self._save_shared(batches, last=True)
+            self._save_replica(batches, background=False)
+        else:
+            self._save_replica(batches, background=background)
+            self._save_shared(batches, background=background)
+
+    @property
+    def save_s(self) -> float:
+        """How long the last shared checkpoint took that this rank has written; 0 if there is none."""
+        return self._store.save_s
 
     def snapshot(self, batches: int, *, background: bool, unvalidated: bool = False) -> None:
         """Take a snapshot at the sync point after `batches` batches; see `Snapshots.take`."""
@@ -429,16 +447,56 @@ class CheckpointManager:
             return self._store.disk.call(lambda: find_step(Path(directory), self._plan.updates_after(batches)))
         return None
 
-    def save_emergency(self) -> None:
-        """Write a checkpoint of one pipeline's progress when the job cannot continue; called by all its stages."""
-        if self._settings.checkpoint is None:
-            return
-        batches = self._replicas.emergency_checkpoint_step()
-        if batches is not None:
+    def save_emergency(self, *, may_be_cut_off: bool, validated: int) -> bool:
+        """Have one whole pipeline save its own state, when an elastic job cannot continue; needs no other pipeline.
+
+        Args:
+            may_be_cut_off: whether the job may be going on without this pipeline.
+            validated: the batches at the last validation.
+
+        Returns:
+            Whether no other pipeline has anything left to save.
+        """
+        replicas = self._replicas
+        if self._settings.checkpoint is None or not isinstance(replicas, ElasticReplicas) or replicas.is_fenced:
+            return False
+        try:
+            batches = self._emergency_batches(replicas)
+            if batches is None:
+                return False
             self._store.wait_for_writes(background=False)
-            self.poll()
-            self.unvalidated = False
-            self._save_shared(batches)
+            with suppress(UserError):  # only the first stage would raise it
+                self.poll()
+            self.unvalidated = batches > validated and self._plan.steps.validates(batches)
+            return batches == self._plan.steps.start or self._save_alone(replicas, batches, may_be_cut_off)
+        except (PeerLost, UserError) as error:  # the job's own failure is the one to raise
+            logger.warning(f"warning: pipeline {self._world.pipeline} cannot save: {one_line(error)}")
+            return False
+
+    def _emergency_batches(self, replicas: ElasticReplicas) -> int | None:
+        """Return the batches that this pipeline's state counts as; None unless its stages' states belong together."""
+        from pipeline.checkpointing import dcp
+
+        stages = dcp.WriterGroup(self._world.pipeline_group())
+        with stages.reporting("an emergency checkpoint"):
+            offers = stages.each(replicas.emergency_offer)
+            if None in offers or len({tuple(version) for _, version in offers}) > 1:
+                return None
+            stages.each(lambda: dcp.check_finite(self._stage.model_state(), self._divergence.must_be_finite()))
+        return max(int(batches) for batches, _ in offers)
+
+    def _save_alone(self, replicas: ElasticReplicas, batches: int, may_be_cut_off: bool) -> bool:
+        """Save if the turn falls to this pipeline; return False if that fails."""
+        pipeline = self._world.pipeline
+        step = self._plan.updates_after(batches)
+        with self._store.turn_to_save_alone(step, may_be_cut_off=may_be_cut_off) as has_won:
+            if not has_won:
+                return True
+            replicas.write_alone()
+            self._write_shared(batches, self._log.gather_state(), background=False, saved_by=pipeline)
+        if not self._store.failure and self._world.stage == 0:
+            logger.warning(f"pipeline {pipeline} has saved its own weights after {step} updates, without an average")
+        return not self._store.failure
 
     def call_epoch_hook(self, batches: int) -> None:
         """Pass the weights to `Task.on_epoch_end` on the writer pipeline, at the end of an epoch."""
@@ -514,13 +572,18 @@ class CheckpointManager:
             tensors |= {MODEL_FILES + name: data for name, data in self._task.model_files().items()}
         return Contents(updates, tensors, values, self._replicas.check_may_write, self._divergence.must_be_finite())
 
-    def _write_shared(self, batches: int, log_state: dict[str, Any] | None, background: bool) -> None:
+    def _write_shared(
+        self, batches: int, log_state: dict[str, Any] | None, background: bool, saved_by: int | None = None
+    ) -> None:
         contents = self._contents(batches, log_state)
+        values = dict(contents.values)
+        if saved_by is not None:
+            values[SAVED_BY] = saved_by
         with self._deferring_failure(batches):
             self._store.save(
                 contents.step,
                 tensors=contents.tensors,
-                values=contents.values,
+                values=values,
                 group=self._world.pipeline_group(),
                 check_may_write=contents.ask,
                 background=background,

@@ -594,6 +594,10 @@ class StageReplicaState:
         tensors = self._tensors()
         return {name: tensors[name] for name in frozen_names(self._stage, tensors, finite=())}
 
+    def statistics(self) -> set[str]:
+        names = {name for name, home in self._stage.homes().items() if home.is_statistic}
+        return names | {AVERAGE + name.removeprefix("model.") for name in names}
+
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         with self._guard:
             self._states.copy_from(tensors, values)

@@ -50,7 +50,7 @@ def test_unfinished_batches_of_a_lost_pipeline_are_reassigned() -> None:
     assert [queue.ask(1, 0, 0.0), queue.ask(1, 1, 0.0)] == [1, 3]
     queue.done(1, 0, 1.0)
     queue.left(1)
-    assert [queue.ask(0, k, 2.0) for k in range(6)] == [0, 2, 4, 3, 5, None]
+    assert [queue.ask(0, k, 2.0) for k in range(6)] == [0, 2, 3, 4, 5, None]
     assert [queue.ask(1, 1, 2.0), queue.ask(1, 2, 2.0)] == [3, None], "its stages still agree where its share ended"
 
 

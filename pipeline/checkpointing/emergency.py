@@ -1,0 +1,65 @@
+"""Choose the pipeline that saves when an elastic job has no coordinator to ask. The directory decides.
+
+    the job's lock is gone, or another job's ──► none: the run has finished, or has been resumed or rolled back
+    it is still being touched ─────────────────► none: this host is merely cut off
+    else the whole pipelines take turns ───────► the first saves; the next does only if that has failed
+
+The others wait for their turns, since the launcher may end the job once one of them exits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from pipeline.checkpointing.directory import VALUES_FILE, find_latest, head_of
+from pipeline.checkpointing.lock import DirectoryLock
+from pipeline.checkpointing.manifest import from_text
+
+TURN = ".lock-saver"
+SAVED_BY = "saved_by"  # in the values of an emergency checkpoint: the pipeline whose own weights it has
+
+
+class SaverElection:
+    """The part of one pipeline's first stage, which has the job's `lock`; `clock` and `sleep` are as there."""
+
+    def __init__(
+        self, lock: DirectoryLock, pipeline: int, *, clock: Callable[[], float], sleep: Callable[[float], None]
+    ) -> None:
+        self._lock = lock
+        self._directory = lock.path.parent
+        self._turn = DirectoryLock(
+            self._directory,
+            f"{lock.job}.p{pipeline}",
+            shared=False,
+            touches=lambda: True,
+            clock=clock,
+            sleep=sleep,
+            name=TURN,
+        )
+
+    def wins(self, step: int, *, may_be_cut_off: bool) -> bool:
+        """Wait for this pipeline's turn, and return whether it is to save its state as that of `step`."""
+        if may_be_cut_off and not self._lock.falls_silent():
+            return False
+        with suppress(OSError):  # on a full disk the save may still make room, and two savers share no file
+            self._turn.wait_and_take()
+        touched = self._lock.last_touched()
+        return touched is not None and not self._is_saved(step, since=touched)
+
+    def _is_saved(self, step: int, *, since: float) -> bool:
+        """Return whether the job has a checkpoint as late as `step`, or an emergency one from after `since`."""
+        latest = find_latest(self._directory)
+        if latest is None or head_of(latest).job != self._lock.job:
+            return False
+        path = Path(latest, VALUES_FILE)
+        try:
+            manifest = from_text(path.read_bytes())
+        except ValueError:  # it is damaged
+            return False
+        return manifest.step >= step or (SAVED_BY in manifest.values and path.stat().st_mtime >= since)
+
+    def close(self) -> None:
+        """Give the next pipeline its turn."""
+        self._turn.release()
