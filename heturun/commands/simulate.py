@@ -17,7 +17,7 @@ from heturun.commands.parser import (
     worker_command,
 )
 from heturun.commands.plan import available_devices
-from heturun.commands.run import local_hosts, resolve_layout
+from heturun.commands.run import _without_replan_flags, local_hosts, resolve_layout
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
@@ -38,12 +38,18 @@ def main(argv: Sequence[str]) -> int:
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file, to check the layout and place servers")
     add("-w", "--workers", type=int, metavar="N", help="simulate N workers on this machine")
     add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: the command's)")
+    add("--replan", action="store_true", help="predict the layout that --replan takes for devices that stay slow")
     add("--json", action="store_true", help="print the full prediction as JSON")
     add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
     add_trainer_option(parser)
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
     options = parser.parse_args(argv)
     command = worker_command(options, without_dashes(options.command))
+    if options.replan or "--replan" in command:  # the launcher also takes it among the script's flags
+        command, replan_flags = _without_replan_flags(command)
+        options.replan |= "--replan" in replan_flags
+    if options.replan and options.plot is not None:
+        raise UserError("--plot varies the number of pipelines, which --replan would choose; give one of them")
     print(_predicted(options, command))
     return 0
 
@@ -51,6 +57,8 @@ def main(argv: Sequence[str]) -> int:
 def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.process_plan import layout_of
     from heturun.launch.script_options import ScriptOptions, script_flags
+    from heturun.replan.policy import MIN_GAIN
+    from heturun.replan.slowdowns import OFF
     from pipeline.placement import check
 
     cluster = cluster_from_options(options, most_workers=MAX_WORKERS)
@@ -73,5 +81,6 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     predicted: str = load(SIMULATOR)(
         script, flags, placement, servers=servers, profile=options.profile,
         as_json=options.json, plot=options.plot, offers=() if cluster is None else available_devices(cluster),
+        replan=(OFF, MIN_GAIN) if options.replan else None,
     )  # fmt: skip
     return predicted

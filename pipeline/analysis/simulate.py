@@ -16,19 +16,28 @@ from dataclasses import replace
 from functools import partial
 from itertools import cycle, zip_longest
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from pipeline.analysis.relaunch import Attempted, RelaunchRule, relaunch_of
 from pipeline.analysis.scaling import scaling_curves
-from pipeline.analysis.stage_costs import Seconds, StageCosts, emulated_costs, profiled_costs, stage_seconds
+from pipeline.analysis.stage_costs import (
+    Seconds,
+    StageCosts,
+    at_microbatch,
+    emulated_costs,
+    profiled_costs,
+    stage_seconds,
+)
 from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet, preferring_accumulate
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
 from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.core.plugins import is_plugin
-from pipeline.core.sections import Sections, are_unequal
+from pipeline.core.sections import Sections, are_unequal, format_partitions
 from pipeline.core.startup import resume_gc
 from pipeline.core.training_script import TrainingScript, as_training_script, script_task
 from pipeline.errors import UserError
@@ -66,7 +75,7 @@ from pipeline.train.choices.microbatches import preset_counts
 from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import emulated_profile
 from pipeline.train.lr.large_batch import macrobatch_accumulation
-from pipeline.train.plan import NO_SLOWDOWNS
+from pipeline.train.plan import NO_SLOWDOWNS, microbatch_size
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
@@ -86,6 +95,7 @@ def simulate(
     as_json: bool,
     plot: Path | None = None,
     offers: Sequence[AvailableDevice] = (),
+    replan: tuple[float, float] | None = None,
 ) -> str:
     """Simulate a training command on a layout, and return the report.
 
@@ -95,6 +105,7 @@ def simulate(
         as_json: return JSON instead of a table.
         plot: if given, plot every synchroniser's throughput against the number of pipelines to this file instead.
         offers: the devices of the cluster file, which may give their speeds.
+        replan: under --replan, the fields of the launcher's `RelaunchRule`.
 
     Raises:
         UserError: the settings, layout and profile conflict, or there is no profile.
@@ -111,24 +122,74 @@ def simulate(
         raise UserError(f"--plot varies the number of pipelines; give one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
         return _draw(settings, placement, plot, lambda *run: predict(*run, servers=servers, profile=profile))
-    prediction = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace, offers=offers)
+
+    measured = _read_profile_file(settings, profile)
+    start = partial(_start, servers=servers, measured=measured, offers=offers)
+    started = start(settings, placement)
+    notes = []
+    if replan is not None:
+        has_schedule = "--pipeline" in given_flags(argv) or "pipeline" in settings.from_preset
+        relaunch = relaunch_of(started.attempt, started.job.hetero, RelaunchRule(*replan), has_schedule=has_schedule)
+        if relaunch is None:
+            notes.append("--replan keeps this layout")
+        else:
+            started = start(relaunch.settings, relaunch.placement)
+            started = started._replace(job=replace(started.job, hetero=relaunch.hetero))
+            notes.append(_describe_relaunch(started.attempt))
+    prediction = _run(started, trace=settings.trace)
+    notes += _assumptions(started.attempt, measured)
+    return _report(started, prediction, notes, as_json=as_json)
+
+
+def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, as_json: bool) -> str:
+    settings = started.attempt.settings
+    placement = started.attempt.placement
     efficiency = efficiency_of(settings, placement, prediction)
+    shortage = _memory_shortage(prediction, started.attempt.memory_bytes)
     if as_json:
-        return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency))
+        remarks = {"fits": not shortage, "notes": notes}
+        return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency) | remarks)
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
         f"{settings.synchroniser}, {prediction.updates} updates in {prediction.seconds:.4g} s"
     )
     if settings.global_batch is not None:
-        title += f", --accumulate {on_pipelines(settings, placement.num_pipelines).accumulate}"
+        title += f", --accumulate {settings.accumulate}"
     by_worker = prediction.is_unequal or bool(settings.microbatch_counts)
     report = format_prediction(
         prediction, title, by_worker=by_worker, below_speed=_progress_lines(prediction, efficiency)
     )
-    if _low_rank_share(settings) < 1 and placement.num_pipelines > 1:
-        shape = f"{LOW_RANK_SIDE} x {LOW_RANK_SIDE}"
-        report += f"\nthe low-rank factors are taken to be those of {shape} matrices"
-    return report
+    return "\n".join(filter(None, [report, *notes, shortage]))
+
+
+def _describe_relaunch(attempt: Attempted) -> str:
+    pipelines = range(attempt.placement.num_pipelines)
+    partitions = [tuple(attempt.costs.of(pipeline).counts) for pipeline in pipelines]
+    blocks = format_partitions(partitions if attempt.costs.unequal else partitions[:1])
+    sizes = ",".join(str(attempt.settings.batch_size_of(pipeline)) for pipeline in pipelines)
+    return f"this is the speed after --replan's relaunch, with the blocks {blocks} and batches of {sizes}"
+
+
+def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
+    """Return a line for each thing that the profile does not say, and that was guessed."""
+    lines = []
+    samples = microbatch_size(attempt.settings)
+    if measured is not None and measured.conditions.batch != samples:
+        lines.append(
+            f"the profile has micro-batches of {measured.conditions.batch} samples, and this run of {samples}; "
+            "their time is taken to be proportional"
+        )
+    if _low_rank_share(attempt.settings) < 1 and attempt.placement.num_pipelines > 1:
+        lines.append(f"the low-rank factors are taken to be those of {LOW_RANK_SIDE} x {LOW_RANK_SIDE} matrices")
+    return lines
+
+
+def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
+    """Return a line on the first device that has too little memory; "" if there is none."""
+    for worker, limit in zip(prediction.workers, limits, strict=True):
+        if worker.memory_bytes > limit:
+            return f"it does not fit: {worker.device} needs {human_bytes(worker.memory_bytes)} of {human_bytes(limit)}"
+    return ""
 
 
 def efficiency_of(settings: Settings, placement: Placement, prediction: Prediction) -> Efficiency:
@@ -251,17 +312,38 @@ def predict(
     offers: Sequence[AvailableDevice] = (),
 ) -> Prediction:
     """Simulate a run with these settings. If `trace` is a directory, write a trace there as --trace would."""
+    measured = _read_profile_file(settings, profile)
+    return _run(_start(settings, placement, servers=servers, measured=measured, offers=offers), trace=trace)
+
+
+class _Started(NamedTuple):
+    """What start-up decides for a run, the job to simulate, and its `worker_memories`."""
+
+    attempt: Attempted
+    job: TimedJob
+    memories: Sequence[WorkerMemory]
+
+
+def _start(
+    settings: Settings,
+    placement: Placement,
+    *,
+    servers: Sequence[str],
+    measured: Profile | None,
+    offers: Sequence[AvailableDevice],
+) -> _Started:
+    """Choose the accumulation, the micro-batches, the partition and the flushes, as a real run does."""
+    placement = _on_listed_gpus(placement, settings, offers)
     settings = on_pipelines(settings, placement.num_pipelines)
     if settings.global_batch is not None and settings.max_steps is None:
         settings = replace(settings, max_steps=min(STEPS, max(LEAST_STEPS, BATCHES // settings.accumulate)))
     batches = (settings.max_steps or STEPS) * settings.accumulate
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
     check_unequal(settings, placement)
-    measured = _read_profile_file(settings, profile)
     by_rank = [] if measured is None else _costs_on_devices(placement, measured, offers)
     limits = _memory_limits(placement, by_rank, offers)
-    links = emulated_profile(settings) if settings.emulates_profile else measured
-    speed_between = partial(link_speed, settings, links)
+    profile = emulated_profile(settings) if settings.emulates_profile else measured
+    speed_between = partial(link_speed, settings, profile)
 
     candidates = [settings]
     if settings.has_preset_batch_to_cut:
@@ -270,7 +352,10 @@ def predict(
         if measured is None:
             costs = emulated_costs(settings, placement)
         else:
-            costs = profiled_costs(settings, placement, measured, by_rank)
+            profile = at_microbatch(measured, settings)
+            by_rank = _costs_on_devices(placement, profile, offers)
+            surveyed = _costs_on_devices(placement, profile, _as_surveyed(offers))
+            costs = profiled_costs(settings, placement, profile, surveyed)
         job = build_job(settings, placement, costs, servers=servers, speed_between=speed_between)
         job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
         if _load(memories, limits) <= MAX_LOAD and not job.flushes_each_batch:
@@ -279,8 +364,15 @@ def predict(
         print(f"warning: {FLUSHES_EACH_BATCH}", file=sys.stderr)
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
-    job = with_low_rank_sizes(job, settings)
-    needed = [memory.total for memory in memories]
+    attempt = Attempted(settings, placement, costs, profile, by_rank, limits)
+    return _Started(attempt, with_low_rank_sizes(job, settings), memories)
+
+
+def _run(started: _Started, *, trace: str | None) -> Prediction:
+    job = started.job
+    settings = started.attempt.settings
+    placement = started.attempt.placement
+    needed = [memory.total for memory in started.memories]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)
 
@@ -288,6 +380,24 @@ def predict(
         return recording(trace, partial(TimedRun, job), until=math.inf, settings=settings.to_values())
 
     return predict_job(job, placement, memory_bytes=needed, run=run)
+
+
+def _on_listed_gpus(placement: Placement, settings: PlacementConfig, offers: Sequence[AvailableDevice]) -> Placement:
+    """Return a shape, such as 1x16, on the GPUs that the cluster file lists, if --device lets it take them."""
+    gpus = {replace(offer.device, kind="cpu"): offer.device for offer in offers if offer.device.kind == "gpu"}
+    if not gpus or not placement.is_shape or not _on_own_gpus(settings, placement):
+        return placement
+    pipelines = [[gpus.get(device, device) for device in devices] for devices in placement.pipelines]
+    return Placement.of_pipelines(placement.name, pipelines)
+
+
+def _as_surveyed(offers: Sequence[AvailableDevice]) -> list[AvailableDevice]:
+    """Return the devices as start-up sees them when it cuts the model: cards of one name count as equal."""
+    fastest: dict[str, float] = {}
+    for offer in offers:
+        if offer.name and offer.speed is not None:
+            fastest[offer.name] = max(offer.speed, fastest.get(offer.name, 0.0))
+    return [offer._replace(speed=fastest.get(offer.name, offer.speed)) for offer in offers]
 
 
 def _memory_limits(

@@ -19,12 +19,21 @@ from pipeline.core.sections import Partitions, Section, are_unequal, partition_o
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.partition import BALANCED, choose_partition, even_partition, needs_profile, stage_ranges
-from pipeline.models.profile_file import BlockCost, DeviceCosts, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
+from pipeline.models.profile_file import (
+    BlockCost,
+    DeviceCosts,
+    Profile,
+    ProfiledData,
+    SharedCores,
+    TiedSize,
+    profile_of,
+    shapes_of,
+)
 from pipeline.models.profiler import tied_size
 from pipeline.placement import Placement
 from pipeline.planning.all_reduce_time import BlockGradients, gradients_of
 from pipeline.planning.balance import LayoutCosts
-from pipeline.planning.device_types import costs_by_rank
+from pipeline.planning.device_types import costs_by_rank, resized
 from pipeline.planning.links import is_of_gpus, profiled_host
 from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
@@ -158,10 +167,11 @@ def profiled_costs(
     """Return the stage costs from a profile, partitioning the model as a real run would.
 
     Args:
+        profile: for the run's micro-batches; see `at_microbatch`.
         by_rank: as in `layout_costs`.
 
     Raises:
-        UserError: the profile is for another model or micro-batch size.
+        UserError: the profile is for another model.
     """
     model = check_model(settings, profile)
     tied = tied_size(model)
@@ -182,8 +192,6 @@ def profiled_costs(
         partitions = own_partitions(settings, placement, by_rank, balance) or partitions
     measured = {device.host: device for device in reversed(profile.all_devices)}
     profile_of_host = {host: measured.get(profiled_host(host), profile.all_devices[0]) for host in placement.hosts}
-    for device in (profile.all_devices[0], *profile_of_host.values()):
-        _check_batch(settings, device.conditions.batch)
     costs = StageCosts(
         blocks=profile.costs,
         counts=(),
@@ -300,10 +308,18 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     return model
 
 
-def _check_batch(settings: ScheduleConfig, measured: int) -> None:
-    batch = microbatch_size(settings)
-    if measured != batch:
-        raise UserError(
-            f"the profile was measured with {measured} samples in a micro-batch, and this run has {batch}; measure "
-            f"again, or give --batch-size {measured * settings.num_microbatches}"
-        )
+def at_microbatch(profile: Profile, settings: ScheduleConfig) -> Profile:
+    """Return the profile for a run's mean micro-batch; the passes' times and sizes are proportional to the samples.
+
+    Raises:
+        UserError: it was measured with no samples.
+    """
+    samples = settings.batch_size / settings.num_microbatches
+    devices = []
+    for device in profile.all_devices:
+        if not device.conditions.batch:
+            raise UserError("the profile has a batch of 0, expected at least 1; measure again")
+        costs = resized(device.costs, samples / device.conditions.batch)
+        conditions = replace(device.conditions, batch=microbatch_size(settings))
+        devices.append(replace(device, conditions=conditions, costs=costs))
+    return profile_of(devices, profile.links)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from math import gcd
@@ -16,6 +17,7 @@ from pipeline.core.attempt import WORKLOAD_OUTLINE, current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.plugins import is_plugin
+from pipeline.core.sections import Partitions
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
@@ -229,9 +231,15 @@ def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tu
 
 
 def _layout(plan: RunPlan, blocks: int) -> Layout:
-    """Return the run's layout. A schedule of the user's own is described by the built-in one that is most like it."""
-    settings = plan.settings
-    schedule = plan.schedule
+    partitions = tuple(counts if sum(counts) == blocks else (blocks,) for counts in plan.partitions)
+    return layout_of(plan.settings, partitions, plan.batch.sizes, max_microbatches=plan.batch.max_microbatches)
+
+
+def layout_of(
+    settings: Settings, partitions: Partitions, batch_sizes: Sequence[int], *, max_microbatches: int
+) -> Layout:
+    """Return a run's layout. A schedule of the user's own is described by the built-in one that is most like it."""
+    schedule = schedule_of(settings.pipeline)
     if not is_plugin(settings.pipeline):
         name = settings.pipeline
     elif schedule.delayed:
@@ -240,13 +248,11 @@ def _layout(plan: RunPlan, blocks: int) -> Layout:
         name = FLUSHED
     else:
         name = "pipedream"
-    batch_sizes = plan.batch.sizes
     shares = [size // gcd(*batch_sizes) for size in batch_sizes]
     if schedule.splits_batches:
-        shares = [max(1, round(plan.batch.max_microbatches * size / max(batch_sizes))) for size in batch_sizes]
+        shares = [max(1, round(max_microbatches * size / max(batch_sizes))) for size in batch_sizes]
     if settings.synchroniser in ASYNCHRONOUS:  # whose last pipeline takes several batches at once
         shares = [max(1, share * settings.nominal_batch_size // settings.batch_size) for share in shares]
-    partitions = tuple(counts if sum(counts) == blocks else (blocks,) for counts in plan.partitions)
     return Layout(partitions, tuple(shares), name, settings.num_stages_per_worker)
 
 

@@ -284,9 +284,10 @@ def test_simulate_checks_the_layout_against_the_worker_count(capsys: pytest.Capt
     ("words", "violation"),
     [
         ("train_resnet.py --placement 2x2", "no block timings"),
+        ("train_resnet.py --placement 2x2 --profile FILE --replan --adpsgd", "or leave out --replan"),
         (
-            "train_resnet.py --placement 2x2 --batch-size 16 --profile FILE",
-            "8 samples in a micro-batch, and this run has 16",
+            "train_resnet.py --placement 2x2 --profile FILE --replan --hetero turns:factor=3,lasts=9",
+            "changes with time",
         ),
         ("train_resnet.py --placement 2x2 --batch-size 8 --model resnet50 --profile FILE", "is of resnet18"),
         ("other.py --placement 2x2", "there is no script other.py"),
