@@ -36,6 +36,8 @@ pipe_2_4 = [
 _even = [rgpu(host, index) for host in ("w0", "w1") for index in (0, 2, 4, 6)]
 _odd = [rgpu(host, index) for host in ("w0", "w1") for index in (1, 3, 5, 7)]
 pipe_8_2 = [_even, _even, _odd, _odd]  # four rows, two stages
+# Four pipelines that each span both hosts. The replicas of a stage share a host, so only activations cross the link.
+across_hosts = [[rgpu(host, first + pipeline) for pipeline in range(4)] for host in ("w0", "w1") for first in (0, 4)]
 pipe_16_1 = [[rgpu(host, index) for host in ("w0", "w1") for index in range(8)]] * 4
 
 # Four and eight machines with 8 GPUs each: two pipelines on every machine.

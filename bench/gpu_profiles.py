@@ -2,6 +2,7 @@
 
     python bench/gpu_profiles.py resnet50 gpu.json
     python bench/gpu_profiles.py resnet50 small.json --stretch 3 --shrink 256 --timings bench/resnet50.json
+    python bench/gpu_profiles.py situations bench/situations     the profiles of `make compare`
 
 The GPU multiplies at 11 TFLOP/s in float32, as a V100 does, and a backward takes twice as long as its forward. Each
 value that a convolution puts out costs another 0.11 ns, for the normalisation and activation that follow it. The sizes
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -43,6 +45,7 @@ VALUE_S = 1.1e-10  # forward and backward
 MEMORY_BYTES_PER_S = 900e9
 FLOAT_BYTES = 4
 GPU_LINK_BYTES_PER_S = 12e9
+NVLINK_BYTES_PER_S = 200e9
 LATENCY_S = 5e-5
 LARGE_BYTES = 1 << 24
 HOSTS = ("w0", "w1")
@@ -193,7 +196,7 @@ def large_transformer() -> Profile:
         products = 12 * hidden**2 + 2 * tokens * hidden
         costs.append(layer(f"layer.{index}", products=products, parameters=12 * hidden**2, kept_bytes=34 * hidden))
     costs.append(layer("head", products=table, parameters=table, kept_bytes=6 * table // hidden))
-    profile = Profile(Conditions("transformer", 1, str(tokens), "cuda", "float16"), tuple(costs))
+    profile = Profile(Conditions("bert-large", 1, str(tokens), "cuda", "float16"), tuple(costs))
     return with_launches(profile, 2 * BERT_LAUNCH_S)
 
 
@@ -209,8 +212,9 @@ def on_two_hosts(
     gpu_bytes_per_s: float = GPU_LINK_BYTES_PER_S,
     stretch: float = 1.0,
     shrink: float = 1.0,
+    hosts: Sequence[str] = HOSTS,
 ) -> Profile:
-    """Return the profile with the links of two hosts, stretched and shrunk; the hosts keep their speed."""
+    """Return the profile with the links of two `hosts` or more, stretched and shrunk; the hosts keep their speed."""
     costs = tuple(
         BlockCost(
             cost.name,
@@ -225,7 +229,7 @@ def on_two_hosts(
         for cost in profile.costs
     )
     links = []
-    for source, target in product(HOSTS, repeat=2):
+    for source, target in product(hosts, repeat=2):
         bytes_per_s = gpu_bytes_per_s if source == target else gbit * 1e9 / 8
         latency_s = stretch * LATENCY_S
         large_s = latency_s + stretch * shrink * LARGE_BYTES / bytes_per_s
@@ -236,15 +240,31 @@ def on_two_hosts(
     return Profile(profile.conditions, costs, links=tuple(links), data=data)
 
 
+def situation_profiles() -> dict[str, Profile]:
+    """Return the profiles in bench/situations/, by the names of their files."""
+    fast = GOODPUT * 100
+    slow = GOODPUT * 10
+    return {
+        "resnet50-a100.json": on_two_hosts(resnet50_on_a100(), gbit=fast, gpu_bytes_per_s=NVLINK_BYTES_PER_S),
+        "resnet50-older.json": on_two_hosts(measured_resnet50(), gbit=fast),
+        "bert-a100.json": on_two_hosts(bert_on_a100(), gbit=slow, hosts=("w0", "w1", "w2", "w3")),
+        "large-older.json": on_two_hosts(large_transformer(), gbit=slow),
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("model", choices=[*MODELS, "situations"])
     parser.add_argument("out", type=Path)
     parser.add_argument("--timings", type=Path, help="a profile that was measured on a GPU, in place of the arithmetic")
     parser.add_argument("--gbit", type=float, default=100, help="the link between the hosts w0 and w1")
     parser.add_argument("--stretch", type=float, default=1.0)
     parser.add_argument("--shrink", type=float, default=1.0)
     options = parser.parse_args()
+    if options.model == "situations":
+        for name, profile in situation_profiles().items():
+            save_profile(options.out / name, profile)
+        return
     profile = read_timings(options.timings) if options.timings else MODELS[options.model]()
     options.out.parent.mkdir(parents=True, exist_ok=True)
     save_profile(options.out, on_two_hosts(profile, gbit=options.gbit, stretch=options.stretch, shrink=options.shrink))

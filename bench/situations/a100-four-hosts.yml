@@ -1,0 +1,35 @@
+# Four hosts of four A100s with 40 GiB.
+nodes:
+  - host: w0
+    workers: 4
+    chief: true
+    servers: 1
+    gpus:
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+  - host: w1
+    workers: 4
+    servers: 1
+    gpus:
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+  - host: w2
+    workers: 4
+    servers: 1
+    gpus:
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+  - host: w3
+    workers: 4
+    servers: 1
+    gpus:
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
+      - {name: A100, memory_gb: 42.9, speed: 1}
