@@ -294,7 +294,7 @@ def quantise(values: Tensor) -> Tensor:
 class Int8BetweenHosts(AllReduce):
     """Each host adds up its replicas' gradients, and sends the matrices as bytes. `hosts` has that of each pipeline.
 
-    Two hosts swap their messages. Among more, each adds up a piece of all messages, and sends that as bytes again.
+    The sum of the hosts' messages travels back to the replicas as bytes too.
     """
 
     def __init__(self, hosts: Sequence[Hashable]) -> None:
@@ -306,9 +306,7 @@ class Int8BetweenHosts(AllReduce):
         host_mean = yield from self.offer(worker, (host, worker.updates), self.hosts.count(host), gradient).wait()
         # A host's message counts once for each of its replicas, which makes it their sum.
         mean = yield from super().combine(worker, self.as_sent(worker, host_mean))
-        if len(set(self.hosts)) > 2:
-            return self.as_sent(worker, mean)
-        return mean
+        return self.as_sent(worker, mean)
 
     def as_sent(self, worker: Worker, gradient: Tensor) -> Tensor:
         pieces = worker.by_parameter(gradient)

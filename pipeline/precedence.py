@@ -29,7 +29,7 @@ from pipeline.sync.registry import ALLREDUCE, SWITCHES, SYNC_FIELDS, SYNCHRONISE
 T = TypeVar("T")
 FLAGS_BY_FIELD: Mapping[str, Flag] = {flag.field: flag for flag in FLAGS}
 SYNCHRONISER = "synchroniser"  # stands beside the fields for the one that they choose
-_STAYS_EXACT = "all-reduce is exact unless the command itself gives --compressor bf16 or int8"
+_STAYS_EXACT = "all-reduce is exact unless you give --compressor bf16 or int8 with it"
 
 
 class Layer(NamedTuple):

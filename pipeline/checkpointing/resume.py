@@ -72,7 +72,7 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "outer",
             "fragments",
         ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
-        ("compressor",): "under all-reduce it has no state, and applies from the next update",
+        ("compressor",): "it applies from the next update",
         ("data",): "the number of training samples must stay the same; "
         "[other samples](../guides/checkpoints.md#other-data) give a warning",
         ("image_size", "fast_decode", "vocab"): "the samples are then compared only by their number",

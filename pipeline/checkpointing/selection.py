@@ -26,18 +26,10 @@ from pipeline.core.options.default import Default
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.settings import Settings
+from pipeline.sync.registry import ALLREDUCE
 
 # A roll-back in which one of these differs is another attempt, and not a requeued job.
-ATTEMPT_OPTIONS = (
-    "learning_rate",
-    "lr_schedule",
-    "momentum",
-    "weight_decay",
-    "clip_grad_norm",
-    "amp",
-    "sync",
-    "compressor",
-)
+ATTEMPT_OPTIONS = ("learning_rate", "lr_schedule", "momentum", "weight_decay", "clip_grad_norm", "amp", "sync")
 
 
 class Selection(NamedTuple):
@@ -113,7 +105,9 @@ def _was_resumed_from(manifest: Manifest, path: Path) -> bool:
 
 
 def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
-    """Return whether each of `ATTEMPT_OPTIONS` that the user has given has its stored value."""
+    """Return whether each of `ATTEMPT_OPTIONS` that the user has given has its stored value, as has the codec."""
+    if settings.synchroniser == ALLREDUCE and settings.compressor != stored.get("compressor"):  # also if left out
+        return False
     for name in ATTEMPT_OPTIONS:
         value = getattr(settings, name)
         is_given = value is not None and not isinstance(value, Default)

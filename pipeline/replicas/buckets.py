@@ -140,9 +140,7 @@ def two_level_traffic(spec: BucketSpec, hosts: Sequence[str], *, passes_messages
     """
     num_hosts = len(set(hosts))
     exact_bytes = spec.numel * spec.dtype.itemsize
-    result_bytes = exact_bytes
-    if passes_messages_on and spec.codec == INT8:
-        result_bytes = _message_bytes(spec) * (2 if num_hosts == 2 else 1)
+    result_bytes = _message_bytes(spec) if passes_messages_on else exact_bytes
     inside_hosts = (len(hosts) - num_hosts) * (exact_bytes + result_bytes)
     between_hosts = 2 * (num_hosts - 1) * _message_bytes(spec)
     return Traffic((inside_hosts + between_hosts) // len(hosts), between_hosts // len(hosts))

@@ -1,9 +1,9 @@
 """The mean of static replicas under `--compressor int8`: exact inside each host, and one int8 message per host.
 
     1. inside a host    the owners get the host's sum of a shard each, and encode it
-    2. between hosts    two hosts swap their messages. Among more, each adds up one piece of all messages, encodes that
-                        sum, and gathers the others' sums
-    3. inside a host    the owners pass the messages on, and every replica decodes the same bytes
+    2. between hosts    two hosts swap their messages, and both encode the sum. Among more, each adds up one piece of
+                        all messages, encodes that sum, and gathers the others' sums
+    3. inside a host    the owners pass the encoded sum on, and every replica decodes the same bytes
 
 A shard is whole blocks, so the result does not depend on who owns it. Nothing is kept from one update to the next.
 
@@ -92,14 +92,13 @@ class Int8Exchange:
 
     def _average_blocks(self, blocks: Tensor) -> None:
         shards = blocks.view(self._owners, -1, BLOCK)
-        per_shard = 2 if self._hosts == 2 else 1
-        messages = self._rows[: per_shard * len(blocks)].view(self._owners, per_shard, -1, ROW_BYTES)
+        messages = self._rows[: len(blocks)].view(self._owners, -1, ROW_BYTES)
         self._add_inside(shards)
         if self._between is not None:
             exchange = self._swap if self._hosts == 2 else self._add_in_pieces
             exchange(shards[self._local_rank], messages[self._local_rank], self._between())
         self._pass_on_inside(messages)
-        decode_sum(messages.unbind(1), shards, self._scratch)
+        decode_sum([messages], shards, self._scratch)
 
     def _add_inside(self, shards: Tensor) -> None:
         """Leave the host's sum of `shards[i]` on its replica i."""
@@ -119,16 +118,23 @@ class Int8Exchange:
         else:
             _all_gather(shards, self._local_rank, self._inside())
 
-    def _swap(self, shard: Tensor, messages: Tensor, group: dist.ProcessGroup | None) -> None:
-        """Fill `messages` with those of both hosts."""
-        encode(shard, messages[self._host], self._scratch, divisor=self._replicas)
-        _all_gather(messages, self._host, group)
+    def _swap(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None) -> None:
+        """Fill `message` with the sum of both hosts' messages.
 
-    def _add_in_pieces(self, shard: Tensor, messages: Tensor, group: dist.ProcessGroup | None) -> None:
-        """Fill the one message in `messages` with the sum of all hosts' messages."""
-        pieces = messages.view(self._hosts, -1, ROW_BYTES)
+        Both get the same bits, since both encode on CPUs or on one vendor's GPUs. Passing both messages on instead
+        would spare a rounding, but double the last phase, which is slow over PCIe.
+        """
+        both = self._rows[-2 * len(shard) :].view(2, -1, ROW_BYTES)
+        encode(shard, both[self._host], self._scratch, divisor=self._replicas)
+        _all_gather(both, self._host, group)
+        decode_sum(both.unbind(), shard, self._scratch)
+        encode(shard, message, self._scratch)
+
+    def _add_in_pieces(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None) -> None:
+        """Fill `message` with the sum of all hosts' messages."""
+        pieces = message.view(self._hosts, -1, ROW_BYTES)
         received = self._rows[-len(shard) :].view_as(pieces)
-        encode(shard, messages[0], self._scratch, divisor=self._replicas)
+        encode(shard, message, self._scratch, divisor=self._replicas)
         dist.all_to_all_single(received.view(-1), pieces.view(-1), group=group)
 
         piece_sum = shard[: pieces.shape[1]]

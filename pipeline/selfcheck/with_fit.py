@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -69,11 +69,11 @@ class Fit(Experiment):
         return updates_between(initial, trained_weights(model))
 
 
-class Int8AllReduce(Fit):
+class CompressedAllReduce(Fit):
     """The replicas count as at least two hosts. They must stay near the exact loop, and send fewer bytes."""
 
-    codec = INT8
-    largest_share = 0.3  # of the bytes that an exact all-reduce sends between hosts
+    codec: ClassVar[str]
+    largest_share: ClassVar[float]  # of the bytes that an exact all-reduce sends between hosts
     saving = "the bytes that compression saves"
 
     @override
@@ -102,8 +102,15 @@ class Int8AllReduce(Fit):
         return updates_between(initial, result.weights), totals.get("bytes_between_hosts", 0)
 
 
-class Bfloat16AllReduce(Int8AllReduce):
-    """The same in bfloat16."""
+class Int8AllReduce(CompressedAllReduce):
+    """One int8 message per host."""
+
+    codec = INT8
+    largest_share = 0.3
+
+
+class Bfloat16AllReduce(CompressedAllReduce):
+    """Buckets in bfloat16."""
 
     codec = BF16
     largest_share = 0.55

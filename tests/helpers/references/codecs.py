@@ -42,9 +42,7 @@ def assert_is_mean(means, gradients, hosts, codec):
         expected = rows.mean(axis=0)
         if codec == "int8" and mean.dim() > 1:
             host_sums = [rows[[at == host for at in hosts]].sum(axis=0) for host in sorted(set(hosts))]
-            expected = sum(map(_quantised, host_sums)) / len(hosts)
-            if len(host_sums) > 2:
-                expected = _quantised(expected)
+            expected = _quantised(sum(map(_quantised, host_sums)) / len(hosts))
         errors = np.abs(found - expected)
         largest = np.abs(expected).max()
         assert errors.max() <= largest / 100, name
