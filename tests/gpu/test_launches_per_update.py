@@ -21,6 +21,7 @@ ACCUMULATE = 8
 UPDATES = 7  # four are measured, and so one round of local SGD
 UNMEASURED_UPDATES = 2  # they create the optimiser's and the synchroniser's state
 MAX_LAUNCHES = 200
+MAX_POWERSGD_LAUNCHES = 700
 PRESETS = {"resnet50-imagenet": ("resnet", 64, "9,9"), "bert-wikipedia": ("bert", 128, "7,7")}
 MAX_WAITS = {
     "--pipeline pipedream": 10,
@@ -28,6 +29,7 @@ MAX_WAITS = {
     "--pipeline pipedream --adpsgd": 10,
     "--pipeline pipedream --local-sgd": 10,
     "--pipeline pipedream --sync ef_sgd --compressor int8": 10,
+    "--pipeline pipedream --sync powersgd": 10,
     "--pipeline hetpipe": 100,  # each slice for the servers is copied to the host
 }
 
@@ -101,5 +103,6 @@ def test_an_update_launches_and_waits_little_beside_its_passes(tmp_path, preset,
     measured = [report for report in reports if report is not None]
     print(preset, synchroniser, measured)
     assert len(measured) >= 2
-    assert 0 < max(report.launches for report in measured) <= MAX_LAUNCHES
+    max_launches = MAX_POWERSGD_LAUNCHES if "powersgd" in synchroniser else MAX_LAUNCHES
+    assert 0 < max(report.launches for report in measured) <= max_launches
     assert max(report.waits for report in measured) <= MAX_WAITS[synchroniser]

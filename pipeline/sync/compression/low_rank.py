@@ -51,14 +51,18 @@ class LowRank(StatelessCompressor):
         return (p, q), (q,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        """Return P Q^T, summed column by column, since a matrix product's rounding depends on the device."""
         p, q = (tensor.to(like.device) for tensor in payload)
         if not len(q):
             return p.to(like)
-        total = p[:, :1] * q[:, 0]
-        for column in range(1, q.shape[1]):
-            total += p[:, column : column + 1] * q[:, column]
-        return total.flatten().to(like)
+        return product(p, q).flatten().to(like)
+
+
+def product(p: Tensor, q: Tensor) -> Tensor:
+    """Return P Q^T, (..., n, m), summed column by column, since a matrix product's rounding depends on the device."""
+    total = p[..., :, None, 0] * q[..., None, :, 0]
+    for column in range(1, q.shape[-1]):
+        total += p[..., :, None, column] * q[..., None, :, column]
+    return total
 
 
 def _compute_dtype(x: Tensor) -> torch.dtype:

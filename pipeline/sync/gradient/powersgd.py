@@ -11,6 +11,9 @@ Vogels, Karimireddy, Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression f
 The authors' code keeps M_i - P Q^T as the residual. That has the same mean, which is all that x depends on, but its
 per-replica values drift apart without bound. Vectors, and matrices that would not shrink, are averaged uncompressed. If
 a member is lost during a step, a replica uses g_i and keeps e_i.
+
+A GPU multiplies matrices of one shape as a batch, to save launches. The products with M_i and Q_i may round as the
+device likes, since they are averaged or stay local. P and P Q^T have the same bits on any device and in any batch.
 """
 
 from __future__ import annotations
@@ -29,13 +32,16 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken, UserError
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.low_rank import LowRank
+from pipeline.sync.compression.low_rank import LowRank, product
+from pipeline.sync.compression.ops.gram_schmidt import all_orthonormal
 from pipeline.sync.compression.per_parameter import check_finite, part_view
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import ERROR, GradientSynchroniser, Part
 
 START = "powersgd_q"  # state key: each Q in column-major order, at its parameter's offset
-DEPENDENT = 1e-10  # relative norm below which a column counts as linearly dependent
+MIN_BATCHES = 3  # a batch has at most a third of the weights, which bounds the temporaries of its products
+
+Batch = tuple[Part, ...]
 
 
 @dataclass(frozen=True)
@@ -93,23 +99,40 @@ class PowerSgd(GradientSynchroniser):
     def _averaged(
         self, m: Tensor, starts: Mapping[Part, Tensor], group: Group
     ) -> CommGenerator[tuple[Tensor, PowerSgdState]]:
-        """Return the common gradient that replaces m, and this replica's next state."""
-        matrices = {part: part_view(m, part).view(-1, len(q)) for part, q in starts.items() if len(q)}
-        first = {part: matrices[part] @ q if len(q) else part_view(m, part) for part, q in starts.items()}
+        """Return the common gradient that replaces m, and this replica's next state, whose residual overwrites m."""
+        batches = _batches(starts, max_elements=0 if m.is_cpu else len(m) // MIN_BATCHES)
+        views = {part: part_view(m, part) for part in starts}
+        vectors = [part for part, q in starts.items() if not len(q)]
+        matrix_views = {part: views[part].view(-1, len(q)) for part, q in starts.items() if len(q)}
+        matrices = {batch: _stack(batch, matrix_views) for batch in batches}
+        old_q = {batch: _stack(batch, starts) for batch in batches}
+
+        # Messages are in the order of the parameters, since other replicas may have other batches.
+        first = views | _unstack({batch: matrices[batch] @ old_q[batch] for batch in batches})
         means = _unflatten((yield from average(group, _flatten(first))), first)
-        p = all_orthonormal({part: means[part] for part in matrices})
-        local_q = {part: matrix.T @ p[part] for part, matrix in matrices.items()}
-        q = _unflatten((yield from average(group, _flatten(local_q), part=1)), local_q) if local_q else {}
+        p_by_part = dict(zip(matrix_views, all_orthonormal([means[part] for part in matrix_views]), strict=True))
+        p = {batch: _stack(batch, p_by_part) for batch in batches}
+        local_q = {batch: matrices[batch].mT @ p[batch] for batch in batches}
+        if batches:
+            local_q_by_part = _unstack(local_q)
+            second = {part: local_q_by_part[part] for part in matrix_views}
+            means |= _unflatten((yield from average(group, _flatten(second), part=1)), second)
+
+        for batch in batches:
+            matrices[batch].sub_(p[batch] @ local_q[batch].mT)
+        _write(m, _unstack({batch: residuals for batch, residuals in matrices.items() if len(batch) > 1}))
+        matrices.clear()  # the stacked copies make room for the result
+
         used = torch.zeros_like(m)
-        error = torch.zeros_like(m)
-        for part, mean in means.items():
-            place = part_view(used, part)
-            place.copy_(self._factors.decode((p[part], q[part]), place) if part in q else mean)
-        for part, matrix in matrices.items():
-            part_view(error, part).copy_((matrix - p[part] @ local_q[part].T).flatten())
-        return used, PowerSgdState(
-            error, {part: refill_zero_columns(q[part], old) if part in q else old for part, old in starts.items()}
-        )
+        next_q = {}
+        for batch in batches:
+            q = _stack(batch, means)
+            _write(used, _unstack({batch: product(p[batch], q)}))
+            next_q[batch] = refill_zero_columns(q, old_q[batch])
+        if vectors:
+            _write(used, {part: means[part] for part in vectors})
+            torch._foreach_zero_([views[part] for part in vectors])
+        return used, PowerSgdState(m, {**starts, **_unstack(next_q)})
 
     def _initial_state(self, g: Tensor) -> PowerSgdState:
         error = self._loaded.get(ERROR)
@@ -139,45 +162,43 @@ class PowerSgd(GradientSynchroniser):
 
 
 def refill_zero_columns(q: Tensor, start: Tensor) -> Tensor:
-    """Return Q, (m, r), with its zero columns taken from `start`; power iteration would leave them zero forever."""
-    return torch.where(q.any(0), q, start)
+    """Return Q, (..., m, r), with its zero columns taken from `start`; power iteration would leave them zero."""
+    return torch.where(q.any(-2, keepdim=True), q, start)
 
 
-def all_orthonormal(matrices: Mapping[Part, Tensor]) -> dict[Part, Tensor]:
-    """Apply `orthonormal` to each matrix, batching those with equally many rows."""
-    by_rows: defaultdict[int, list[Part]] = defaultdict(list)
-    for part, p in matrices.items():
-        by_rows[len(p)].append(part)
-    done: dict[Part, Tensor] = {}
-    for parts in by_rows.values():
-        done |= zip(parts, orthonormal(torch.stack([matrices[part] for part in parts])), strict=True)
-    return done
+def _batches(starts: Mapping[Part, Tensor], *, max_elements: int) -> list[Batch]:
+    """Group the compressed parameters by their shape as matrices. One that exceeds `max_elements` stays alone."""
+    by_shape: defaultdict[tuple[int, int], list[Part]] = defaultdict(list)
+    for part, q in starts.items():
+        if len(q):
+            by_shape[part.shape[0], len(q)].append(part)
+    batches: list[Batch] = []
+    for (rows, columns), parts in by_shape.items():
+        size = max(1, max_elements // (rows * columns))
+        batches += [tuple(parts[at : at + size]) for at in range(0, len(parts), size)]
+    return batches
 
 
-def orthonormal(p: Tensor) -> Tensor:
-    """Orthonormalise the columns of p, (..., n, r); a column that depends on earlier ones becomes 0.
-
-    This is Gram-Schmidt in operations that round identically on every device. Matrix products and reductions sum in a
-    device-specific order, which would let replicas drift apart.
-    """
-    done: list[Tensor] = []
-    for column in p.double().unbind(-1):
-        left = column
-        for other in done:
-            left = left - other * _sum(other * left)
-        before = _sum(column * column).sqrt()
-        after = _sum(left * left).sqrt()
-        done.append(torch.where(after > DEPENDENT * before, left / after, 0.0))
-    return torch.stack(done, -1).to(p.dtype)
+def _stack(batch: Batch, matrices: Mapping[Part, Tensor]) -> Tensor:
+    """Return a stacked copy of a batch's matrices, or its only matrix itself."""
+    if len(batch) == 1:
+        return matrices[batch[0]]
+    return torch.stack([matrices[part] for part in batch])
 
 
-def _sum(x: Tensor) -> Tensor:
-    """Sum over the last dimension, to (..., 1), pairwise in a fixed order. Overwrites x."""
-    while x.shape[-1] > 1:
-        half = x.shape[-1] // 2
-        x[..., :half] += x[..., -half:]
-        x = x[..., :-half]
-    return x
+def _unstack(stacks: Mapping[Batch, Tensor]) -> dict[Part, Tensor]:
+    """Return a view of each matrix in results of `_stack`."""
+    matrices: dict[Part, Tensor] = {}
+    for batch, stack in stacks.items():
+        matrices |= zip(batch, [stack] if len(batch) == 1 else stack.unbind(), strict=True)
+    return matrices
+
+
+def _write(x: Tensor, tensors: Mapping[Part, Tensor]) -> None:
+    """Copy tensors to their parameters' places in x, in a few launches."""
+    if tensors:
+        places = [part_view(x, part) for part in tensors]
+        torch._foreach_copy_(places, [tensor.flatten() for tensor in tensors.values()])
 
 
 def _flatten(tensors: Mapping[Part, Tensor]) -> Tensor:

@@ -15,7 +15,8 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.low_rank import LowRank
-from pipeline.sync.gradient.powersgd import ERROR, START, PowerSgd, orthonormal
+from pipeline.sync.compression.ops.gram_schmidt import all_orthonormal, orthonormal
+from pipeline.sync.gradient.powersgd import ERROR, START, PowerSgd
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
 from tests.helpers.sync_harness import Replicas
@@ -114,6 +115,14 @@ def test_orthonormalisation_zeroes_linearly_dependent_columns() -> None:
     expected = torch.stack([torch.diag(torch.tensor([1.0, 0.0, 1.0, 0.0])), torch.eye(4)]).double()
     torch.testing.assert_close(found.mT @ found, expected, rtol=0, atol=1e-12)
     torch.testing.assert_close(found[0, :, 0], a / a.norm())
+
+
+def test_matrices_of_different_heights_get_the_same_bits_together_as_alone() -> None:
+    matrices = [vector(3 * rows, rows).double().view(rows, 3) for rows in (5, 4100, 37, 64, 1000, 9001, 37)]
+    for p, together in zip(matrices, all_orthonormal(matrices), strict=True):
+        assert torch.equal(together, orthonormal(p))
+        q, r = np.linalg.qr(p.numpy())
+        np.testing.assert_allclose(together, q * np.sign(r.diagonal()), atol=1e-12)
 
 
 def test_parameter_recovers_after_a_zero_gradient() -> None:
