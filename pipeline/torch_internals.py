@@ -51,6 +51,7 @@ __all__ = [
     "backward_retains_graph",
     "count_storage_users",
     "default_store",
+    "empty_host_cache",
     "engine_run_backward",
     "forcing_eager",
     "has_cuda_context",
@@ -64,6 +65,7 @@ __all__ = [
     "is_forward_ad_active",
     "is_in_backward",
     "is_jit_tracing",
+    "is_profiling",
     "loader_worker",
     "parse_to",
     "preserving_versions",
@@ -124,6 +126,11 @@ are_functorch_transforms_active: Callable[[], bool] = _C._are_functorch_transfor
 is_jit_tracing: Callable[[], bool] = _C._is_tracing
 
 
+def is_profiling() -> bool:
+    """Whether `torch.profiler` records, or `emit_nvtx` is active."""
+    return torch.autograd.profiler._is_profiler_enabled
+
+
 def is_forward_ad_active() -> bool:
     return torch.autograd.forward_ad._current_level >= 0
 
@@ -180,6 +187,12 @@ def forcing_eager() -> AbstractContextManager[object]:
 def has_cuda_context(index: int) -> bool:
     """Whether this process holds a context on a GPU. Raises AttributeError in a build without CUDA."""
     return bool(_C._cuda_hasPrimaryContext(index))
+
+
+def empty_host_cache() -> None:
+    """Free the pinned blocks that no tensor uses; this waits for the GPU. A build without CUDA has none."""
+    if hasattr(_C, "_host_emptyCache"):
+        _C._host_emptyCache()
 
 
 def allgather_options() -> Any:

@@ -25,6 +25,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Group
+from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import GroupBroken
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.carrier import Carrier
@@ -233,7 +234,8 @@ class BackgroundMixer(NullMixer):
         parts = LiveParts(self._weights, shape, group, context, self._health, count=count, now=self._now)
         carrier: Carrier = context.carrier or context.communicator
         try:
-            carrier.average_slices(parts, group.members, group.round, generations=group.generations)
+            with profiler_range("background_round"):
+                carrier.average_slices(parts, group.members, group.round, generations=group.generations)
         except GroupBroken:
             context.stats.record_broken()
             return False

@@ -111,6 +111,11 @@ class StageVector:
     def nbytes(self) -> int:
         return self.size * self._dtype.itemsize
 
+    @property
+    def held_bytes(self) -> int:
+        """The GPU memory that the whole stage's training holds, as `HeldMemory` measures it."""
+        return self._stage.held_memory.most_bytes
+
     def read(self) -> Tensor:
         """Return a copy of the vector, (n,)."""
         x = torch.empty(self.size, dtype=self._dtype, device=self._stage.weights.device)
@@ -203,9 +208,9 @@ class StageVector:
             self._stage.weights.wait_for_copy()  # which may read the earlier ones
             self._copied_statistics = [buffer.clone() for buffer in buffers]
 
-    def write_after(self, event: torch.cuda.Event) -> None:
+    def write_after(self, stream: torch.cuda.Stream, event: torch.cuda.Event) -> None:
         """Make the next change of the vector wait for a copy of its `views` on another stream."""
-        self._stage.weights.copied = event
+        self._stage.weights.copied[stream] = event
 
     def elements_in(self, span: slice) -> list[tuple[str, int, int]]:
         """Return (name, start, stop) for each parameter that has elements in a span, counted in its own memory."""

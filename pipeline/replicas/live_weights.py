@@ -6,8 +6,9 @@
 What is read includes the corrections that have yet to be added, so that no difference is corrected twice.
 
 On a GPU, a part is copied to the host on a side stream. The copy waits for the last change of the weights, and the next
-change waits for the copy. Corrections lie in pinned host memory. Those that fit into `STAGED_SHARE` of the GPU's peak
-memory are uploaded as they arrive; the others are uploaded one by one when they are added, which training waits for.
+change waits for the copy. Corrections lie in pinned host memory. Those that fit into `STAGED_SHARE` of the memory that
+training holds are uploaded as they arrive; the others are uploaded one by one when they are added, which training waits
+for.
 
 Corrections are added only at updates. Adding them between the batches of a slow pipeline gains nothing.
 """
@@ -113,13 +114,15 @@ class LiveWeights:
     def release_buffers(self) -> None:
         """Free the memory that rounds keep for reuse."""
         self._memory.clear()
+        if self.is_on_gpu:
+            self._copier.free_pinned_memory(self._device)
 
     # --- on the round's thread
 
     def begin_round(self) -> Tensor:
         """Return a tensor of the vector's length and dtype, without memory."""
         if self.is_on_gpu:
-            self._staging_bytes = self._share * torch.cuda.max_memory_allocated(self._device)
+            self._staging_bytes = self._share * self._vector.held_bytes
         with self._guard:
             return torch.empty(1, dtype=self._vector.dtype, device="cpu").expand(self._vector.size)
 
@@ -146,7 +149,7 @@ class LiveWeights:
             with torch.cuda.stream(stream):
                 views = self._vector.views(span)
             download = self._copier.download(views, stream)
-            self._vector.write_after(download.event)
+            self._vector.write_after(stream, download.event)
             return Reading(span, self._step, download, lacking)
 
     def finish_reading(self, reading: Reading) -> Tensor:
@@ -199,8 +202,14 @@ class LiveWeights:
         if staged_bytes + correction.values.nbytes > self._staging_bytes:
             return
         stream = self._copier.stream(self._device, "in")
-        with torch.cuda.stream(stream):
-            values = correction.values.to(self._device, non_blocking=True)
+        try:
+            with torch.cuda.stream(stream):
+                values = correction.values.to(self._device, non_blocking=True)
+        except torch.OutOfMemoryError:
+            # Training needs all of this GPU, and each further try would make torch empty its cache.
+            self._share = 0.0
+            self._staging_bytes = 0.0
+            return
         correction.staged = values, stream.record_event()
 
 

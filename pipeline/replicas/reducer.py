@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import CODEC_BUCKET_BYTES, INT8, codec_in_effect
+from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
 from pipeline.replicas.buckets import Bucket, Traffic, make_buckets, ring_traffic, two_level_traffic
@@ -48,7 +49,8 @@ class _Entry:
     def start(self) -> None:
         if self.padding is not None:  # an overflow leaves NaN in its whole block
             self.all_reduce.buckets[self.number].index_fill_(0, self.padding, 0)
-        self.all_reduce.start(self.number)
+        with profiler_range("all_reduce_bucket"):
+            self.all_reduce.start(self.number)
 
 
 class ReducedSection(NamedTuple):

@@ -23,6 +23,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.peers import Group, Peer, is_server, peer_name
+from pipeline.core.profiler_ranges import profiler_range
 from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
@@ -326,7 +327,8 @@ def drive_generator(
         except (GroupBroken, *DEFERRED_ERRORS):  # the generator has not handled it
             return None
         try:
-            answer = comm_context.answer(request, arriving)
+            with profiler_range(type(request).__name__):
+                answer = comm_context.answer(request, arriving)
         except (GroupBroken, *DEFERRED_ERRORS) as error:
             if isinstance(error, GroupBroken):
                 comm_context.stats.record_broken()

@@ -23,6 +23,7 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
+from pipeline.core.profiler_ranges import profiler_range
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -33,6 +34,7 @@ from pipeline.stage.lagged_norm import LaggedNorm, exact_sum
 from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
+from pipeline.torch_internals import is_profiling
 from pipeline.transport.protocol import Tensors, Transport
 
 Inputs = Callable[[int], Tensors]
@@ -313,7 +315,11 @@ class Executor:
             op = action.op
             start = perf_counter()
             begin((action, start))
-            handlers[op](action)
+            if is_profiling():
+                with profiler_range(op.name.lower()):
+                    handlers[op](action)
+            else:
+                handlers[op](action)
             end = perf_counter()
             if op in _COMPUTING:
                 start = self._after_waiting(action, start)
@@ -348,7 +354,8 @@ class Executor:
             traits = action.op.traits
             if traits.is_exchange:
                 self.flight_recorder.started.append((action, perf_counter()))
-                self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
+                with profiler_range("exchange_with_stage"):
+                    self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
             else:
                 yield action
 

@@ -54,7 +54,25 @@ from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
 
+SAMPLED_UPDATES = 4  # by then the pipeline is full, and the optimiser has its state
 OPTIMIZER_PART = -1  # stands for a user's optimiser among the numbers of the blocks
+
+
+class HeldMemory:
+    """The most GPU memory that is allocated after a forward or an optimiser's step, in a process's first updates.
+
+    torch's own peak also counts start-up, and the workspaces with which cuDNN tries its algorithms.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._updates_left = SAMPLED_UPDATES if device.type == "cuda" else 0
+        self.most_bytes = 0
+
+    def sample(self, *, ends_update: bool = False) -> None:
+        if self._updates_left:
+            self.most_bytes = max(self.most_bytes, torch.cuda.memory_allocated(self._device))
+            self._updates_left -= ends_update
 
 
 @dataclass
@@ -142,6 +160,7 @@ class Stage:
             self.optimizer = self.user_optimizer.optimizer
         else:
             self._build_optimizer(optimizer)
+        self.held_memory = HeldMemory(device)
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
@@ -235,6 +254,7 @@ class Stage:
                     )  # an in-place operation must not be applied twice
                     return tuple(output.detach() for output in self._compute(local, microbatch, entry, copies))
             entry.outputs = self._compute(local, microbatch, entry, inputs)
+        self.held_memory.sample()
         return tuple(output.detach() for output in entry.outputs)
 
     def backward(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
@@ -479,6 +499,7 @@ class Stage:
             else:  # it may draw random numbers, which must be the same on all replicas
                 seed = draw(self.update_seed, self.chunks[0].blocks[0].index)
                 self._seeded.call(OPTIMIZER_PART, seed, self.user_optimizer.step, learning_rate)
+        self.held_memory.sample(ends_update=True)
         self._forget_gradients()
         self._commit_statistics()
         self.updates += 1

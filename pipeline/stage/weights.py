@@ -126,7 +126,7 @@ class Weights:
         coming: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `coming(n)`
             blocks until the first n elements are there.
         late: whether a deferred update of the newest version is pending.
-        copied: the CUDA event that ends another stream's copy of the newest version, until a write has waited for it.
+        copied: side stream -> the event that ends its copies of the newest version, until a write has waited for it.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Weights:
         self._installing = Lock()
         self._deferred: DeferredUpdate | None = None
         self._free: list[Version] = []
-        self.copied: torch.cuda.Event | None = None
+        self.copied: dict[torch.cuda.Stream, torch.cuda.Event] = {}
         self.versions = 1
         self.pending: Callable[[int], object] | None = None
         self.gradients: list[Tensor | None] = [None] * len(self.slots)
@@ -352,9 +352,9 @@ class Weights:
 
     def wait_for_copy(self) -> None:
         """Make the GPU's further work wait for `copied`; the host does not."""
-        if self.copied is not None:
-            torch.cuda.current_stream(self.device).wait_event(self.copied)
-            self.copied = None
+        while self.copied:
+            _, event = self.copied.popitem()
+            torch.cuda.current_stream(self.device).wait_event(event)
 
     def make_writable(self) -> bool:
         """Copy the newest version if a micro-batch holds it, and return whether it was copied."""

@@ -1,14 +1,19 @@
 """Partial reduce's rounds in the background on the simulated GPU, which fails on a race between its streams."""
 
 from collections import Counter
+from threading import RLock
 from unittest import mock
 
 import pytest
 import torch
 
 from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.live_weights import LiveWeights
+from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.stage.weights import Weights
+from pipeline.transport.device_wait import DEFAULT_WAITER
 from tests import simulated_gpu
+from tests.conftest import thorough
 from tests.simulated_gpu import counters
 from tests.unit.replicas.test_background_mixer import Replica, mixed_stage, zeros
 
@@ -17,12 +22,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
 def _train_during_a_round(peak_bytes):
     """Return what was sent, the weights, and the bytes that have crossed PCIe."""
-    replica = Replica(StageVector(zeros("cuda")))
+    stage = zeros("cuda")
+    stage.held_memory.most_bytes = peak_bytes
+    replica = Replica(StageVector(stage))
     replica.while_travelling = lambda number: replica.update(2.0) if number == 1 else None
     replica.update(2.0)
     counters.pcie.clear()
-    with mock.patch("torch.cuda.max_memory_allocated", lambda device: peak_bytes):
-        replica.run_rounds()
+    replica.run_rounds()
     replica.update(2.0)
     pcie = Counter()
     for key, nbytes in counters.pcie.items():
@@ -48,6 +54,23 @@ def _train_without_waiting_for_copies():
 def test_an_update_that_did_not_wait_for_the_copy_of_a_part_would_be_found():
     with pytest.raises(simulated_gpu.RankFailed, match="RACE"):
         simulated_gpu.run(_train_without_waiting_for_copies)
+
+
+def _update_while_two_copiers_read():
+    """Each section of a worker has a copier, and so a stream, of its own."""
+    stage = zeros("cuda")
+    guard = RLock()
+    sections = [LiveWeights(StageVector(stage), HostCopier(DEFAULT_WAITER), guard) for _ in range(2)]
+    for section in sections:
+        section.changed(0)
+    readings = [sections[0].start_reading(slice(0, 32)), sections[1].start_reading(slice(32, 64))]
+    StageVector(stage).add(torch.ones(64, device="cuda"))
+    return [section.finish_reading(reading).tolist() for section, reading in zip(sections, readings, strict=True)]
+
+
+@thorough
+def test_an_update_waits_for_the_copies_of_all_sections():
+    assert simulated_gpu.run(_update_while_two_copiers_read) == [[0.0] * 32] * 2
 
 
 def _average_mixed_weights(device):

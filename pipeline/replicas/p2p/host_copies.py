@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.torch_internals import empty_host_cache
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DeviceWaiter
 
@@ -110,6 +111,11 @@ class HostCopier:
         else:  # a background round must not stall the kernels that training queues meanwhile
             self._waiter.wait_stream(stream, "copying what other replicas sent")
         return result
+
+    def free_pinned_memory(self, device: torch.device) -> None:
+        """Give unused pinned blocks back to the system; torch would keep those of every size. Raises as `to_host`."""
+        self._waiter.wait_stream(torch.cuda.current_stream(device), "the last update")  # freeing has no deadline
+        empty_host_cache()
 
     def stream(self, device: torch.device, direction: str) -> Any:
         """Return the side stream for copies "out" of this GPU, or "in" to it."""

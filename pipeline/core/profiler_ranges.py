@@ -1,0 +1,18 @@
+"""Named ranges for `torch.profiler`, and for Nsight under `torch.autograd.profiler.emit_nvtx`."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+from torch.profiler import record_function
+
+from pipeline.torch_internals import is_profiling
+
+_NO_RANGE = nullcontext()
+
+
+def profiler_range(name: str) -> AbstractContextManager[object]:
+    """Return the range `heturun::NAME` while a profiler runs. `record_function` calls operators even without one."""
+    if is_profiling():
+        return record_function(f"heturun::{name}")
+    return _NO_RANGE
