@@ -10,11 +10,13 @@ No failure leaves anything behind: the kernel removes a namespace and its links 
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from heturun.agent.main import die_with_parent
@@ -34,6 +36,13 @@ class Host(NamedTuple):
         """Start a command on this host that dies with this process; keyword arguments go to Popen."""
         return subprocess.Popen([*self.enter, *argv], preexec_fn=die_with_parent, **popen)
 
+    def move_here(self) -> None:
+        """Move the calling process to this host."""
+        for kind in ("net", "uts"):
+            with Path(f"/proc/{self.enter[-1]}/ns/{kind}").open() as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace of {self.address}")
+
     def shell(self, line: str) -> None:
         subprocess.run([*self.enter, *line.split()], check=True, timeout=20)
 
@@ -51,11 +60,12 @@ def why_not() -> str | None:
 
 
 @contextmanager
-def network(*, burst: str = BURST) -> Iterator[Callable[[str | None], Host]]:
+def network(*, burst: str = BURST, latency: str = LATENCY) -> Iterator[Callable[[str | None], Host]]:
     """Create a switch; yield a function that adds a host with a link of the given `tc` rate each way, or None.
 
     Args:
         burst: what an idle link passes at once, at no cost in time.
+        latency: how long a packet may wait in a link's queue.
     """
     with ExitStack() as processes:
         _, switch = _namespace(processes, "switch")
@@ -74,7 +84,7 @@ def network(*, burst: str = BURST) -> Iterator[Callable[[str | None], Host]]:
             host.shell(f"ip route change 10.0.0.0/24 dev cable src {address} congctl {CONGESTION}")
             if rate is not None:
                 for end, name in ((switch, port), (host, "cable")):
-                    end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {burst} latency {LATENCY}")
+                    end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {burst} latency {latency}")
             hosts.append(Host(address, host.enter))
             return hosts[-1]
 
