@@ -50,7 +50,7 @@ class UserData:
         batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
         count: batch -> what its loss is a mean of; None for its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
-        own_batch_size, own_accumulate, needs_single_samples: as in a `Task`.
+        own_batch_size, own_accumulate, needs_single_samples, keeps_batches_whole: as in a `Task`.
     """
 
     train: BatchSource
@@ -61,6 +61,7 @@ class UserData:
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
+    keeps_batches_whole: bool | None = None
 
     @property
     def example(self) -> Any:

@@ -149,6 +149,8 @@ class Task:
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         own_accumulate: the batches in a step of such a loop, as under Trainer's gradient accumulation.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
+        keeps_batches_whole: whether only a lack of memory may divide a batch, since the result must equal that of
+            whole batches, and training couples their samples. None unless a Trainer has tested that.
         has_count: whether the loss is known to be a mean over counted items, such as tokens.
         plan_file: where a user's own program writes the tables of its blocks and stages.
     """
@@ -170,6 +172,7 @@ class Task:
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
+    keeps_batches_whole: bool | None = None
     has_count: bool = False
     plan_file: Path | None = None
 

@@ -49,7 +49,7 @@ from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.registry import is_elastic
 from pipeline.train.attempts.attempt_settings import check_task
 from pipeline.train.attempts.workload_report import report_workload
-from pipeline.train.checks.batch_norm import warn_of_cudnn_batch_norm
+from pipeline.train.checks.batch_norm import small_batch_norm_warning, warn_of_cudnn_batch_norm
 from pipeline.train.checks.data import check_same_data, stored_fingerprint
 from pipeline.train.checks.encryption import check_encryption
 from pipeline.train.checks.gathered_traffic import describe_excess_traffic
@@ -345,6 +345,10 @@ def _decide_plan(
         resume=resume,
         unequal=partitions,
     )
+    if trains and decisions.asked.microbatches is None:
+        warning = small_batch_norm_warning(plan, task)
+        if warning:
+            rank_zero_logger.warning(warning)
     return with_launch_order(plan, needs_launch_order(settings.backend, world)), task, profile
 
 

@@ -19,6 +19,7 @@ from heturun.launch.journal import Entry, Journal
 from heturun.launch.journal_file import JournalFile
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.migrations import restore_settings
+from tests.conftest import thorough
 from tests.helpers import heturun_jobs
 from tests.releases.make_fixtures import PRESET_SCRIPT, preset_command
 
@@ -89,6 +90,7 @@ def test_a_journal_is_read_whole_and_continued(job, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.forkable
+@thorough(except_cases=["stopped_zb_h1"])
 @each_repeatable_job
 def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
     output = resume(job, tmp_path)

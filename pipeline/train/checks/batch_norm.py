@@ -1,4 +1,4 @@
-"""Warn if --nccl-duplex meets cuDNN's channels-last BatchNorm, which waits for running NCCL kernels."""
+"""Warnings about BatchNorm: micro-batches that leave it few samples, and cuDNN's kernel beside --nccl-duplex."""
 
 from __future__ import annotations
 
@@ -10,9 +10,34 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from pipeline.core.log import get_logger
+from pipeline.models.min_batch_size import has_batch_norm
+from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.torch_internals import BatchNormBase
+from pipeline.train.plan import RunPlan, Task
 
 logger = get_logger(__name__)
+
+FEW_SAMPLES = 8  # below this, BatchNorm's statistics are too noisy to train well
+
+
+def small_batch_norm_warning(plan: RunPlan, task: Task) -> str:
+    """Return a warning if the micro-batches leave BatchNorm few samples, else "". A Trainer has its own."""
+    if task.keeps_batches_whole is not None or task.emulated_timing:
+        return ""
+    batches = zip(plan.batch.sizes, plan.batch.microbatches, strict=True)
+    for planned_size, count in batches:
+        size = task.own_batch_size or planned_size
+        if count == 1 or size // count >= FEW_SAMPLES:
+            continue
+        with GENERATOR_LOCK:
+            if not has_batch_norm(task.model):
+                return ""
+        return (
+            f"warning: a batch of {size} runs as {count} micro-batches, so BatchNorm, unless it is frozen, normalises "
+            f"over only {max(1, size // count)} sample(s), which can cost accuracy; give --microbatches "
+            f"{max(1, size // FEW_SAMPLES)}, or a larger batch"
+        )
+    return ""
 
 
 def warn_of_cudnn_batch_norm(blocks: Iterable[nn.Module], who: str) -> None:

@@ -4,6 +4,7 @@
     S stages                            from max(4, S) to 4 S, weighing the bubble against small matrix products
     the same on GPUs, with flushes      from 1 to 4 S
     BatchNorm, or loss= without count=  4 in place of either range
+    a Trainer with coupled samples      1
 
 A small batch may allow fewer, and scarce memory may need more. A checkpoint or an existing --profile keeps its count.
 
@@ -167,7 +168,7 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     model = memory.task.model
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
-    if isinstance(model, CutModel) and model.recipe.needs_full_microbatch:
+    if isinstance(model, CutModel) and model.recipe.needs_full_microbatch and not task.keeps_batches_whole:
         return settings.num_microbatches, "since the model runs on that size, and not on two samples"
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
@@ -184,6 +185,8 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
 def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> Choice:
     if workers == 1:
         return 1, "since one stage has no pipeline to fill"
+    if task.keeps_batches_whole:
+        return _min_count(settings, workers), "since training couples the samples of a batch"
     batch = task.own_batch_size or settings.batch_size
     fewest = max(settings.num_microbatches, _min_count(settings, workers))
     most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
@@ -220,6 +223,8 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
 
     if most == fewest or not load(most):
         return usual
+    if task.keeps_batches_whole:
+        return next((count for count in range(fewest, most) if load(count) <= MAX_LOAD), most)
     count = fitting_count(task.own_batch_size or settings.batch_size, range(fewest, most + 1), load=load)
     if count > usual and depends_on_batch(task) and load(usual) <= MAX_LOAD:
         return usual  # it fits too, and smaller micro-batches may train worse
@@ -239,7 +244,7 @@ def depends_on_batch(task: Task) -> bool:
     model = task.model
     is_unknown = isinstance(model, CutModel) and model.recipe.loss is not default_loss and not task.has_count
     with GENERATOR_LOCK:
-        return is_unknown or has_batch_norm(model)
+        return is_unknown or task.keeps_batches_whole or has_batch_norm(model)
 
 
 def overhead_samples(model: LayeredModel, device: str) -> float:
