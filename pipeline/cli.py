@@ -40,6 +40,7 @@ from pipeline.precedence import Layer, Merged, merge
 from pipeline.preset_defaults import settings_with_preset
 from pipeline.settings import FIT_FLAGS, FLAGS, TASKS, Settings, default_settings
 from pipeline.sync.registry import ALLREDUCE, chosen
+from pipeline.zoo.bert_config import config_beside_weights
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -301,6 +302,9 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
         values = defaults | values_of_run(merged)
         set_log_level(values["log_level"])
         values["pipeline"] = merged.values.get("pipeline") or _default_schedule(values, defaults["pipeline"])
+        has_typed_model = "model" in merged.values and "model" not in merged.from_preset
+        if task == "bert" and values["init"] and values["bert_config"] is None and not has_typed_model:
+            values["bert_config"] = config_beside_weights(values["init"], values["model"])
         settings = Settings(task=task, **values)
         for entry in merged.dropped:
             if entry.layer.preset is None:

@@ -179,8 +179,10 @@ def main(argv: Sequence[str]) -> int:
         from heturun.replan.relaunch import relaunch_job
 
         return relaunch_job(plan, options, guessed=options.guesses_layout)
+    from heturun.launch.stragglers import check_stragglers
     from heturun.launch.supervisor.restarts import run_job
 
+    check_stragglers(options.command, plan.placement)
     return run_job(
         plan,
         launcher=options.launcher,

@@ -56,18 +56,27 @@ class StepLines:
 
     Args:
         extra_updates: returns how many more updates than steps the job has made, since pipelines were missing.
+        only_evaluates: the run has no length, since it reads no training data.
     """
 
     def __init__(
-        self, schedule: StepSchedule, clock: Callable[[], float], extra_updates: Callable[[], int] = lambda: 0
+        self,
+        schedule: StepSchedule,
+        clock: Callable[[], float],
+        extra_updates: Callable[[], int] = lambda: 0,
+        *,
+        only_evaluates: bool = False,
     ) -> None:
         self._schedule = schedule
+        self._only_evaluates = only_evaluates
         self._extra_updates = extra_updates
         self._time_left = TimeLeft(schedule.total_batches, clock)
         self._last_step = schedule.made
 
     def position(self, step: int) -> str:
         """Return the start of a line, as in "step 40/320, epoch 1/8"."""
+        if self._only_evaluates:
+            return f"step {step:,}"
         schedule = self._schedule
         text = f"step {step:,}/{schedule.total_updates:,}"
         if extra := self._extra_updates():

@@ -188,7 +188,9 @@ class TrainingLog:
         self._skipped_updates = 0  # of all pipelines
         self._step_lines: StepLines | None = None
         if settings.logs_steps:
-            self._step_lines = StepLines(step_schedule, clock, lambda: round(self._extra_updates))
+            self._step_lines = StepLines(
+                step_schedule, clock, lambda: round(self._extra_updates), only_evaluates=settings.evaluate
+            )
         self._of_updates = of_updates
         self._on_window = on_window
         self._grad_norm: float | None = None  # of the last update

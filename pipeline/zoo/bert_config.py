@@ -6,12 +6,13 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import Any
 
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import quoted, shorten
-from pipeline.errors import UserError
+from pipeline.errors import UserError, attempt
 
 MAX_LAYERS = 1000
 MAX_SIZE = 10**7  # of the vocabulary, a layer's width, the positions, and so on
@@ -146,6 +147,18 @@ def _read(path: str) -> str:
 def shape_of(model: str, config: str | None) -> BertShape:
     """Return the shape from --bert-config, else that of --model; bert-base's if the model is not a BERT."""
     return read_shape(config or (model if model in NAMED else "bert-base"))
+
+
+def config_beside_weights(init: str, model: str) -> str | None:
+    """Return the config.json in the directory of --init, if it describes a BERT of other sizes than `model`."""
+    path = str(Path(init, "config.json"))
+    stored = attempt(lambda: read_shape(path))
+    if model not in NAMED or isinstance(stored, UserError):  # loading the weights reports what is wrong
+        return None
+    sizes = [field.name for field in fields(BertShape) if field.type == "int"]
+    if all(getattr(stored, name) == getattr(NAMED[model], name) for name in sizes):
+        return None
+    return path
 
 
 KINDS: dict[str, tuple[type, ...]] = {

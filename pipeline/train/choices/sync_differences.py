@@ -29,6 +29,16 @@ def describe_differences(settings: Settings, *, pipelines: int) -> str:
     elif not entry.servers or settings.compressor is not None or settings.gc_type != "none":
         differences.append(f"{readers} the global batch's gradient after compression")
 
+    if (
+        settings.synchroniser == "local_sgd"
+        and settings.initial_steps
+        and settings.initial_step_method == "single_process"
+    ):
+        differences.append(
+            f"in the {settings.initial_steps} --initial-steps each replica trains alone, and only the first one's "
+            "weights are kept (--initial-step-method multiple_processes averages them)"
+        )
+
     for name, default in synchroniser_defaults(settings.to_values(), pipelines=pipelines).items():
         value = getattr(settings, name)
         if value > default:

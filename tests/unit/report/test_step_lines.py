@@ -23,7 +23,8 @@ from pipeline.report.step_lines import TimeLeft
 from pipeline.train.lr.description import describe_rates, unreached_decay_warning, warmup_warning
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.scripts.tiny_task import run_here
+from tests.helpers.scripts.tiny_task import run_here, tiny_settings
+from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
 PRESET = ["--preset", "resnet50-imagenet"]
 
@@ -194,6 +195,25 @@ def test_float16_logs_its_scale_and_leaves_skipped_batches_out_of_the_mean():
     assert (epoch["loss"], window["loss"]) == pytest.approx((expected, expected), rel=2e-3)
     assert (window["loss_scale"], window["skipped_updates"]) == (32768, 1)
     assert "loss scale 32768, 1 skipped" in "".join(lines)
+
+
+def test_an_update_that_replicas_skip_together_counts_once(tmp_path):
+    """The gradient is beyond float16 at any of these scales, so all four updates are skipped."""
+    model = torch.nn.Linear(1, 1)
+    settings = tiny_settings(tmp_path, sync="ef_sgd", compressor="bf16", amp="fp16", epochs=1, no_plots=True)
+    inputs = torch.ones(64, 1)
+    task = task_for_threads(
+        model, (inputs, inputs), settings, loss=lambda model, batch: 1e4 * model(batch[0]).float().mean()
+    )
+    train_in_threads(settings, task, pipelines=2)
+    assert [window["skipped_updates"] for window in events("metrics.jsonl", "window")][-1] == 4
+
+
+def test_an_evaluation_names_its_step_and_no_length(tmp_path):
+    run_here(tmp_path, checkpoint="saved", max_steps=2, no_plots=True)
+    with logged_lines() as lines:
+        run_here(tmp_path, resume="saved", evaluate=True, log_style="steps")
+    assert [line for line in lines if line.startswith("step 2: eval_loss")]
 
 
 def test_a_slow_phase_says_how_far_it_has_come(monkeypatch):

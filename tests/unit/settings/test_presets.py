@@ -45,6 +45,14 @@ def on(pipelines, settings):
     return with_global_batch(Decisions(settings), pipelines=pipelines)
 
 
+def test_an_export_of_other_sizes_brings_its_config_unless_a_model_is_typed():
+    Path("config.json").write_text('{"architectures": ["BertForPreTraining"], "num_hidden_layers": 2}')
+    assert bert("--init .").bert_config == parse_bert(["--evaluate", "--init", "."]).bert_config == "config.json"
+    assert bert("--init . --model bert-base").bert_config is None
+    Path("config.json").write_text('{"hidden_dropout_prob": 0.3}')
+    assert bert("--init .").bert_config is None
+
+
 @pytest.mark.parametrize(("preset", "samples", "rate"), [(resnet, 2048, 2.048), (bert, 4096, 5e-4)])
 @pytest.mark.parametrize(
     "edit",

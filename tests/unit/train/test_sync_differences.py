@@ -21,6 +21,7 @@ from tests.helpers.threaded_jobs import train_here
         ({"local_sgd": True, "outer": "diloco"}, "rescaled by --outer diloco"),
         ({"sync": "powersgd"}, "the optimiser sees the global batch's gradient after compression"),
         ({"sync": "ef_sgd", "momentum": 0.9}, "--momentum 0.9 is kept, although its default here is 0.5"),
+        ({"sync": "local_sgd", "initial_steps": 9}, "trains alone, and only the first one's weights are kept"),
     ],
 )
 def test_the_line_names_what_differs_from_all_reduce(options, words):
