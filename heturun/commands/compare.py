@@ -8,7 +8,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,24 +17,29 @@ from heturun.commands import run
 from heturun.commands.parser import subcommand_parser
 from heturun.launch.script_options import flag_values
 from heturun.replan.host.stored_job import record_beside
+from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.paths import expand_path
 from pipeline.core.registry import did_you_mean
 from pipeline.core.target import Target
+from pipeline.core.training_script import find_training_script
+from pipeline.core.trials import CHECKPOINT
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
     from heturun.compare.results import Comparison, Trial
     from heturun.compare.variants import Variant
+    from pipeline.placement import Placement
 
 STEPS = 100
+SHIPPED_SCRIPTS = ("train_resnet.py", "train_bert.py")
 USAGE = """heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND...
        heturun compare DIR... [--target METRIC=VALUE] [--warmup N] [--out DIR]"""
 FOR_DIRECTORIES = ("--target", "--warmup", "--out")
 EPILOG = """Options of `heturun run` may also be given before --. COMMAND may be that of a real run: each trial
-replaces its synchroniser and length, starts afresh, and writes only into its own directory. Each DIR is the --out
-of a finished or running job, or its --metrics file; nothing is trained then.
+replaces its synchroniser and length, and uses only its own directory. Each DIR is the --out of a finished or
+running job, or its --metrics file; nothing is trained then. Jobs that differ only in --seed are rounds of one run.
 
 examples:
   heturun compare -w 4 --run allreduce --run preduce:overlap-sync --run hetpipe:staleness=1 \\
@@ -54,6 +59,7 @@ of each preset compressed into 30 seconds. It takes about two hours, or ten minu
 
 The output directory gets index.html (the report), table.md, the charts, their data as CSV, and results.json.
 Repeating the command resumes an interrupted comparison, retries failed runs and adds new runs or rounds.
+With --target, an interrupted trial saves a checkpoint, and continues from it.
 `heturun report DIR` rebuilds the report.
 """
 
@@ -107,10 +113,11 @@ def main(argv: Sequence[str]) -> int:
         return _compare_jobs(argv)
     options, launcher, command = _parse(argv)
 
-    from heturun.compare.results import Comparison, plan_trials, resume_comparison
+    from heturun.compare.results import Comparison, Trial, plan_trials, resume_comparison
     from heturun.compare.storage import lock_directory, read_comparison
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
     from heturun.launch.script_options import ScriptOptions
+    from heturun.launch.stragglers import check_stragglers
 
     variants = parse_variants(options.run, command)
     target = None if options.target is None else Target.parse(options.target)
@@ -122,7 +129,7 @@ def main(argv: Sequence[str]) -> int:
     script_options = ScriptOptions.parse(command, os.environ)
     if script_options.resume_from:
         print(
-            f"heturun: trials do not resume; for those weights, give --init {script_options.resume_from}",
+            f"heturun: trials resume no other run; for its weights, give --init {script_options.resume_from}",
             file=sys.stderr,
         )
     preset = {} if script_options.preset is None else script_options.preset.flags
@@ -135,19 +142,26 @@ def main(argv: Sequence[str]) -> int:
         stops_at_target=options.stop_at_target,
         preset=preset,
     )
-    heteros = expand_heteros(options.hetero, lacking=_lacking(requested, variants[0]))
+    if target is not None and _has_built_in_metrics(requested, variants):
+        target.check_range()
+    launcher_options, plan = run.planned(requested.argv(Trial(variants[0], "", 0), "")[1:])
+    heteros = expand_heteros(options.hetero, lacking=_lacking(plan.placement, launcher_options.launcher))
+    if not launcher_options.guesses_layout:
+        for hetero in heteros:
+            check_stragglers([*command, "--hetero", hetero], plan.placement)
     trials = plan_trials(variants, heteros, options.rounds)
     out = options.out
     with nullcontext() if options.dry_run else lock_directory(out):
         stored = read_comparison(out)
         comparison = requested if stored is None else resume_comparison(stored, requested, variants, where=str(out))
+        _check_key_is_free(comparison)
         if options.dry_run:
             for trial in trials:
                 print("heturun", shlex.join(comparison.argv(trial, f"{out}/trials/N")))
             return 0
-        comparison = _run_trials(comparison, trials, out)
+        comparison = _run_trials(comparison.asking_for(trials), trials, out)
     _report(comparison, out)
-    return 1 if any(result.why for result in comparison.results) else 0
+    return 1 if any(result.why and not result.is_final(target) for result in comparison.results) else 0
 
 
 def _report(comparison: Comparison, out: Path) -> None:
@@ -157,7 +171,10 @@ def _report(comparison: Comparison, out: Path) -> None:
     from heturun.compare.table import markdown
 
     aggregates = aggregates_of(comparison)
-    print(markdown(aggregates, for_terminal=True), "", *Notes.of(comparison, aggregates).paragraphs(), sep="\n")
+    notes = Notes.of(comparison, aggregates)
+    if notes.partial:
+        print(notes.partial, end="\n\n")
+    print(markdown(aggregates, for_terminal=True), "", *notes.paragraphs(), sep="\n")
     print(write_report(out, {"": comparison}))
 
 
@@ -208,11 +225,7 @@ def _check_target_of_jobs(comparison: Comparison) -> None:
         figures = result.figures
         if not figures.settings and not figures.validations:
             raise UserError(f"--target needs the metrics of {result.folder}; give the file of that job's --metrics")
-        if figures.validations and comparison.target.metric not in figures.validations[-1].metrics:
-            names = ", ".join(figures.validations[-1].metrics)
-            raise UserError(
-                f"--target {comparison.target}: the validations of {result.folder} have {names}; give one of these"
-            )
+    _check_target(comparison)
 
 
 def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tuple[str, ...]]:
@@ -227,10 +240,6 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     unknown = next((word for word in launcher if word.startswith("--") and word.partition("=")[0] not in known), None)
     if unknown is not None:
         raise UserError(f"unknown option {unknown}{did_you_mean(unknown, known)}; the command's options go after --")
-    for name in ("--invite", "--key-file"):
-        key_file = flag_values(launcher).get(name)
-        if key_file and record_beside(Path(key_file)).exists():
-            raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; give another file")
     if not command:
         raise UserError("nothing to run; put the command after --, as in -- python3 train_resnet.py --dataset digits")
     if options.stop_at_target and options.target is None:
@@ -270,32 +279,48 @@ def _split(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return [*options, *launcher], command
 
 
-def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
-    """Return the requirements of --hetero presets that this job does not meet.
+def _check_key_is_free(comparison: Comparison) -> None:
+    """Raise `UserError` if the key of --replan belongs to a stopped job other than the interrupted trial."""
+    resumable = [result for result in comparison.results if not result.is_final(comparison.target)]
+    checkpoints = [f"trials/{Path(result.folder).name}/{CHECKPOINT}" for result in resumable]
+    for name in ("--invite", "--key-file"):
+        key_file = flag_values(comparison.launcher).get(name)
+        if not key_file or not record_beside(Path(key_file)).exists():
+            continue
+        record = ""
+        with suppress(OSError):
+            record = record_beside(Path(key_file)).read_text(encoding="utf-8", errors="replace")
+        if not any(checkpoint in record for checkpoint in checkpoints):
+            raise UserError(f"{name} {key_file} has an unfinished job, which a trial would continue; give another file")
 
-    Raises:
-        UserError: cluster, layout and command do not fit together.
-    """
-    from heturun.compare.results import Trial
 
-    options, plan = run.planned(comparison.argv(Trial(variant, "", 0), "")[1:])
-    layout = plan.placement
+def _has_built_in_metrics(comparison: Comparison, variants: Sequence[Variant]) -> bool:
+    """Return whether the command is one of the shipped scripts, with its own loss."""
+    script = find_training_script(comparison.command, Path())
+    words = [*comparison.command, *comparison.preset, *arguments_in(os.environ, USER_ARGS)]
+    for variant in variants:
+        words += variant.options
+    return script is not None and script.path.name in SHIPPED_SCRIPTS and "--loss" not in flag_values(words)
+
+
+def _lacking(layout: Placement | None, launcher: str) -> list[str]:
+    """Return the requirements of --hetero presets that a job does not meet."""
     lacking = {
         "links": layout is not None and max(layout.depths) == 1,
         "pipelines": layout is not None and layout.num_pipelines == 1,
-        "processes": options.launcher == "threads",
+        "processes": launcher == "threads",
         "host w1": layout is None or "w1" not in layout.hosts,
     }
     return [need for need, lacks in lacking.items() if lacks]
 
 
 def _check_target(comparison: Comparison) -> None:
-    """Raise `UserError` if a finished run lacks the target's metric, so that no further one runs in vain."""
-    from heturun.compare.target import check_metric
+    """Raise `UserError` if a run shows that the target cannot be met, so that no further one runs in vain."""
+    from heturun.compare.target import check_target
 
-    for result in comparison.results:
-        if comparison.target is not None and not result.why:
-            check_metric(comparison.target, result.figures.validations)
+    if comparison.target is not None:
+        for result in comparison.results:
+            check_target(comparison.target, result)
 
 
 def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
@@ -306,8 +331,8 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
     """
     from heturun.compare.progress import ProgressDisplay
     from heturun.compare.results import next_trial
-    from heturun.compare.runner import exit_on_signal, run_trial, standby_for_trials
-    from heturun.compare.storage import save_comparison, write_report
+    from heturun.compare.runner import exit_on_signal, place_trial, remove_state, run_trial, standby_for_trials
+    from heturun.compare.storage import read_comparison, save_comparison, write_report
     from heturun.compare.usage_errors import common_usage_error
 
     failed: list[Trial] = []
@@ -321,17 +346,25 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 )
             while (trial := next_trial(trials, comparison, failed)) is not None:
                 display.begin(trials.index(trial), str(trial))
-                result = run_trial(trial, comparison, out, standby, printed=display.printed)
+                placed = place_trial(trial, comparison, out, note=display.log)
+                if comparison.target is not None:  # so that even a killed comparison finds its checkpoints
+                    comparison = comparison.with_result(placed)
+                save_comparison(out, comparison)
+                result = run_trial(placed, comparison, out, standby, printed=display.printed)
+                comparison = comparison.with_result(result)
+                save_comparison(out, comparison)
                 error = common_usage_error(result, trials, comparison)
                 if error is not None:
                     raise error
-                comparison = comparison.with_result(result)
-                save_comparison(out, comparison)
-                failed += [trial] if result.why else []
+                if result.is_final(comparison.target):
+                    remove_state(result)
+                else:
+                    failed.append(trial)
                 display.log(str(result))
                 _check_target(comparison)
         except SystemExit:
             display.log(f"stopped; repeat the command to resume from {out}")
+            comparison = read_comparison(out) or comparison
             if comparison.results:
                 display.log(f"partial report: {write_report(out, {'': comparison})}")
             raise

@@ -11,11 +11,14 @@ from heturun.compare.results import Comparison
 from heturun.compare.variants import hetero_label
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS
+from pipeline.sync.registry import SERVED, canonical_sync_name
 
 SETUP = ("layout", "devices", "precision")
 EARLIER_RELEASE = (
     "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; give another --out"
 )
+WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
+SETTING_SINCE_REPLIES = "flushes_each_batch"  # which the records of those releases lack
 LabelsByText = Mapping[str, Sequence[str]]
 
 
@@ -51,7 +54,7 @@ def differences(comparison: Comparison) -> list[str]:
             if name in values:
                 labels_by_text[" or ".join(values[name])].append(label)
                 seen.update(values[name])
-        if len(seen) > 1:
+        if len(seen) > 1 and not (name == "synchroniser" and _are_named_by(labels_by_text)):
             lines.append(f"{_title(name)}: {describe_groups(labels_by_text)}")
 
     labels_by_settings = defaultdict[tuple[Any, ...], list[str]](list)
@@ -61,6 +64,15 @@ def differences(comparison: Comparison) -> list[str]:
         if len(labels) > 1:
             lines.append(f"{listed(labels)} do not differ: all of heturun's settings are the same")
     return lines
+
+
+def _are_named_by(labels_by_synchroniser: LabelsByText) -> bool:
+    """Return whether every run's label says which synchroniser it has."""
+    return all(
+        canonical_sync_name(label.partition(":")[0]) == synchroniser
+        for synchroniser, labels in labels_by_synchroniser.items()
+        for label in labels
+    )
 
 
 def warning_lines(comparison: Comparison) -> list[str]:
@@ -73,8 +85,11 @@ def warning_lines(comparison: Comparison) -> list[str]:
         if len(scenarios) > 1:
             label += f" ({hetero_label(result.trial.hetero)})"
         warnings = result.figures.warnings
-        if comparison.command and not result.why and result.figures.trained_s is None:
+        if comparison.command and result.is_complete and result.figures.trained_s is None:
             warnings = (*warnings, EARLIER_RELEASE)
+        settings = result.figures.settings
+        if settings.get("synchroniser") in SERVED and SETTING_SINCE_REPLIES not in settings:
+            warnings = (*warnings, WITHOUT_REPLIES)
         for warning in warnings:
             if (label, without_numbers(warning)) not in seen:  # else it is that of an earlier round
                 seen.add((label, without_numbers(warning)))
@@ -103,17 +118,20 @@ def listed(labels: Sequence[str]) -> str:
 
 
 def _successful_labels(comparison: Comparison) -> Iterable[str]:
-    return dict.fromkeys(result.trial.variant.label for result in comparison.results if not result.why)
+    started = [result for result in comparison.results if result.is_complete or result.figures.settings]
+    return dict.fromkeys(result.trial.variant.label for result in started)
 
 
 def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, ...]]]:
     """Return the values that each setting has had in a run's trials, except those that the comparison varies."""
     values_by_label: dict[str, dict[str, tuple[str, ...]]] = {}
+    has_rounds = any(result.trial.round > 1 for result in comparison.results)
+    varies_seed = comparison.target is not None if comparison.command else has_rounds
     for result in comparison.results:
         settings = dict(result.figures.settings)
         if result.trial.hetero:
             settings.pop("hetero", None)
-        if comparison.command and comparison.target is not None:
+        if varies_seed:
             settings.pop("seed", None)
         for name, value in settings.items():
             values = values_by_label.setdefault(result.trial.variant.label, {})

@@ -23,6 +23,7 @@ body { max-width: 84rem; margin: 2rem auto; padding: 0 1rem; font: 16px/1.5 syst
        background: var(--ground); color: var(--ink); }
 h1 { font-size: 1.5rem; } h2 { font-size: 1.2rem; margin-top: 2.5rem; }
 h3 { font-size: 1.05rem; margin: 1.8rem 0 .4rem; } ul { margin: 0; } li { overflow-wrap: anywhere; }
+.partial { padding: .5rem .8rem; border-left: .3rem solid #f58518; font-weight: 600; }
 .conclusion { font-size: 1.1rem; }
 .wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .85rem; font-variant-numeric: tabular-nums; }
@@ -84,6 +85,7 @@ def _section(section: Section) -> str:
     validation_charts = [_chart(name, charts) for name in charts if name.startswith(VALIDATION)]
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
+        f'<p class="partial">{escape(notes.partial)}</p>' if notes.partial else "",
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in notes.conclusions),
         *(f"<p>{escape(sentence)}</p>" for sentence in (*notes.setups, *notes.caveats)),
         *(_list(heading, lines) for heading, lines in notes.lists.items()),
@@ -140,10 +142,10 @@ def _method(comparison: Comparison) -> str:
     """Return the commands that reproduce the comparison."""
     if not comparison.command:
         return ""
-    variants = {result.trial.variant: 0 for result in comparison.results}
+    variants = {result.trial.variant: 0 for result in comparison.all_results}
     lines = [f"heturun {shlex.join([*comparison.launcher, '--', *comparison.command])}"]
     lines += [f"    {variant.label}: {shlex.join(variant.options)}" for variant in variants]
-    rounds = max((result.trial.round for result in comparison.results), default=0)
+    rounds = max((result.trial.round for result in comparison.all_results), default=0)
     summary = f"{rounds} round(s) of {comparison.steps} measured steps after {comparison.warmup} warm-up steps."
     if not comparison.steps:
         summary = f"{rounds} round(s) of the whole command."

@@ -26,7 +26,7 @@ Curve = Sequence[tuple[float, float]]
 
 SPEED = re.compile(r"(?:Batch \[\d+\]\s+Speed:|step [\d,]+/.*, lr .*,) ([\d.,]+) samples/s")
 EPOCH = re.compile(r"TRAIN\s+loss (\S+).* time ([\d.]+)")
-VALIDATION = re.compile(r"(?:EVAL\s+|step [\d,]+/.*: eval_)loss ([^\s,]+)")
+VALIDATION = re.compile(r"(?:EVAL\s+|step [\d,]+(?:/.*)?: eval_)loss ([^\s,]+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
 WARNING = re.compile(r"\b(?:warning|[A-Z]\w*Warning): (.*\S)")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
@@ -43,6 +43,7 @@ NOT_SETTINGS = (
 )
 # The figures that results.json has had since its format 3.
 SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "traffic_curve", "settings", "warnings")
+SINCE_FORMAT_4 = ("is_unfinished",)
 
 
 class Validation(NamedTuple):
@@ -74,7 +75,7 @@ class RunMetrics:
         group: mean size of the averaging group that a replica finds itself in.
         trained_s, trained_samples: the totals of the whole job.
         sent_bytes, peak_bytes: totals over all workers.
-        replica_bytes: the part of `sent_bytes` that went to replicas or parameter servers.
+        replica_bytes: the part of `sent_bytes` that went to replicas, or to and from parameter servers.
         validation: the last validation loss.
         curve: (training time in seconds, loss).
         global_batch: samples per update.
@@ -83,6 +84,7 @@ class RunMetrics:
         traffic_curve: (bytes sent between replicas, loss).
         settings: the options in effect, and what start-up has decided.
         warnings: those in its log, and what else limits its figures.
+        is_unfinished: the run has not come to its end, so the figures are those so far.
     """
 
     samples_per_s: float | None = None
@@ -104,12 +106,13 @@ class RunMetrics:
     traffic_curve: Curve = ()
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: Sequence[str] = ()
+    is_unfinished: bool = False
 
     def to_values(self) -> dict[str, Any]:
         """Return the metrics as results.json stores them."""
         values = dict(vars(self))
         unknown = vars(RunMetrics())
-        for name in (*OF_UPDATES, *SINCE_FORMAT_3):
+        for name in (*OF_UPDATES, *SINCE_FORMAT_3, *SINCE_FORMAT_4):
             if values[name] == unknown[name]:
                 del values[name]
         values["validations"] = [each[:4] if each.step is None else each for each in self.validations]
@@ -173,10 +176,20 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
     return mean(recent) if recent else next((loss for _, loss in reversed(until)), None)
 
 
+def value_at_samples(validations: Sequence[Validation], metric: str, samples: float) -> float | None:
+    """Return a metric after so many samples, interpolated between two validations; None outside of them."""
+    if not validations or not validations[0].samples <= samples <= validations[-1].samples:
+        return None
+    values = [validation.metrics.get(metric, math.nan) for validation in validations]
+    return float(np.interp(samples, [validation.samples for validation in validations], values))
+
+
 def _from_history(history: History, warmup: int) -> dict[str, Any]:
     """Read the --metrics records. Losses under --emulate are meaningless and omitted."""
     windows = history.of_kind("window")
     settings = history.last("settings")
+    if settings.get("snapshot_every"):  # under --replan, later attempts have the launcher's layouts and shares
+        settings = history.of_kind("settings")[0]
     start = history.last("start")
     found = {
         **{name: start.get(name) for name in OF_UPDATES},

@@ -3,41 +3,63 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import inf
-from statistics import mean, median
+from math import comb, inf, log, sqrt
+from statistics import mean, median, stdev
 
 from heturun.compare.metrics import Curve
 
 ByRound = Mapping[int, float]
 LEAST_ROUNDS = 2  # one shows nothing of the noise
-ENOUGH_ROUNDS = 3
-LEAST_LEAD = 1.05  # over enough rounds, or on emulated devices
-LEAST_LEAD_OF_FEW = 1.2  # real computation varies this much between two runs on a shared machine
+RISK = 0.05  # of naming a winner among equal runs
+LEAST_LEAD = 1.05  # a smaller one may come from the order of the trials, which is the same in every round
 
 
-def is_clearly_larger(values: ByRound, others: ByRound, *, is_emulated: bool = False) -> bool:
-    """Return whether speeds or times exceed the others in every common round, and by more than such runs vary.
+def margin_of_mean(values: Sequence[float], risk: float = RISK) -> float:
+    """Return half the width of Student's two-sided confidence interval for the mean of two or more values."""
+    from scipy.special import stdtrit  # slow to import
 
-    >>> is_clearly_larger({1: 900}, {1: 100}), is_clearly_larger({1: 110, 2: 11, 3: 12}, {1: 100, 2: 10, 3: 11})
-    (False, True)
+    quantile = float(stdtrit(len(values) - 1, 1 - risk / 2))
+    return quantile * stdev(values) / sqrt(len(values))
+
+
+def leaders(seconds: Mapping[str, ByRound]) -> list[str]:
+    """Return the winner alone, or else the runs that may be the quickest, given their times per sample or to a target.
+
+    A winner beats every other run in a paired t-test on the logarithms. Without one, any pair of runs could drop one
+    from the list, so the pairs share the risk (Bonferroni).
+
+    >>> leaders({"a": {1: 10, 2: 21}, "b": {1: 30, 2: 60}}), leaders({"a": {1: 10, 2: 10}, "b": {1: 11, 2: 19}})
+    (['a'], ['a', 'b'])
     """
-    rounds = values.keys() & others.keys()
-    if len(rounds) < LEAST_ROUNDS or any(values[number] <= others[number] for number in rounds):
-        return False
-    lead = median(values[number] / others[number] if others[number] else inf for number in rounds)
-    return lead > (LEAST_LEAD if is_emulated or len(rounds) >= ENOUGH_ROUNDS else LEAST_LEAD_OF_FEW)
+    best = min(seconds, key=lambda label: median(seconds[label].values()))
+    if all(_is_clearly_quicker(seconds[best], seconds[label], RISK) for label in seconds if label != best):
+        return [best]
+    risk = RISK / comb(len(seconds), 2)
+    return [label for label in seconds if not _is_clearly_quicker(seconds[best], seconds[label], risk)]
+
+
+def _is_clearly_quicker(seconds: ByRound, others: ByRound, risk: float) -> bool:
+    """A missed target takes infinitely long. It loses its round, but says nothing of the size of a lead."""
+    leads = []
+    for number in seconds.keys() & others.keys():
+        if others[number] == inf:
+            continue
+        if not 0 < seconds[number] < inf or not others[number]:
+            return False
+        leads.append(log(others[number] / seconds[number]))
+    return len(leads) >= LEAST_ROUNDS and mean(leads) > max(log(LEAST_LEAD), margin_of_mean(leads, risk))
 
 
 def is_clearly_lower_loss(losses: ByRound, others: ByRound, curves: Sequence[Curve]) -> bool:
-    """Return whether losses are below the others in every common round, and by more than the curves scatter.
+    """Return whether losses are below the others by more than the rounds differ, and than the curves scatter.
 
     The mean of several rounds scatters less, so a smaller gap suffices.
     """
     gaps = [others[number] - losses[number] for number in losses.keys() & others.keys()]
-    if len(gaps) < LEAST_ROUNDS or min(gaps) <= 0:
+    if len(gaps) < LEAST_ROUNDS or not all(0 < gap < inf for gap in gaps):
         return False
     noise: float = 2 * mean(map(scatter, curves)) / len(gaps) ** 0.5
-    return mean(gaps) > noise
+    return mean(gaps) > max(noise, margin_of_mean(gaps))
 
 
 def scatter(curve: Curve) -> float:

@@ -7,12 +7,14 @@ from typing import NamedTuple
 
 from heturun.compare.differences import describe_setups, differences, warning_lines
 from heturun.compare.results import Comparison
-from heturun.compare.table import ONE_ROUND, Aggregate, caveats, conclusions
+from heturun.compare.table import Aggregate
+from heturun.compare.verdicts import ONE_ROUND, caveats, conclusions, partial_notice
 
 
 class Notes(NamedTuple):
-    """Sentences, and `lists` of lines by their headings."""
+    """Sentences, and `lists` of lines by their headings. `partial` stands before all else, unless it is empty."""
 
+    partial: str
     conclusions: Sequence[str]
     setups: Sequence[str]
     caveats: Sequence[str]
@@ -21,10 +23,11 @@ class Notes(NamedTuple):
     @classmethod
     def of(cls, comparison: Comparison, aggregates: Sequence[Aggregate]) -> Notes:
         sentences = conclusions(aggregates)
-        if comparison.command and ONE_ROUND in sentences:
+        has_one_round = all(result.trial.round == 1 for result in comparison.all_results)
+        if comparison.command and has_one_round and ONE_ROUND in sentences:
             sentences[sentences.index(ONE_ROUND)] += " Repeat the command with --rounds 3."
         lists = {"Differences in the settings": differences(comparison), "Warnings": warning_lines(comparison)}
-        return cls(sentences, describe_setups(comparison), caveats(aggregates), lists)
+        return cls(partial_notice(comparison), sentences, describe_setups(comparison), caveats(aggregates), lists)
 
     def paragraphs(self, escape: Callable[[str], str] = str) -> list[str]:
         """Return the notes as paragraphs of Markdown, whose text has passed through `escape`."""

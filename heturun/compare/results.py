@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,11 +20,12 @@ from typing_extensions import override
 from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
 from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_label, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
-from pipeline.core.extra_arguments import TRIAL, TRIAL_TARGET
+from pipeline.core.extra_arguments import TRIAL, TRIAL_GOES_ON, TRIAL_TARGET
 from pipeline.core.io.file_format import METRICS_FILE
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.target import Target
 from pipeline.core.training_script import find_training_script
+from pipeline.core.trials import CHECKPOINT
 from pipeline.errors import UserError
 
 MUST_MATCH = {
@@ -37,8 +39,10 @@ MUST_MATCH = {
 COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
-# Format 2 adds the target and validations, 3 the totals, settings and warnings. A file has the lowest that holds it.
-RESULTS_FORMAT = 3
+# Format 2 adds the target and validations, 3 the totals, settings and warnings, and 4 the trials that are unfinished.
+# A file has the lowest that holds it.
+RESULTS_FORMAT = 4
+DIVERGED = "the training has diverged"  # in the message of every `TrainingDiverged`
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
 
@@ -55,6 +59,15 @@ class Trial(NamedTuple):
         return f"round {self.round}{where}: {self.variant.label}"
 
 
+class Outcome(Enum):
+    """What is known of a trial with a target. Only the first two enter medians and verdicts."""
+
+    REACHED = "reached"
+    MISSED = "missed"
+    FAILED = "failed"
+    UNFINISHED = "unfinished"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Result:
     """The outcome of a trial.
@@ -62,7 +75,8 @@ class Result:
     Attributes:
         figures: its metrics.
         why: the error message if it failed, else empty.
-        folder: its output directory.
+        folder: its output directory; empty if it has not begun.
+        program: a digest of what it runs besides its command, if it may be resumed.
         idle: the run's warning that the --hetero scenario never took effect, if any.
         usage_error: the launcher's last line, if it has ended with the status of one. It is not stored.
     """
@@ -71,12 +85,35 @@ class Result:
     figures: RunMetrics = field(default_factory=RunMetrics)
     why: str = ""
     folder: str = ""
+    program: str = ""
     idle: str = ""
     usage_error: str = field(default="", compare=False)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has trained to its end."""
+        return not self.why and not self.figures.is_unfinished
+
+    @property
+    def has_diverged(self) -> bool:
+        return DIVERGED in self.why
+
+    def is_final(self, target: Target | None) -> bool:
+        """Return whether running it again would tell nothing more."""
+        return self.is_complete or (target is not None and self.has_diverged)
+
+    def outcome(self, target: Target) -> Outcome:
+        if any(target.is_met_by(validation.metrics) for validation in self.figures.validations):
+            return Outcome.REACHED
+        if self.is_final(target):
+            return Outcome.MISSED
+        return Outcome.FAILED if self.why else Outcome.UNFINISHED
+
     @override
     def __str__(self) -> str:
-        outcome = self.why or f"{self.figures.samples_per_s:.1f} samples/s"
+        outcome = self.why or "finished"
+        if not self.why and self.figures.samples_per_s:
+            outcome = f"{self.figures.samples_per_s:.1f} samples/s"
         return f"{self.trial}, {outcome}" + (f"; {self.idle}" if self.idle else "")
 
 
@@ -91,6 +128,7 @@ class Comparison:
         stops_at_target: whether a trial ends at the first validation that meets it.
         preset: the flags of the command's --preset.
         results: in the order of the trials.
+        waiting: the trials that were asked for, and have no result yet.
     """
 
     command: tuple[str, ...] = ()
@@ -98,9 +136,16 @@ class Comparison:
     warmup: int = 0
     steps: int = 0
     results: tuple[Result, ...] = ()
+    waiting: tuple[Trial, ...] = ()
     target: Target | None = None
     stops_at_target: bool = False
     preset: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def all_results(self) -> list[Result]:
+        """The results, and an empty one for each trial that is waiting."""
+        nothing_yet = RunMetrics(is_unfinished=True)
+        return [*self.results, *(Result(trial=trial, figures=nothing_yet) for trial in self.waiting)]
 
     @property
     def as_threads(self) -> bool:
@@ -130,11 +175,15 @@ class Comparison:
                 flags += ["--epochs", str(total)]  # `fit` trains one epoch by default, which may have too few steps
         if self.target is not None:
             flags += ["--seed", str(trial.round - 1)]
+            if not self.as_threads:  # where several stages cannot save
+                flags += ["--checkpoint", f"{directory}/{CHECKPOINT}", "--resume"]
         flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/{METRICS_FILE}"]
 
         launcher = [*self.launcher, f"--env={TRIAL}=1"]
-        if self.stops_at_target:
+        if self.target is not None:
             launcher.append(f"--env={TRIAL_TARGET}={self.target}")
+            if not self.stops_at_target:
+                launcher.append(f"--env={TRIAL_GOES_ON}=1")
         if "--log-dir" in flag_values(launcher):
             launcher += ["--log-dir", f"{directory}/logs"]
         script = find_training_script(self.command, Path())
@@ -147,27 +196,37 @@ class Comparison:
         """Return a copy with `result` added, replacing an earlier result of the same trial."""
         # a replaced result keeps its position
         results = {earlier.trial: earlier for earlier in self.results} | {result.trial: result}
-        return replace(self, results=tuple(results.values()))
+        return replace(self, results=tuple(results.values())).asking_for(self.waiting)
+
+    def asking_for(self, trials: Sequence[Trial]) -> Comparison:
+        """Return a copy in which those of `trials` that have no result are waiting."""
+        begun = {result.trial for result in self.results}
+        return replace(self, waiting=tuple(trial for trial in trials if trial not in begun))
 
     def to_values(self) -> dict[str, Any]:
         """Return the content of results.json."""
-        results: list[dict[str, Any]] = [
-            {**result.trial.variant._asdict(), "hetero": result.trial.hetero, "round": result.trial.round,
-             "why": result.why, "folder": result.folder, "idle": result.idle, "figures": result.figures.to_values()}
-            for result in self.results
-        ]  # fmt: skip
-        values = {"format": RESULTS_FORMAT, **vars(self), "results": results}
-        for name in ("preset", "stops_at_target"):
+        results = []
+        for result in self.results:
+            entry = {**_trial_values(result.trial), "why": result.why, "folder": result.folder, "idle": result.idle}
+            if result.program:
+                entry["program"] = result.program
+            results.append({**entry, "figures": result.figures.to_values()})
+        waiting = list(map(_trial_values, self.waiting))
+        values = {"format": RESULTS_FORMAT, **vars(self), "results": results, "waiting": waiting}
+        for name in ("preset", "stops_at_target", "waiting"):
             if not values[name]:
                 del values[name]
+        if any(result.figures.is_unfinished for result in self.all_results):
+            return values
+        values["format"] = 3
         if self.stops_at_target or any(result["figures"].keys() & SINCE_FORMAT_3 for result in results):
             return values
         values["format"] = 2
         if self.target is None:
             values["format"] = 1
             del values["target"]
-            for result in results:
-                del result["figures"]["validations"]
+            for entry in results:
+                del entry["figures"]["validations"]
         return values
 
     @classmethod
@@ -179,10 +238,11 @@ class Comparison:
         """
         results = tuple(
             Result(
-                trial=Trial(Variant(entry["label"], tuple(entry["options"])), entry["hetero"], entry["round"]),
+                trial=_read_trial(entry),
                 figures=RunMetrics.from_values(entry["figures"]),
                 why=entry["why"],
                 folder=entry["folder"],
+                program=entry.get("program", ""),
                 idle=entry.get("idle", ""),
             )
             for entry in values["results"]
@@ -193,11 +253,20 @@ class Comparison:
             warmup=values["warmup"],
             steps=values["steps"],
             results=results,
+            waiting=tuple(map(_read_trial, values.get("waiting", ()))),
             target=target,
             stops_at_target=values.get("stops_at_target", False),
             preset=values.get("preset", {}),
             **commands,
         )
+
+
+def _trial_values(trial: Trial) -> dict[str, Any]:
+    return {**trial.variant._asdict(), "hetero": trial.hetero, "round": trial.round}
+
+
+def _read_trial(entry: Mapping[str, Any]) -> Trial:
+    return Trial(Variant(entry["label"], tuple(entry["options"])), entry["hetero"], entry["round"])
 
 
 def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
@@ -211,10 +280,12 @@ def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int
 
 
 def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence[Trial]) -> Trial | None:
-    """Return the first trial without metrics, skipping all rounds of a variant and scenario that is in `failed`."""
-    done = {result.trial for result in comparison.results if not result.why}
+    """Return the interrupted trial, or else the first that is left; skip all rounds of those in `failed`."""
+    done = {result.trial for result in comparison.results if result.is_final(comparison.target)}
+    interrupted = {result.trial for result in comparison.results if not result.why} - done
     skipped = {trial[:2] for trial in failed}
-    return next((trial for trial in trials if trial not in done and trial[:2] not in skipped), None)
+    left = [trial for trial in trials if trial not in done and trial[:2] not in skipped]
+    return min(left, key=lambda trial: trial not in interrupted, default=None)
 
 
 def resume_comparison(
@@ -223,13 +294,22 @@ def resume_comparison(
     """Return `stored` after checking that `requested` continues it.
 
     Variants, scenarios and rounds may be added, and the target may change unless trials have stopped at it. If all
-    stored trials have failed, the command may be corrected.
+    stored trials have failed or trained nothing, the command may be corrected; its trials then begin anew.
 
     Raises:
         UserError: the command, the options or the meaning of a label differ.
     """
-    if stored.results and all(result.why for result in stored.results):
-        return requested
+    try:
+        _check_continues(stored, requested, variants, where=where)
+    except UserError:
+        has_progress = [result.is_complete or result.figures.trained_s for result in stored.results if not result.why]
+        if stored.all_results and not any(has_progress):
+            return requested
+        raise
+    return replace(stored, target=requested.target)
+
+
+def _check_continues(stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str) -> None:
     if (stored.target is None) != (requested.target is None):
         kind = "without" if stored.target is None else "with"
         raise UserError(f"--out {where} has a comparison {kind} --target; give another --out, or remove it")
@@ -242,4 +322,3 @@ def resume_comparison(
     for variant in variants:
         if known.get(variant.label, variant) != variant:
             raise UserError(f"--run {variant.label}: in {where} it stands for other options; give it another name")
-    return replace(stored, target=requested.target)

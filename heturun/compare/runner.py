@@ -1,40 +1,48 @@
-"""Run each trial as a separate heturun process that logs to a file and never outlives the comparison."""
+"""Run each trial as a separate heturun process that logs to a file and never outlives the comparison.
+
+A trial with a target is an ordinary job: it saves on a signal, and the same command resumes it in the same directory.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from itertools import count
 from math import inf
 from pathlib import Path
 
 from heturun.agent.main import die_with_parent
-from heturun.compare.metrics import IDLE, RunMetrics
+from heturun.compare.metrics import RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
-from heturun.compare.storage import read_run
+from heturun.compare.storage import TRIALS, read_result, trial_directory
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.standby.owner import Standby
-from pipeline.core.extra_arguments import TRIAL_PROFILES
+from pipeline.core.extra_arguments import TRIAL_PROFILES, USER_ARGS
 from pipeline.core.trials import CHECKPOINT
 from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
 END_S = 30.0  # time for an interrupted trial to stop its job on all hosts
+SAVE_S = 3600.0  # for one that saves first; its own launcher ends it after --grace
 COMPILED = "compiled"  # in a trial's directory
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
 
-def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], object]) -> int:
+def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], object], saves: bool = False) -> int:
     """Run heturun with `argv` and return its exit status (128 + signal if killed).
 
     `printed` is called periodically with new log output. Call this on the main thread, with no other thread running.
+    A job that `saves` gets the time to do so if this process is interrupted, and continues its log.
     """
-    with log.open("wb") as output, log.open(encoding="utf-8", errors="replace") as reader:
+    with log.open("ab" if saves else "wb") as output, log.open(encoding="utf-8", errors="replace") as reader:
         process = subprocess.Popen(
             [sys.executable, "-m", "heturun", *argv],
             stdin=subprocess.DEVNULL,
@@ -50,8 +58,8 @@ def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], obje
             return 128 - status if status < 0 else status
         finally:
             if process.poll() is None:
-                process.send_signal(signal.SIGINT)
-                if _wait(process, END_S) is None:
+                process.send_signal(signal.SIGTERM if saves else signal.SIGINT)
+                if _wait(process, SAVE_S if saves else END_S) is None:
                     process.kill()  # its agents then stop the workers
                     process.wait()
 
@@ -86,13 +94,42 @@ def standby_for_trials() -> closing[Standby]:
     return closing(Standby(os.environ, delay_s=inf))
 
 
+def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callable[[str], object]) -> Result:
+    """Return a trial that is about to run: in its earlier directory if it can resume there, else in a new one."""
+    program = "" if comparison.target is None else _program_digest(trial, comparison)
+    taken = {trial_directory(out, result) for result in comparison.results}
+    numbered = (out / TRIALS / f"{number:03}" for number in count(1))
+    directory = next(path for path in numbered if not path.exists() and path not in taken)
+    for earlier in comparison.results:
+        if earlier.trial != trial or not earlier.program:
+            continue
+        if earlier.program == program:
+            directory = trial_directory(out, earlier)
+            note(f"{trial}, continues in {directory}")
+        else:
+            note(f"{trial}, starts afresh: its script or {USER_ARGS} has changed since {earlier.folder}")
+    return Result(trial=trial, figures=RunMetrics(is_unfinished=True), folder=str(directory), program=program)
+
+
+def _program_digest(trial: Trial, comparison: Comparison) -> str:
+    """Return a digest of the flags in the environment, and of the Python files that a trial's command names."""
+    digest = hashlib.sha256(os.fsencode(os.environ.get(USER_ARGS, "")))
+    for word in (*comparison.command, *trial.variant.options):
+        named = re.fullmatch(r"(?:--[\w-]+=)?(.+\.py)(?::\w+)?", word)
+        if named is not None:
+            with suppress(OSError):  # it may be on the workers' hosts alone
+                digest.update(Path(named[1]).read_bytes())
+    return digest.hexdigest()[:16]
+
+
 def run_trial(
-    trial: Trial, comparison: Comparison, out: Path, standby: Standby, *, printed: Callable[[str], object]
+    placed: Result, comparison: Comparison, out: Path, standby: Standby, *, printed: Callable[[str], object]
 ) -> Result:
-    """Run a trial in a new directory under `out` and read its metrics."""
+    """Run a trial that `place_trial` has returned, and read its result."""
     standby.warm_up()
-    number = next(number for number in count(1) if not (out / "trials" / f"{number:03}").exists())
-    directory = out / "trials" / f"{number:03}"
+    trial = placed.trial
+    has_target = comparison.target is not None
+    directory = Path(placed.folder)
     log = directory / "log.txt"
     subcommand, *arguments = comparison.argv(trial, str(directory))
     environment = {**standby.variables, TRIAL_PROFILES: str(out / "profiles")}
@@ -100,28 +137,28 @@ def run_trial(
         environment["TORCHINDUCTOR_CACHE_DIR"] = str(directory.absolute() / COMPILED)
     variables = [f"--env={name}={value}" for name, value in environment.items()]
     try:
-        directory.mkdir(parents=True)
-        status = run_heturun([subcommand, *variables, *arguments], log, printed=printed)
+        directory.mkdir(parents=True, exist_ok=True)
+        status = run_heturun([subcommand, *variables, *arguments], log, printed=printed, saves=has_target)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     finally:
-        shutil.rmtree(directory / CHECKPOINT, ignore_errors=True)  # only a restart of this trial needed it
-        shutil.rmtree(directory / COMPILED, ignore_errors=True)
-    why = ""
-    usage_error = ""
-    figures = RunMetrics()
-    output = log.read_text(encoding="utf-8", errors="replace")
+        if not has_target:
+            remove_state(placed)
+
+    threads = comparison.as_threads
+    result = read_result(trial, directory, warmup=comparison.warmup, threads=threads, has_finished=not status)
     if status:
-        why = f"status {status}: {last_line(output)}"
-        if status == USER_STATUS:
-            usage_error = last_line(output)
-    else:
-        figures = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads, has_finished=True)
-        why = "" if figures.samples_per_s else f"the run succeeded but reported no throughput; see {log}"
-    idle = next(iter(IDLE.findall(output)), "")
-    if why:
-        figures = RunMetrics()
-    return Result(trial=trial, figures=figures, why=why, folder=str(directory), idle=idle, usage_error=usage_error)
+        error = result.why if result.has_diverged else last_line(log.read_text(encoding="utf-8", errors="replace"))
+        result = replace(result, why=f"status {status}: {error}", usage_error=error if status == USER_STATUS else "")
+    elif not result.figures.samples_per_s and not (has_target and result.figures.validations):
+        result = replace(result, why=f"the run succeeded but reported no throughput; see {log}")
+    return replace(result, program=placed.program)
+
+
+def remove_state(result: Result) -> None:
+    """Remove what only a further start of a trial would need."""
+    for name in (CHECKPOINT, COMPILED):
+        shutil.rmtree(Path(result.folder, name), ignore_errors=True)
 
 
 def last_line(log: str) -> str:

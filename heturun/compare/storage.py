@@ -2,10 +2,10 @@
 
 OUT/results.json    all metrics; an interrupted comparison resumes from it
     index.html      the self-contained report
-    table.md, target.png, speed.png, validation-METRIC.png, losses.png, traffic.png, costs.png
+    table.md, target.png, speed.png, validation-METRIC.png, losses.png, traffic.png, costs.png; a PDF of each chart
     validation.csv, losses.csv
     profiles/       the measurements of the blocks that the trials share
-    trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/
+    trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/; checkpoint/ until it ends
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from typing import Any
 from heturun.compare.charts import DARK, LIGHT, draw_charts
 from heturun.compare.csv_files import csv_files
 from heturun.compare.html_report import Chart, Section, page
-from heturun.compare.metrics import RunMetrics, extract_metrics
+from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics
 from heturun.compare.notes import Notes
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
+from heturun.compare.rounds import trials_of_jobs
 from heturun.compare.table import Aggregate, aggregate_results, markdown
 from heturun.compare.variants import Variant
 from pipeline.core.io.atomic_write import atomic_replace
@@ -30,13 +31,14 @@ from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.warnings_file import recorded_error
 from pipeline.errors import UserError
 
 RESULTS = "results.json"
 PAGE = "index.html"
 SUMMARY = "summary.json"
 LOCK = ".lock"
-UNFINISHED = "it has not finished, so its figures are those so far"
+TRIALS = "trials"
 LOGS = (".log", ".txt", ".out")
 
 
@@ -72,16 +74,18 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
     Raises:
         UserError: a file is unreadable or malformed.
     """
-    files = sorted(place.iterdir()) if place.is_dir() else [place]
+    files = _files(place)
     metrics_files = [file for file in files if file.name == METRICS_FILE]
     metrics_files = metrics_files or [file for file in files if file.suffix == ".jsonl"]
     events = [event for file in metrics_files for event in _events(_text(file))]
     summary = next((file for file in files if file.name == SUMMARY), None)
-    log = "\n".join(_text(file) for file in files if file.suffix in LOGS and file.is_file())
+    if place.name == METRICS_FILE and place.with_name(SUMMARY).is_file():
+        summary = place.with_name(SUMMARY)
+    log = _log(place)
     try:
         values = None if summary is None else parse_json(_text(summary))
         check_format(values, newest=SUMMARY_FORMAT, file=summary)
-        is_unfinished = place.is_dir() and not has_finished and _is_unfinished(events, values)
+        is_unfinished = not has_finished and _is_unfinished(events, values)
         if is_unfinished:
             values = None
         figures = extract_metrics(events=events, summary=values, log=log, warmup=warmup, peaks=max if threads else sum)
@@ -89,9 +93,23 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{place}: its files are not those of a training run ({describe_parse_error(error)})") from None
-    if is_unfinished:
-        return replace(figures, warnings=(UNFINISHED, *figures.warnings))
-    return figures
+    return replace(figures, is_unfinished=is_unfinished)
+
+
+def read_result(trial: Trial, place: Path, *, warmup: int, threads: bool = False, has_finished: bool = False) -> Result:
+    """Read what a trial or any other job has come to; as `read_run`."""
+    figures = read_run(place, warmup=warmup, threads=threads, has_finished=has_finished)
+    why = recorded_error(place) if figures.is_unfinished else ""
+    idle = next(iter(IDLE.findall(_log(place))), "")
+    return Result(trial=trial, figures=figures, why=why, folder=str(place), idle=idle)
+
+
+def _files(place: Path) -> list[Path]:
+    return sorted(place.iterdir()) if place.is_dir() else [place]
+
+
+def _log(place: Path) -> str:
+    return "\n".join(_text(file) for file in _files(place) if file.suffix in LOGS and file.is_file())
 
 
 def _is_unfinished(events: Sequence[Mapping[str, Any]], summary: Mapping[str, Any] | None) -> bool:
@@ -99,9 +117,23 @@ def _is_unfinished(events: Sequence[Mapping[str, Any]], summary: Mapping[str, An
     if not any(event.get("event") == "settings" for event in events):
         return False
     if summary is None:
-        return True
+        return not _has_last_epoch(events)
     updates = [event["update"] for event in events if event.get("event") in ("window", "train", "validation", "sent")]
     return bool(summary["curve"]) and updates[-1:] != [summary["curve"][-1][0]]
+
+
+def _has_last_epoch(events: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the metrics by themselves show that a job has trained and validated to its planned end."""
+    last = {event.get("event"): event for event in events}
+    settings = last["settings"]
+    if "train" not in last:
+        return False
+    end = last.get("validation", last["train"])
+    if end["update"] != last["train"]["update"]:
+        return False
+    if end["update"] == settings.get("max_steps"):
+        return True
+    return bool(end.get("trained_epochs", end["epoch"] + 1) == settings.get("epochs"))
 
 
 def _events(text: str) -> Iterator[Mapping[str, Any]]:
@@ -123,7 +155,7 @@ def _text(file: Path) -> str:
 
 
 def read_comparison(folder: Path) -> Comparison | None:
-    """Read a directory's results.json; return None if there is none.
+    """Read a directory's results.json, and how far its unfinished trials have come; return None if there is none.
 
     Raises:
         UserError: the file is malformed.
@@ -134,7 +166,7 @@ def read_comparison(folder: Path) -> Comparison | None:
     try:
         values = parse_json(_text(file))
         check_format(values, newest=RESULTS_FORMAT, file=file)
-        return Comparison.from_values(values)
+        comparison = Comparison.from_values(values)
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
@@ -142,6 +174,17 @@ def read_comparison(folder: Path) -> Comparison | None:
             f"{file}: not a results file of heturun compare ({describe_parse_error(error)}); "
             "remove it, or choose another directory"
         ) from None
+    for result in comparison.results:
+        directory = trial_directory(folder, result)
+        if result.figures.is_unfinished and not result.why and directory.is_dir():
+            so_far = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
+            comparison = comparison.with_result(replace(result, figures=replace(so_far, is_unfinished=True)))
+    return comparison
+
+
+def trial_directory(out: Path, result: Result) -> Path:
+    """Return a trial's directory, wherever the comparison has been moved to."""
+    return out / TRIALS / Path(result.folder).name
 
 
 def find_comparisons(directory: Path) -> list[Path]:
@@ -150,21 +193,22 @@ def find_comparisons(directory: Path) -> list[Path]:
 
 
 def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparison:
-    """Combine independent training runs into a comparison, each labelled with its path.
+    """Combine independent training runs into a comparison, labelled with their paths.
 
     Raises:
         UserError: a path has no metrics.
     """
     results = []
     for place in dict.fromkeys(places):
-        figures = read_run(place, warmup=warmup)
-        if replace(figures, warnings=()) == RunMetrics():
+        result = read_result(Trial(Variant(str(place), ()), "", 1), place, warmup=warmup)
+        if replace(result.figures, warnings=()) == RunMetrics():
             raise UserError(
                 f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a "
                 "*.log, as in the --out directory of a job that has begun to train"
             )
-        results.append(Result(trial=Trial(Variant(str(place), ()), "", 1), figures=figures, folder=str(place)))
-    return Comparison(results=tuple(results))
+        results.append(result)
+    trials = trials_of_jobs({result.folder: result.figures.settings for result in results})
+    return Comparison(results=tuple(replace(result, trial=trials[result.folder]) for result in results))
 
 
 def save_comparison(directory: Path, comparison: Comparison) -> None:
@@ -175,7 +219,7 @@ def save_comparison(directory: Path, comparison: Comparison) -> None:
 
 def aggregates_of(comparison: Comparison) -> list[Aggregate]:
     """Return the rows of a comparison's table."""
-    return aggregate_results(comparison.results, comparison.target, are_stopped=comparison.stops_at_target)
+    return aggregate_results(comparison.all_results, comparison.target, are_stopped=comparison.stops_at_target)
 
 
 def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path:
@@ -195,12 +239,16 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
         charts = {name: Chart(light[name], dark[name]) for name in light}
         data_files = {f"{name}{suffix}.csv": text for name, text in csv_files(comparison.results).items()}
         sections.append(Section(heading, comparison, aggregates, notes, charts, list(data_files)))
-        tables.append(
-            f"## {escape_markdown(heading)}\n\n{markdown(aggregates)}\n" if heading else f"{markdown(aggregates)}\n"
-        )
+        if heading:
+            tables.append(f"## {escape_markdown(heading)}\n")
+        if notes.partial:
+            tables.append(f"{notes.partial}\n")
+        tables.append(f"{markdown(aggregates)}\n")
         tables += [f"{paragraph}\n" for paragraph in notes.paragraphs(escape_markdown)]
         for name, chart in charts.items():
             _write(directory, f"{name}{suffix}.png", chart.light)
+        for name, pdf in draw_charts(aggregates, LIGHT, "pdf").items():
+            _write(directory, f"{name}{suffix}.pdf", pdf)
         for name, text in data_files.items():
             _write(directory, name, text.encode())
     _write(directory, "table.md", "\n".join(tables).encode())

@@ -1,6 +1,7 @@
 """The table of a comparison: one row per variant and --hetero scenario, with medians over the rounds.
 
 Speed-up and loss at equal time are computed within each round, under the same machine load, before the median.
+A row without a finished run shows what its unfinished ones have so far, and says so.
 """
 
 from __future__ import annotations
@@ -11,18 +12,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-from heturun.compare.differences import describe_groups, listed
-from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, Validation, loss_at
-from heturun.compare.noise import LEAST_ROUNDS, ByRound, is_clearly_larger, is_clearly_lower_loss
-from heturun.compare.results import Result
+from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, Validation, loss_at, value_at_samples
+from heturun.compare.noise import ByRound
+from heturun.compare.results import Outcome, Result
 from heturun.compare.target import TargetRuns
 from heturun.compare.variants import hetero_label
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.target import Target
-from pipeline.sync.registry import MIXING
 
 MISSING = "n/a"
-ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -34,8 +32,9 @@ class Aggregate:
         speed_up: throughput relative to the first variant.
         loss: the final training loss.
         equal_loss: the loss at the time when the round's fastest run finished.
+        equal_samples: while a row is unfinished, the samples that all have trained, and the validation loss there.
         curves: (seconds, loss) of each round.
-        costs: (MB sent between replicas, loss) of each round.
+        costs: (bytes sent between replicas, loss) of each round.
         validations: those of each round that has any.
         why, idle: as in `Result`, from the first round that has one.
         to_target: the runs against --target, if that is given.
@@ -49,6 +48,7 @@ class Aggregate:
     speed_up: float | None = None
     loss: float | None = None
     equal_loss: float | None = None
+    equal_samples: tuple[float, float] | None = None
     curves: tuple[Curve, ...] = ()
     costs: tuple[Curve, ...] = ()
     validations: tuple[Sequence[Validation], ...] = ()
@@ -79,16 +79,20 @@ def aggregate_results(
 
 
 def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None, are_stopped: bool) -> Aggregate:
-    rounds = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
-    base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
-    ends = {number: _first_end(here, number) for number in rounds}
+    by_label: dict[str, dict[int, Result]] = {}
+    for result in here:
+        by_label.setdefault(result.trial.variant.label, {})[result.trial.round] = result
+    shown = {name: _shown_figures(results) for name, results in by_label.items()}
+    results = by_label[label].values()
+    rounds = shown[label]
+    base = shown[first]
     all_figures = rounds.values()
-    equal_losses = _known({number: loss_at(figures.curve, ends[number]) for number, figures in rounds.items()})
+    finished = {number: figures for number, figures in rounds.items() if not figures.is_unfinished}
+    equal_losses = _known({number: loss_at(finished[number].curve, _first_end(here, number)) for number in finished})
+    drawn = [result.figures for result in results]
     to_target = None
     if target is not None:
-        runs = {number: figures.validations for number, figures in rounds.items()}
-        baseline = {number: figures.validations for number, figures in base.items()}
-        to_target = TargetRuns(target, runs, runs if label == first else baseline, are_stopped)
+        to_target = TargetRuns(target, by_label[label], by_label[first], are_stopped)
     return Aggregate(
         to_target=to_target,
         label=label,
@@ -97,27 +101,39 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
         speed_by_round=_known({number: figures.samples_per_s for number, figures in rounds.items()}),
         equal_loss_by_round=equal_losses,
         speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
-        loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in all_figures if figures.curve),
+        loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in finished.values() if figures.curve),
         equal_loss=_median(equal_losses.values()),
-        curves=tuple(figures.curve for figures in all_figures if figures.curve),
-        costs=tuple(_in_megabytes(figures.traffic_curve) for figures in all_figures if figures.traffic_curve),
-        validations=tuple(figures.validations for figures in all_figures if figures.validations),
-        why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
-        idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
+        equal_samples=_at_equal_samples(label, shown),
+        curves=tuple(figures.curve for figures in drawn if figures.curve),
+        costs=tuple(figures.traffic_curve for figures in drawn if figures.traffic_curve),
+        validations=tuple(figures.validations for figures in drawn if figures.validations),
+        why=next((result.why for result in results if result.why), ""),
+        idle=next((result.idle for result in results if result.idle), ""),
     )
+
+
+def _shown_figures(results: Mapping[int, Result]) -> dict[int, RunMetrics]:
+    """Return the figures of a row's complete rounds; if it has none, of those that are unfinished."""
+    complete = {number: result.figures for number, result in results.items() if result.is_complete}
+    return complete or {number: result.figures for number, result in results.items() if not result.why}
+
+
+def _at_equal_samples(label: str, shown: Mapping[str, Mapping[int, RunMetrics]]) -> tuple[float, float] | None:
+    validated = [figures for rounds in shown.values() for figures in rounds.values() if figures.validations]
+    if not any(figures.is_unfinished for figures in validated):
+        return None
+    samples = min(figures.validations[-1].samples for figures in validated)
+    loss = _median(value_at_samples(figures.validations, "loss", samples) for figures in shown[label].values())
+    return None if loss is None else (samples, loss)
 
 
 def _known(by_round: Mapping[int, float | None]) -> ByRound:
     return {number: value for number, value in by_round.items() if value is not None}
 
 
-def _in_megabytes(curve: Curve) -> Curve:
-    return tuple((sent_bytes / 1e6, loss) for sent_bytes, loss in curve)
-
-
 def _first_end(here: Iterable[Result], number: int) -> float:
     """Return the training time in seconds of the fastest run in round `number`."""
-    curves = [result.figures.curve for result in here if result.trial.round == number]
+    curves = [result.figures.curve for result in here if result.trial.round == number and result.is_complete]
     return min((curve[-1][0] for curve in curves if curve), default=math.inf)
 
 
@@ -132,9 +148,11 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     descriptions = ("settings", *OF_UPDATES)
-    others = ("curve", "traffic_curve", "validations", "warnings", *descriptions)
+    others = ("curve", "traffic_curve", "validations", "warnings", "is_unfinished", *descriptions)
     names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in others]
     medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
+    if any(figures.is_unfinished for figures in runs):
+        medians |= {"is_unfinished": True, "validation": None}
     described = next((figures for figures in runs if figures.global_batch), RunMetrics())  # the same in every round
     return RunMetrics(**medians, **{name: getattr(described, name) for name in descriptions})
 
@@ -182,13 +200,29 @@ def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
     return f"{text(median(values))} ({text(min(values))} to {text(max(values))})"
 
 
-def _cost(costs: Sequence[float]) -> str:
+def _cost(costs: ByRound) -> str:
     """Format the rounds' costs to the target; one that has missed it counts as more than any other."""
-    return _with_range(costs, lambda cost: "missed" if cost == math.inf else _number(cost))
+    return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else _number(cost))
 
 
 def _reached(runs: TargetRuns) -> str:
-    return f"{sum(map(math.isfinite, runs.seconds))} of {len(runs.seconds)}"
+    outcomes = runs.outcomes
+    parts = [f"{outcomes[Outcome.REACHED]} of {len(runs.seconds)}"] if runs.seconds else []
+    parts += [f"{outcomes[other]} {other.value}" for other in (Outcome.FAILED, Outcome.UNFINISHED) if outcomes[other]]
+    return ", ".join(parts)
+
+
+def _equal_samples(aggregate: Aggregate) -> str:
+    if aggregate.equal_samples is None:
+        return ""
+    samples, loss = aggregate.equal_samples
+    return f"{_number(loss)} at {samples:,.0f}"
+
+
+def _state(aggregate: Aggregate) -> str:
+    if not aggregate.figures.is_unfinished:
+        return ""
+    return "figures so far" if aggregate.figures.trained_s else "nothing yet"
 
 
 def _sooner(runs: TargetRuns) -> str:
@@ -198,8 +232,13 @@ def _sooner(runs: TargetRuns) -> str:
 def _difference(runs: TargetRuns) -> str:
     if runs.difference is None:
         return ""
-    difference, margin = runs.difference
-    return f"{difference:+.2g}" if margin is None else f"{difference:+.2g} ± {margin:.2g}"
+    difference, margin, samples = runs.difference
+    text = f"{difference:+.2g}"
+    if margin is not None:
+        text += f" ± {margin:.2g}"
+    if samples is not None:
+        text += f" at {samples:,.0f} samples"
+    return text
 
 
 def _target_column(title: str, meaning: str, cell: Callable[[TargetRuns], str]) -> Column:
@@ -207,7 +246,9 @@ def _target_column(title: str, meaning: str, cell: Callable[[TargetRuns], str]) 
 
 
 TARGET_COLUMNS = (
-    _target_column("reached", "seeds with a validation that meets the target", _reached),
+    _target_column(
+        "reached", "seeds with a validation that meets the target, of those that have met or missed it", _reached
+    ),
     _target_column(
         "time to target (s)",
         "training time until the first such validation: median over the seeds, and range",
@@ -234,6 +275,7 @@ TARGET_COLUMNS = (
     ),
 )
 RUN_COLUMNS = (
+    Column("unfinished", "no round of this run has finished", _state, numbers=False),
     Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
     Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
     Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
@@ -250,7 +292,7 @@ RUN_COLUMNS = (
     Column("group size", "mean number of replicas per averaging group", lambda s: _number(s.figures.group)),
     Column(
         "sent between replicas (MB)",
-        "data that workers sent to their replicas or to parameter servers; what servers send back is not counted",
+        "data that workers sent to their replicas or to parameter servers, and the servers' replies",
         lambda s: _number(s.figures.replica_bytes, 1e6),
     ),
     Column(
@@ -264,7 +306,13 @@ RUN_COLUMNS = (
         "loss at equal time", "training loss at the time when the fastest run finished", lambda s: _number(s.equal_loss)
     ),
     Column("validation loss", "loss of the last validation", lambda s: _number(s.figures.validation)),
-    Column("failed", "exit status and last output line of a failed run", lambda s: s.why, numbers=False),
+    Column("loss at equal samples", "validation loss after the samples that all runs have trained", _equal_samples),
+    Column(
+        "failed",
+        "exit status and error of a run; one that has diverged has missed the target",
+        lambda s: s.why,
+        numbers=False,
+    ),
 )
 COLUMNS = (*TARGET_COLUMNS, *RUN_COLUMNS)
 
@@ -303,130 +351,3 @@ def markdown(aggregates: Sequence[Aggregate], *, for_terminal: bool = False) -> 
 
 def _escape_pipes(cell: str) -> str:
     return cell.replace("|", "\\|")
-
-
-def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return one summary sentence per --hetero scenario, as far as its rounds support one."""
-    sentences = []
-    has_one_round = False
-    for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
-        here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
-        measured = [aggregate for aggregate in here if aggregate.speeds]
-        if any(len(aggregate.speeds) < LEAST_ROUNDS for aggregate in measured):
-            has_one_round |= len(measured) > 1
-            sentence = _times_to_target(here)
-        else:
-            sentence = _first_at_target(here) or _fastest(here)
-        if sentence:
-            where = f"{hetero_label(hetero)}: " if hetero else ""
-            sentences.append(f"{where}{sentence}.")
-        idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
-        sentences += idle[:1]
-    return [ONE_ROUND, *sentences] if has_one_round else sentences
-
-
-def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
-    """Return sentences on where the variants differ in how they learn, which throughput does not show."""
-    runs = {aggregate.label: aggregate.figures for aggregate in aggregates if aggregate.figures.global_batch}
-    sentences = []
-    for quantity, describe in (("global batch", _global_batch), ("staleness", _staleness)):
-        labels_by_value: dict[str, list[str]] = {}
-        for label, figures in runs.items():
-            labels_by_value.setdefault(describe(figures), []).append(label)
-        if len(labels_by_value) > 1:
-            sentences.append(f"The runs differ in {quantity}: {describe_groups(labels_by_value)}.")
-    if sentences and not any(aggregate.to_target for aggregate in aggregates):
-        sentences.append(
-            "So they may need different numbers of samples for the same quality; --target compares their time to it."
-        )
-    return sentences
-
-
-def _global_batch(figures: RunMetrics) -> str:
-    return f"{figures.global_batch:,}"
-
-
-def _staleness(figures: RunMetrics) -> str:
-    age = f"{figures.gradient_age} update(s)"
-    if figures.weight_lag:
-        return f"{age} and {figures.weight_lag}"
-    if figures.settings.get("synchroniser") in MIXING:
-        return f"{age} and replicas that drift apart between averages"
-    return age
-
-
-def _times_to_target(aggregates: Sequence[Aggregate]) -> str:
-    """State each variant's time to the target without ranking them; "" without a target."""
-    runs = {aggregate.label: aggregate.to_target for aggregate in aggregates if aggregate.to_target}
-    if not runs:
-        return ""
-    target = next(iter(runs.values())).target
-    seconds = {label: median(runs[label].seconds) for label in runs}
-    reached = [f"by {label} after {_number(seconds[label])} s" for label in runs if seconds[label] < math.inf]
-    missing = [label for label in runs if seconds[label] == math.inf]
-    if not reached:
-        return f"no run has reached {target}"
-    sentence = f"{target} was reached {listed(reached)}"
-    if missing:
-        sentence += f", but not by {listed(missing)}"
-    return sentence
-
-
-def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
-    """Say which variant's median time to the target is the shortest; "" without a target."""
-    runs = {aggregate.label: aggregate.to_target for aggregate in aggregates if aggregate.to_target}
-    if not runs:
-        return ""
-    seconds = {label: median(runs[label].seconds) for label in runs}
-    first = min(seconds, key=seconds.__getitem__)
-    target = runs[first].target
-    if seconds[first] == math.inf:
-        return f"no variant reaches {target} in most of its rounds"
-    by_round = {label: dict(enumerate(runs[label].seconds)) for label in runs if seconds[label] < math.inf}
-    leaders = [label for label in by_round if not is_clearly_larger(by_round[label], by_round[first])]
-    sentence = f"{first} reaches {target} first, after {_number(seconds[first])} s"
-    if len(leaders) > 1:
-        sentence = (
-            f"{listed(leaders)} reach {target} equally soon within the noise, from {_number(seconds[first])} s on"
-        )
-    missing = [label for label in seconds if seconds[label] == math.inf]
-    if missing:
-        sentence += f"; it is missed by {', '.join(missing)}"
-    return sentence
-
-
-def _fastest(aggregates: Sequence[Aggregate]) -> str:
-    """Say which variants have the highest throughput, and which the lowest loss at equal time."""
-    fastest = max(aggregates, key=lambda aggregate: aggregate.speed_up or 0)
-    if not fastest.speed_up or len(aggregates) < 2:
-        return ""
-    baseline = aggregates[0]
-    is_emulated = not any(aggregate.curves for aggregate in aggregates)
-    leaders = [
-        aggregate
-        for aggregate in aggregates
-        if aggregate.speeds
-        and not is_clearly_larger(fastest.speed_by_round, aggregate.speed_by_round, is_emulated=is_emulated)
-    ]
-    if len(leaders) > 1:
-        sentence = f"{listed([leader.label for leader in leaders])} are equally fast within the noise"
-        if baseline not in leaders:
-            sentence += f", at up to {_speed_up(fastest)} the speed of {baseline.label}"
-    elif fastest is baseline:
-        sentence = f"{fastest.label} is the fastest"
-    else:
-        sentence = f"{fastest.label} trains {_speed_up(fastest)} as fast as {baseline.label}"
-    return "; ".join(filter(None, [sentence, _lowest_loss(aggregates)]))
-
-
-def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
-    """Say which variant has the lowest loss at equal time; "" if fewer than two have a finite one."""
-    trained = [row for row in aggregates if row.equal_loss is not None and math.isfinite(row.equal_loss)]
-    if len(trained) < 2:
-        return ""
-    best, *others = sorted(trained, key=lambda row: row.equal_loss or 0.0)
-    for other in others:
-        curves = (*best.curves, *other.curves)
-        if not is_clearly_lower_loss(best.equal_loss_by_round, other.equal_loss_by_round, curves):
-            return "no loss at equal time is the lowest beyond the noise"
-    return f"{best.label} has the lowest loss at equal time"

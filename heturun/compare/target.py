@@ -3,30 +3,46 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from statistics import mean, median, stdev
+from statistics import mean, median
+from typing import NamedTuple
 
-from heturun.compare.metrics import Validation
-from pipeline.core.target import Target
+from heturun.compare.metrics import Validation, value_at_samples
+from heturun.compare.noise import ByRound, margin_of_mean
+from heturun.compare.results import Outcome, Result
+from pipeline.core.config.base import FIT
+from pipeline.core.target import FRACTIONS, Target
 from pipeline.errors import UserError
 
-# Student's t for a two-sided 95 % interval, by the number of pairs. Others take the next smaller number's.
-T95 = {2: 12.71, 3: 4.303, 4: 3.182, 5: 2.776, 6: 2.571, 7: 2.447, 8: 2.365, 10: 2.262, 15: 2.145, 30: 2.045}
+
+def check_target(target: Target, result: Result) -> None:
+    """Raise `UserError` if a run shows that its validations can never meet the target."""
+    figures = result.figures
+    if not figures.validations:
+        if result.is_complete:
+            raise UserError(f"--target {target}: {result.folder} has no validation; train with a validation set")
+        return
+    target.check_metric(figures.validations[-1].metrics, whose=f"the validations of {result.folder}")
+    is_built_in = figures.settings.get("task", FIT) != FIT and not figures.settings.get("loss")
+    # A user's own accuracy may be in per cent.
+    stays_below_one = all(target.value_in(validation.metrics) <= 1 for validation in figures.validations)
+    if is_built_in or (FRACTIONS.fullmatch(target.metric) and result.is_complete and stays_below_one):
+        target.check_range()
 
 
-def check_metric(target: Target, validations: Sequence[Validation]) -> None:
-    """Raise `UserError` unless a finished run's validations have the target's metric."""
-    if not validations:
-        raise UserError(
-            f"--target {target}: the command logs no validation; give it a validation set and another --out"
-        )
-    names = validations[-1].metrics
-    if target.metric not in names:
-        raise UserError(
-            f"--target {target}: the validations have {', '.join(names)}; repeat the command with one of these, "
-            "which keeps the finished runs"
-        )
+class Difference(NamedTuple):
+    """The mean difference of a metric to the baseline's with the same seed.
+
+    Attributes:
+        margin: of its 95 % interval; None for a single seed.
+        samples: after which the runs were compared; None if at their ends.
+    """
+
+    value: float
+    margin: float | None
+    samples: float | None
 
 
 @dataclass(frozen=True)
@@ -34,68 +50,89 @@ class TargetRuns:
     """The runs of one variant in one scenario, measured against the target.
 
     Attributes:
-        runs: the validations by round; none if the run has failed.
+        runs: by round.
         baseline: those of the first variant, whose rounds have the same seeds.
         are_stopped: whether the runs ended at the target, so that their final values say nothing.
     """
 
     target: Target
-    runs: Mapping[int, Sequence[Validation]]
-    baseline: Mapping[int, Sequence[Validation]]
+    runs: Mapping[int, Result]
+    baseline: Mapping[int, Result]
     are_stopped: bool = False
 
-    def costs(self, cost: Callable[[Validation], float]) -> list[float]:
-        """Return each round's cost at its first validation that meets the target; infinity if none does."""
-        return [self._cost(validations, cost) for validations in self.runs.values()]
+    @property
+    def outcomes(self) -> Counter[Outcome]:
+        return Counter(result.outcome(self.target) for result in self.runs.values())
+
+    def costs(self, cost: Callable[[Validation], float]) -> ByRound:
+        """Return the known costs at the first validation that meets the target; infinity where it was missed."""
+        return self._costs_of(self.runs, cost)
 
     @property
-    def seconds(self) -> list[float]:
-        """Each round's training time to the target."""
+    def seconds(self) -> ByRound:
+        """The known training times to the target."""
         return self.costs(_seconds)
 
     @property
     def times_sooner(self) -> float | None:
-        """The median ratio of the baseline's time to this variant's, or None unless both always reach the target."""
+        """The median ratio of the baseline's time to this variant's; None if either has missed the target."""
+        own_s = self.seconds
+        baseline_s = self._costs_of(self.baseline, _seconds)
         ratios = []
-        for number in self.runs.keys() & self.baseline.keys():
-            own_s = self._cost(self.runs[number], _seconds)
-            baseline_s = self._cost(self.baseline[number], _seconds)
-            if math.inf in (own_s, baseline_s) or not own_s:
+        for number in own_s.keys() & baseline_s.keys():
+            if math.inf in (own_s[number], baseline_s[number]) or not own_s[number]:
                 return None
-            ratios.append(baseline_s / own_s)
+            ratios.append(baseline_s[number] / own_s[number])
         return median(ratios) if ratios else None
 
     @property
     def final_values(self) -> list[float]:
-        """The metric at the last validation of each run that has finished."""
+        """The metric at the end of each run that has come to one."""
         if self.are_stopped:
             return []
-        return [self._value(validations[-1]) for validations in self.runs.values() if validations]
+        return [self._final_value(result) for result in self.runs.values() if result.is_final(self.target)]
 
     @property
-    def difference(self) -> tuple[float, float | None] | None:
-        """The mean difference of the final value to the baseline's with the same seed, and its 95 % margin."""
-        differences = [
-            self._value(validations[-1]) - self._value(self.baseline[number][-1])
-            for number, validations in self.runs.items()
-            if validations and self.baseline.get(number)
-        ]
-        pairs = len(differences)
-        if self.are_stopped or self.runs is self.baseline or not pairs or not all(map(math.isfinite, differences)):
+    def difference(self) -> Difference | None:
+        """That of the final values; while no pair of runs has them, that at the most samples that all have trained."""
+        if self.runs is self.baseline:
             return None
-        if pairs == 1:
-            return differences[0], None
-        quantile = T95[max(listed for listed in T95 if listed <= pairs)]
-        return mean(differences), quantile * stdev(differences) / math.sqrt(pairs)
+        pairs = [(self.runs[number], self.baseline[number]) for number in self.runs.keys() & self.baseline.keys()]
+        ended = [pair for pair in pairs if all(result.is_final(self.target) for result in pair)]
+        if ended:
+            if self.are_stopped:
+                return None
+            return _mean_difference([self._final_value(own) - self._final_value(base) for own, base in ended], None)
 
-    def _value(self, validation: Validation) -> float:
-        return self.target.value_in(validation.metrics)
+        begun = [pair for pair in pairs if all(result.figures.validations and not result.why for result in pair)]
+        samples = min((result.figures.validations[-1].samples for pair in begun for result in pair), default=0.0)
+        differences = []
+        for own, base in begun:
+            own_value = value_at_samples(own.figures.validations, self.target.metric, samples)
+            base_value = value_at_samples(base.figures.validations, self.target.metric, samples)
+            if own_value is not None and base_value is not None:
+                differences.append(own_value - base_value)
+        return _mean_difference(differences, samples)
 
-    def _cost(self, validations: Sequence[Validation], cost: Callable[[Validation], float]) -> float:
-        for validation in validations:
-            if self.target.is_met_by(validation.metrics):
-                return cost(validation)
-        return math.inf
+    def _final_value(self, result: Result) -> float:
+        if result.has_diverged or not result.figures.validations:
+            return math.nan
+        return self.target.value_in(result.figures.validations[-1].metrics)
+
+    def _costs_of(self, runs: Mapping[int, Result], cost: Callable[[Validation], float]) -> ByRound:
+        costs = {}
+        for number, result in runs.items():
+            if result.outcome(self.target) in (Outcome.REACHED, Outcome.MISSED):
+                meeting = (point for point in result.figures.validations if self.target.is_met_by(point.metrics))
+                costs[number] = next(map(cost, meeting), math.inf)
+        return costs
+
+
+def _mean_difference(differences: list[float], samples: float | None) -> Difference | None:
+    if not differences or not all(map(math.isfinite, differences)):
+        return None
+    margin = margin_of_mean(differences) if len(differences) > 1 else None
+    return Difference(mean(differences), margin, samples)
 
 
 def _seconds(validation: Validation) -> float:

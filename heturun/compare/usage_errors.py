@@ -17,8 +17,12 @@ def common_usage_error(result: Result, trials: Sequence[Trial], comparison: Comp
 
     A usage error names what was given, and its remedy the flags that could help.
     """
-    has_worked = any(not earlier.why for earlier in comparison.results)
-    if has_worked or not result.usage_error or DEPENDS_ON_ANY_FLAG.search(result.usage_error):
+    if comparison.target is not None and f"--target {comparison.target}:" in result.usage_error:
+        return UserError(result.usage_error)
+    has_worked = any(earlier.is_complete for earlier in comparison.results)
+    if has_worked or result.has_diverged:
+        return None
+    if not result.usage_error or DEPENDS_ON_ANY_FLAG.search(result.usage_error):
         return None
     error = UserError(result.usage_error)
     for trial in trials:

@@ -25,6 +25,7 @@ RELAY_GATEWAY = "HETURUN_RELAY_GATEWAY"  # under --relay: the name of this host'
 STANDBY = "HETURUN_STANDBY"  # for the agents: the directory of their host's standby
 TRIAL = "HETURUN_TRIAL"  # the run is a measurement of `heturun compare`, with a state of its own (`trials.py`)
 TRIAL_TARGET = "HETURUN_TRIAL_TARGET"  # the trial stops at the first validation that meets this --target
+TRIAL_GOES_ON = "HETURUN_TRIAL_GOES_ON"  # it only checks that target, and trains to its end
 TRIAL_PROFILES = "HETURUN_TRIAL_PROFILES"  # the directory in which trials share their measurements of the blocks
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
 

@@ -29,10 +29,10 @@ from typing import Any
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.encoding import write_line
 from pipeline.core.io.stdout import print_line
+from pipeline.core.warnings_file import WARNING, record_warning
 
 STDOUT: Mapping[str, str] = MappingProxyType({"stream": "stdout"})
 STDERR: Mapping[str, str] = MappingProxyType({"stream": "stderr"})
-WARNING = "warning: "  # begins every warning of a trial, so that `heturun compare` finds it in the log
 
 _is_rank_zero: ContextVar[bool] = ContextVar("is_rank_zero", default=True)  # per thread: workers may be threads
 
@@ -59,6 +59,8 @@ class Logger:
     def _log(self, level: int, message: str, args: tuple[object, ...], extra: Mapping[str, Any] | None) -> None:
         if self._rank_zero_only and not _is_rank_zero.get():
             return
+        if level == logging.WARNING:
+            record_warning(message % args if args else message)
         logger = logging.getLogger(self._name)
         configured = _configured_ancestors(logger)
         threshold = next((candidate.level for candidate in configured if candidate.level), logging.INFO)
@@ -125,7 +127,7 @@ def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:
 def _print(record: logging.LogRecord) -> None:
     """Print the bare message. The stream is looked up now, since a progress bar or a test may have replaced it."""
     line = record.getMessage()
-    if record.levelno == logging.WARNING and is_switched_on(os.environ, TRIAL):
+    if record.levelno == logging.WARNING and is_switched_on(os.environ, TRIAL):  # its hosts may not share --out
         line = WARNING + line.removeprefix(WARNING)
     if getattr(record, "stream", "stderr" if record.levelno >= logging.WARNING else "stdout") == "stdout":
         print_line(line)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -16,6 +16,9 @@ TARGET = re.compile(
     r"\s*(?P<metric>[^<>=\s]+)\s*(?P<sign>[<>]?=)\s*(?P<value>-?\d*\.?\d+(e[-+]?\d+)?)\s*(?P<percent>%?)\s*"
 )
 FALLING = re.compile(r"loss$|(^|_)(ppl|perplexity|error|wer|cer|mse|rmse|mae)$")
+# The ranges of heturun's own metrics.
+FRACTIONS = re.compile(r"(ns_)?acc\d*")
+LEAST_VALUES = {"loss": 0, "lm": 0, "ns": 0, "ppl": 1}
 
 
 class Target(NamedTuple):
@@ -50,6 +53,20 @@ class Target(NamedTuple):
     def __str__(self) -> str:
         sign = ">=" if self.rises else "<="
         return f"{self.metric} {sign} {self.value:.12g}"
+
+    def check_metric(self, names: Collection[str], *, whose: str = "the validations") -> None:
+        """Raise `UserError` unless its metric is among a validation's."""
+        if self.metric not in names:
+            raise UserError(f"--target {self}: {whose} have {', '.join(names)}; repeat the command with one of these")
+
+    def check_range(self) -> None:
+        """Raise `UserError` if heturun's own metric of this name cannot have the value."""
+        if FRACTIONS.fullmatch(self.metric) and not 0 <= self.value <= 1:
+            per_cent = self.value if 1 < self.value <= 100 else 75
+            raise UserError(f"--target {self}: {self.metric} lies between 0 and 1; write {self.metric}={per_cent:g}%")
+        least = LEAST_VALUES.get(self.metric, -math.inf)
+        if self.value < least:
+            raise UserError(f"--target {self}: {self.metric} is never below {least}; give a higher value")
 
     def value_in(self, metrics: Mapping[str, Any]) -> float:
         """Return the metric's value; NaN if there is no such number."""

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
-from pipeline.core.extra_arguments import TRIAL, is_switched_on
+from pipeline.core.extra_arguments import TRIAL, TRIAL_TARGET, is_switched_on
 
 CHECKPOINT = "checkpoint"  # in a trial's directory
 OWN_PATHS = {"checkpoint": CHECKPOINT, "export": "model.safetensors", "trace": "trace"}  # by field of the settings
 
 
 def with_own_state(options: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any]:
-    """Return a run's options; in a trial, with no resume and with all that it writes below its --out.
+    """Return a run's options; in a trial, with all that it writes or resumes below its --out.
 
     The workers do this, since the launcher cannot know what a script computes.
 
@@ -26,4 +26,6 @@ def with_own_state(options: Mapping[str, Any], environment: Mapping[str, str]) -
         for field, name in OWN_PATHS.items():
             if own.get(field) is not None:
                 own[field] = str(PurePath(own.get("out", "out"), name))
+        if environment.get(TRIAL_TARGET) and own.get("checkpoint") is not None:
+            own["resume"] = ""
     return own

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -25,7 +26,8 @@ from pipeline.core.config.training import PlacementConfig
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.gc_freeze import freeze_objects
 from pipeline.core.log import STDOUT, get_logger, logging_rank
-from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.core.warnings_file import begin_file, record_error, recording_warnings
+from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, TrainingDiverged, UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
@@ -145,6 +147,19 @@ def _closing_if_preempted(worker: FitLoop) -> Iterator[None]:
         raise
 
 
+@contextmanager
+def _recording_problems(worker: FitLoop) -> Iterator[None]:
+    """Write this rank's warnings to --out, and an error of the body if that ends the whole job."""
+    out = Path(worker.settings.out)
+    with recording_warnings(out):
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, TrainingDiverged | TooFewReplicas) or not worker.collectives.is_elastic:
+                record_error(out, f"{type(error).__name__}: {error}")
+            raise
+
+
 def train_rank(
     decisions: Decisions,
     task: Task,
@@ -179,7 +194,12 @@ def train_rank(
         watched.callback(gc.unfreeze)  # the script may go on, and drop its model
         if is_switched_on(os.environ, TRIAL):  # only the first trial measures the blocks
             forget_peak_memory(str(world.device))
+        is_recorded = not worker.was_already_complete
+        if is_recorded and collectives.is_leader and not collectives.joined_late:
+            begin_file(Path(worker.settings.out), resumes=resume is not None)
         collectives.barrier()
+        if is_recorded:
+            watched.enter_context(_recording_problems(worker))
         watched.enter_context(ending_if_hung(worker))  # not before: skipping a stream may take any time
         started = perf_counter()
         with machine.until_preempted(), worker.interruptible():

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from heturun.compare.storage import read_run
+from heturun.compare.storage import read_comparison, read_run
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, heturun, processes_with
 
@@ -56,7 +56,7 @@ def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Pa
     assert done.returncode == 1, done.stderr
     table = (folder / "results" / "table.md").read_text()
     assert done.stdout.split() == [*table.split(), "results/index.html"]
-    rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[2:]}
+    rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[4:]}
     assert "| 40 | 4.00x | 200 |" in rows["| quick", "no stragglers"]
     assert "| 20 | 4.00x | 400 |" in rows["| quick", "--hetero slow:factor=2"]
     assert "status 1: it is broken" in rows["| wrong", "no stragglers"]
@@ -117,6 +117,53 @@ def test_signal_ends_the_running_job_and_keeps_finished_results(folder: Path, nu
         end(process, marker)
     kept = json.loads((folder / "results" / "results.json").read_text())
     assert [each["label"] for each in kept["results"]] == ["a"]
+
+
+# Counts its training batches. While there is a file `slow`, those from the sixth on take a second.
+COUNTING_FIT = """
+import os, time, heturun, torch
+points = torch.randn(256, 4, generator=torch.Generator().manual_seed(0))
+data = points, (points[:, 0] > 0).long()
+class Counting:
+    def on_train_begin(self, *args, **more):
+        Counting.has_begun = True
+def loss(model, batch):
+    if torch.is_grad_enabled() and hasattr(Counting, "has_begun"):
+        with open("batches", "a") as file:
+            file.write("x")
+        time.sleep(os.path.exists("slow") and os.path.getsize("batches") > 5)
+    return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+heturun.fit(
+    torch.nn.Linear(4, 2), data, val=data, loss=loss, batch_size=8, epochs=2, callbacks=[Counting()], no_plots=True,
+    checkpoint="mine", resume=True,
+)
+"""
+
+
+def test_a_trial_saves_on_sigterm_and_the_same_command_trains_only_the_rest(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(COUNTING_FIT)
+    (tmp_path / "slow").touch()
+    batches = tmp_path / "batches"
+    batches.touch()
+    script = str(tmp_path / "mine.py")
+    words = ["compare", "-w", "1", "--run", "allreduce", "--target", "loss=0.001", "--", sys.executable, script]
+    process = subprocess.Popen([*HETURUN, *words], cwd=tmp_path, env=clean_environment())
+    try:
+        wait_until(lambda: batches.stat().st_size > 5, within_s=120)
+        process.terminate()
+        assert process.wait(120) == 128 + signal.SIGTERM
+    finally:
+        end(process, script)
+    assert batches.stat().st_size < 32, "no epoch has ended"
+    assert (tmp_path / "out/compare/table.md").read_text().startswith("This report is partial: 1 unfinished")
+
+    (tmp_path / "slow").unlink()
+    done = heturun(*words, cwd=tmp_path)
+    assert done.returncode == 0 and "| 0 of 1 | missed |" in done.stdout, done.stderr
+    (result,) = read_comparison(tmp_path / "out/compare").results
+    assert result.figures.trained_samples == 8 * batches.stat().st_size == 512
+    assert result.figures.trained_s > 1, "the slow batches of the first start count"
+    assert not (tmp_path / "mine").exists() and not list(tmp_path.rglob("checkpoint"))
 
 
 def wait_until(true: object, *, within_s: float = 30.0) -> None:

@@ -1,19 +1,25 @@
-"""The commands of docs/guides/main-experiment.md parse, and its options for SDPipe select SDPipe's algorithms."""
+"""The commands of docs/guides/main-experiment.md run, and its options for SDPipe select SDPipe's algorithms."""
 
 import math
+import os
 import re
 import shlex
+import shutil
+import subprocess
+import sys
 
 import pytest
 
 from heturun.commands import compare, run
 from heturun.compare.results import Comparison, plan_trials
+from heturun.compare.storage import read_comparison
 from heturun.compare.variants import check_variants, parse_variants
 from pipeline.analysis.simulate import on_pipelines
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.target import Target
 from pipeline.sync.factory import staleness_bound
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
+from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, clean_environment
 from tests.project.test_docs import code_lines
 
 PAGE = (ROOT / "docs/guides/main-experiment.md").read_text()
@@ -56,9 +62,11 @@ def test_the_trial_and_the_run_use_partial_reduce_and_the_run_is_the_one_that_is
     assert Target.parse(options.target) == ("acc", 0.75, True)
 
 
-def test_the_comparison_has_30_different_trials_of_the_preset():
+def test_the_comparison_has_36_different_trials_of_the_preset():
     trials = trials_of(OF_PRESET)
-    assert len({(trial.synchroniser, trial.hetero, trial.seed) for trial in trials}) == len(trials) == 30
+    assert (
+        len({(trial.synchroniser, trial.compressor, trial.hetero, trial.seed) for trial in trials}) == len(trials) == 36
+    )
     assert {trial.synchroniser for trial in trials} == {"allreduce", "preduce", "adpsgd", "hetpipe", "local_sgd"}
     assert {(trial.epochs, trial.accumulate) for trial in trials} == {(90, 8)}
 
@@ -89,3 +97,84 @@ def test_the_flags_for_bert_parse():
     of_preset, of_sdpipe = (parse_bert(flags.split()) for flags in re.findall(r"`train_bert\.py ([^`]+)`", PAGE))
     assert of_preset.max_steps == 70_000
     assert (of_sdpipe.batch_size, of_sdpipe.learning_rate, of_sdpipe.max_steps) == (64, 1e-5, 500_000)
+
+
+BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
+TINY = """
+import torch
+def net(num_classes):
+    return [torch.nn.Linear(8, 256), torch.nn.Linear(256, num_classes)]
+def data():
+    points = torch.randn(256, 8, generator=torch.Generator().manual_seed(0))
+    rows = torch.utils.data.TensorDataset(points, (points[:, 0] > 0).long())
+    rows.classes = list(range(5))
+    return rows, rows
+"""
+SMALLER = {
+    "-c config/w0_w1.yml": "-w 2 --launcher local",
+    "python3 train_resnet.py": shlex.join([sys.executable, str(ROOT / "train_resnet.py")]),
+    "--rounds 3": "--rounds 1",
+    "--hetero 0 ": "",
+    "--data DIR": "",
+    "--partition reference": "",
+}
+TINY_FLAGS = (
+    "--model tiny.py:net --dataset tiny.py:data --placement 1x2 --device cpu --workers 0 --batch-size 8 "
+    "--global-batch 32 --learning-rate 0.1 --epochs 3 --warmup-steps 5 --no-plots"
+)
+
+
+def run_shrunk(words, folder):
+    line = shlex.join(words)
+    if "train_resnet.py" in line:
+        line += f" {TINY_FLAGS}"
+    for large, small in SMALLER.items():
+        line = line.replace(large, small)
+    (folder / "tiny.py").write_text(TINY)
+    command = [*HETURUN, *shlex.split(line)]
+    limit_s = JOB_LIMIT_S * max(1, words.count("--run"))
+    done = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, cwd=folder, env=clean_environment())
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_the_shrunk_jobs_run_and_are_compared(tmp_path):
+    trial, whole = JOBS
+    with_all_reduce = shlex.join(whole).replace("--preduce", "--sync allreduce").replace("/preduce", "/allreduce")
+    for words in (trial, whole, shlex.split(with_all_reduce)):
+        assert "warning: the warm-up" not in run_shrunk(words, tmp_path)
+    printed = run_shrunk(["compare", *OF_DIRECTORIES], tmp_path)
+    assert printed.count("| --hetero slow:pipeline=last,factor=3 | 1 of 1 |") == 2
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_sdpipes_shrunk_comparison_reaches_its_target(tmp_path):
+    assert run_shrunk(["compare", *OF_SDPIPE], tmp_path).count("| 1 of 1 |") == 4
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_the_shrunk_comparison_reaches_its_target_and_a_browser_shows_its_page(tmp_path):
+    assert run_shrunk(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 6
+    exact, int8, *_ = (result.figures.validations[0] for result in read_comparison(tmp_path / "out/main").results)
+    assert 0 < int8.sent_bytes <= exact.sent_bytes
+    if BROWSER is None:
+        pytest.skip("no browser here (apt-get install chromium)")
+
+    page = tmp_path / "out/main/index.html"
+    widths_as_title = "onload = () => { document.title = [...document.images].map(image => image.naturalWidth) }"
+    page.write_text(page.read_text().replace("</body>", f"<script>{widths_as_title}</script></body>"))
+    command = [BROWSER, "--headless", "--disable-gpu", "--no-first-run", f"--user-data-dir={tmp_path}/profile"]
+    command += ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+    if os.geteuid() == 0:
+        command.append("--no-sandbox")
+    shown = subprocess.run([*command, "--dump-dom", page.as_uri()], capture_output=True, text=True, timeout=120).stdout
+    widths = re.search(r"<title>([\d,]+)</title>", shown)[1].split(",")
+    assert len(widths) == len(list(page.parent.glob("*.pdf"))) and min(map(int, widths)) > 500
+    assert shown.count(">1 of 1</td>") == 6

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from pipeline.core.peers import Peer, peer_name
+from pipeline.core.peers import Peer, is_server, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.allreduce import GroupAverage
@@ -346,7 +346,10 @@ class Communicator(ABC):
         if kind == FrameKind.REFUSED:
             _raise_if_refused(peer, bytes(frames.view_of(memory)))
             return None
-        return unpack(memory)
+        reply = unpack(memory)
+        if is_server(peer):  # which reports no traffic of its own
+            self._count(SentBytes(memory.nbytes, sum(tensor.nbytes for tensor in reply)))
+        return reply
 
     def serve(self, stream: str, answer: Handler) -> None:
         """Register a stream's handler. Reader threads call it with (peer, payload); it returns the reply or None."""

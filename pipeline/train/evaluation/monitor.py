@@ -21,8 +21,10 @@ from torch import Tensor
 
 from pipeline.checkpointing.directory import find_step
 from pipeline.core.agreement import Fold
-from pipeline.core.extra_arguments import TRIAL_TARGET
-from pipeline.core.target import Target
+from pipeline.core.extra_arguments import TRIAL_GOES_ON, TRIAL_TARGET, is_switched_on
+from pipeline.core.target import FRACTIONS, Target
+from pipeline.errors import UserError
+from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.trackers import Trackers
@@ -69,6 +71,10 @@ class Monitor(ValuesOnly):
         self._target = None
         if os.environ.get(TRIAL_TARGET):
             self._target = Target.parse(os.environ[TRIAL_TARGET])
+            if task.val is None or not (plan.steps.validate_every or plan.steps.validate_steps):
+                raise UserError(f"--target {self._target}: the command makes no validation; give it a validation set")
+        has_users_loss = isinstance(task.model, CutModel) and task.model.recipe.loss is not default_loss
+        self._has_users_metrics = bool(has_users_loss or plan.settings.loss or task.evaluation.compute_metrics)
         # A run that resumes with another rule forgets the best metric.
         self._rule = [self._key, plan.settings.maximises, plan.settings.keeps_best]
         self.best = BestMetric()
@@ -110,8 +116,13 @@ class Monitor(ValuesOnly):
             self._call("on_log", batches, logs=logs)
 
     def check(self, metrics: Mapping[str, Any]) -> None:
-        """Raise `UserError` unless a validation's metrics have the one that is followed."""
+        """Raise `UserError` unless a validation's metrics have the one that is followed, and can meet a target."""
         metric_value(metrics, self._key)
+        if self._target is not None:
+            self._target.check_metric(self._by_bare_names(metrics))
+            # A model that computes its own loss may have a negative one.
+            if FRACTIONS.fullmatch(self._target.metric) and not self._has_users_metrics:
+                self._target.check_range()
 
     def evaluated(self, batches: int, metrics: dict[str, Any]) -> None:
         """Take the metrics of a validation."""
@@ -131,14 +142,18 @@ class Monitor(ValuesOnly):
 
     @property
     def _is_at_target(self) -> bool:
-        if self._target is None:
+        if self._target is None or is_switched_on(os.environ, TRIAL_GOES_ON):
             return False
-        metrics = {}
-        for prefix in (f"eval_{self._first_set}_", "eval_"):  # the first set's metrics also go by their bare names
-            for name, value in self.metrics.items():
+        return self._target.is_met_by(self._by_bare_names(self.metrics))
+
+    def _by_bare_names(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a validation's metrics without `eval_`; those of the first set also without its name."""
+        renamed = {}
+        for prefix in (f"eval_{self._first_set}_", "eval_"):
+            for name, value in metrics.items():
                 if name.startswith(prefix):
-                    metrics[name.removeprefix(prefix)] = value
-        return self._target.is_met_by(metrics)
+                    renamed[name.removeprefix(prefix)] = value
+        return renamed
 
     @property
     def _is_out_of_patience(self) -> bool:

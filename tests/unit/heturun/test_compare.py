@@ -14,8 +14,9 @@ import pytest
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
 from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
 from heturun.compare.storage import lock_directory
-from heturun.compare.table import ONE_ROUND, aggregate_results, conclusions, markdown
+from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant, check_variants, hetero_label, parse_variant
+from heturun.compare.verdicts import ONE_ROUND, conclusions
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
@@ -361,7 +362,7 @@ def test_no_winner_is_named_within_the_noise() -> None:
         return conclusions(aggregate_results(results))[0]
 
     tie = "a and b are equally fast within the noise; no loss at equal time is the lowest beyond the noise."
-    assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33), noisy(A, 2, 100, 2.30), noisy(B, 2, 110, 2.33)) == tie
+    assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33), noisy(A, 2, 100, 2.30), noisy(B, 2, 120, 2.33)) == tie
     steady = [
         noisy(variant, number, *values) for number in (1, 2, 3) for variant, values in ((A, (100, 2)), (B, (110, 3)))
     ]

@@ -8,8 +8,9 @@ import pytest
 from heturun.commands import compare
 from heturun.compare.results import Comparison, resume_comparison
 from heturun.compare.storage import load_standalone_runs
-from heturun.compare.table import aggregate_results, caveats
+from heturun.compare.table import aggregate_results
 from heturun.compare.target import Target
+from heturun.compare.verdicts import caveats
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
@@ -35,7 +36,7 @@ def trials(tmp_path, monkeypatch, capsys):
             assert "--max-restarts" in words and "real" not in words
             for word in words:
                 if word.startswith("--env="):
-                    monkeypatch.setenv(*word.split("=")[1:])
+                    monkeypatch.setenv(*word.split("=", 2)[1:])
             script, *flags = words[words.index("python3") + 1 :]
             found.append(parse_bert(flags) if script.endswith("bert.py") else parse_resnet(flags))
         return found
@@ -82,6 +83,26 @@ def test_a_run_replaces_only_what_it_gives_and_a_target_keeps_the_length(trials)
     assert (same.extra_in_flight, same.accumulate, same.max_steps, same.seed) == (2, 3, 900, 0)
     assert (other.synchroniser, other.pipeline, other.global_batch) == ("preduce", "1f1b", 512)
     assert not float(same.hetero or 0)
+
+
+def test_a_trial_with_a_target_saves_and_resumes_only_its_own_checkpoints(trials):
+    for flags in ("", "--checkpoint real --resume real"):
+        (settings,) = trials(f"--run preduce --target acc=75% {LAUNCHER} {RESNET} {flags}")
+        assert settings.checkpoint == settings.resume_directory == f"{TRIAL}/checkpoint"
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ("--target acc=75", "acc lies between 0 and 1; write acc=75%"),
+        ("--target acc5=120%", "acc5 lies between 0 and 1"),
+        ("--target loss=-1", "loss is never below 0"),
+        ("--hetero 0 --hetero slow:pipeline=3,factor=3", "selects nothing in this layout"),
+    ],
+)
+def test_an_impossible_target_or_scenario_is_refused_before_any_trial(trials, flags, said):
+    with pytest.raises(UserError, match=said):
+        trials(f"--run preduce {flags} {LAUNCHER} {RESNET}")
 
 
 def test_the_state_of_a_preset_and_of_fits_keywords_is_the_trials_own_too(trials, tmp_path):

@@ -18,10 +18,13 @@ from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
 from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant
+from pipeline.cluster.world import join_world
+from pipeline.core import warnings_file
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
 from pipeline.models.profile_file import read_profile_file, save_profile
+from pipeline.train.run import train as run_task
 from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_in_threads
 
@@ -53,6 +56,7 @@ class Counting(Classification):
 
 def train(folder, *, criterion=None, pipelines=2, stages=1, size=160, **values):
     """Train a job as a user would who gives no --metrics."""
+    warnings_file._unwritten.clear()  # those of other tests in this process
     task = tiny_task(train_size=size, val_size=8)
     options = {"pipeline": "pipedream", "microbatches": None, "metrics": None, "no_plots": True, **values}
     settings = tiny_settings(folder, **options)
@@ -150,7 +154,7 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     assert float(local["sent between replicas (MB)"]) < float(exact["sent between replicas (MB)"])
     assert float(exact["sent between replicas (MB)"]) < float(exact["sent in all (MB)"])
     assert "Layout: 2 stage(s) x 2 pipeline(s); devices: 4 x cpu on 1 host; precision: float32." in printed
-    assert [line for line in printed.splitlines() if line.startswith("- ")] == [
+    assert [line for line in printed.partition("Warnings:")[0].splitlines() if line.startswith("- ")] == [
         "- synchroniser: allreduce for exact; local_sgd for local",
         "- --partition: 4,4 for exact; 3,5 for local",
         "- blocks per stage: 4,4 for exact; 3,5 for local",
@@ -175,8 +179,75 @@ def test_a_running_job_takes_nothing_from_the_summary_of_an_earlier_one(jobs, tm
     _, running = table(printed)
     assert 160 < int(running["samples"]) == json.loads(lines[-6])["trained_samples"] < 320
     assert running["memory (GB)"] == running["sent between replicas (MB)"] == "n/a"
-    assert "=running: it has not finished" in printed and "do not differ" in printed
+    assert printed.startswith("This report is partial: 1 unfinished of 2 jobs") and "do not differ" in printed
     assert "\n'=running," in Path("out/compare/validation.csv").read_text(), "a spreadsheet takes it as text"
+
+
+def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_path, monkeypatch, capsys, no_charts):
+    monkeypatch.chdir(tmp_path)
+    jobs = {"a-7": {"seed": 7}, "a-9": {"seed": 9}, "a-late": {"seed": 7, "hetero": "bad_worker"}}
+    jobs["b"] = {"seed": 9, "warmup_epochs": 0.9}
+    for name, options in jobs.items():
+        train(tmp_path, out=name, epochs=1, **options)
+    compare.main([*jobs, "--target", "loss=9"])
+    printed = capsys.readouterr().out
+    assert [(row["run"], row["scenario"], row["reached"]) for row in table(printed)] == [
+        ("a-{7,9,late}", "no stragglers", "2 of 2"),
+        ("b", "no stragglers", "1 of 1"),
+        ("a-{7,9,late}", "--hetero bad_worker", "1 of 1"),
+    ]
+    assert "\nb,0,2," in Path("out/compare/validation.csv").read_text(), "it has the seed of the second round"
+    assert "- b (no stragglers): the warm-up of 9 steps takes over half" in printed
+    assert "a-{7,9,late}: --hetero bad_worker has done nothing" in printed and "--seed" not in printed
+    assert not read_run(train(tmp_path, out="b", epochs=1), warmup=1).warnings, "a new job forgets the old one's"
+
+
+class Breaking(Classification):
+    """A loss that calls `spoil` from the second epoch on."""
+
+    def __init__(self, spoil):
+        super().__init__()
+        self.spoil = spoil
+        self.has_validated = False
+
+    def __call__(self, outputs, targets, counts):
+        if self.has_validated and torch.is_grad_enabled():
+            outputs = (self.spoil(outputs[0]),)
+        self.has_validated |= not torch.is_grad_enabled()
+        return super().__call__(outputs, targets, counts)
+
+
+def train_alone(folder, criterion, **values):
+    task = replace(tiny_task(), criterion=criterion)
+    run_task(tiny_settings(folder, metrics=None, **values), task, join_world(None, timeout_s=60, directory=folder))
+
+
+def test_a_job_that_diverges_has_missed_and_one_that_crashes_has_failed(tmp_path, monkeypatch, capsys, no_charts):
+    monkeypatch.chdir(tmp_path)
+    for name, spoil in {"diverged": lambda scores: scores * torch.nan, "crashed": lambda scores: 1 / 0}.items():
+        with pytest.raises((UserError, ZeroDivisionError)):
+            train_alone(tmp_path, Breaking(spoil), out=name)
+    compare.main(["diverged", "crashed", "--target", "loss=0.01"])
+    printed = capsys.readouterr().out
+    rows = [(row["reached"], row["time to target (s)"]) for row in table(printed)]
+    assert rows == [("0 of 1", "missed"), ("1 failed", "n/a")]
+    assert "loss <= 0.01 was missed by diverged; there is no result for crashed." in printed
+
+
+@pytest.mark.parametrize(("target", "said"), [("acu=0.5", "the validations have loss, acc"), ("acc=75", "acc=75%")])
+def test_a_trial_ends_at_the_first_validation_that_shows_its_target_wrong(target, said, tmp_path, monkeypatch):
+    monkeypatch.setenv("HETURUN_TRIAL_TARGET", target)
+    with pytest.raises(UserError, match=said):
+        train_alone(tmp_path, Classification())
+    assert read_run(tmp_path / "out", warmup=1).trained_samples == 44
+
+
+def test_the_traffic_of_parameter_servers_includes_their_replies(tmp_path):
+    out = train(tmp_path, sync="dist_sync", epochs=2)
+    records = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
+    *_, sent = (record for record in records if record["event"] == "sent")
+    weight_bytes = sum(weight.nbytes for block in tiny_task().model.skeletons for weight in block.parameters())
+    assert sent["payload_bytes_per_update"] == pytest.approx(2 * 2 * weight_bytes, rel=0.2), "two pushes, two pulls"
 
 
 @pytest.mark.parametrize(
@@ -263,7 +334,7 @@ def test_missing_zero_and_small_values_look_different():
 def test_a_usage_error_of_the_common_command_ends_the_comparison(error, trials, tmp_path, monkeypatch, no_charts):
     launches = []
 
-    def run_heturun(argv, log, printed):
+    def run_heturun(argv, log, **_):
         launches.append(argv)
         log.write_text(f"{error}\n")
         return 2

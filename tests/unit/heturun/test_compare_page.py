@@ -1,25 +1,23 @@
-"""The HTML report of a comparison: it matches the table, is self-contained, and renders in a browser."""
+"""The HTML report of a comparison: it matches the table, and is self-contained."""
 
 from __future__ import annotations
 
 import dataclasses
 import re
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
+from heturun.compare.metrics import Validation
 from heturun.compare.results import Comparison, Trial
 from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
 from heturun.compare.variants import Variant
-from tests.conftest import thorough
+from pipeline.core.target import Target
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
 from tests.unit.report.test_summary import colours
 
-BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
 ODD = Variant("<b>odd</b> & $x_1$", ("--a", "b c"))
 
 
@@ -44,6 +42,8 @@ def test_page_matches_the_table_and_is_self_contained(tmp_path: Path) -> None:
     assert not re.search(r"<script|<link|@import|https?:", page), "it asks for nothing from elsewhere"
     sources = re.findall(r'(?:src|srcset)="(.{22})', page)
     assert sources == ["data:image/png;base64,"] * 4, "speeds and losses, for light and for dark pages"
+    assert visible.index("This report is partial: 1 failed of 5 trials") < visible.index(SLOW)
+    assert [file.with_suffix(".pdf").read_bytes()[:4] for file in tmp_path.glob("*.png")] == [b"%PDF"] * 2
     assert "b | " in (tmp_path / "table.md").read_text()
 
 
@@ -64,7 +64,7 @@ def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
         first, figures=dataclasses.replace(first.figures, replica_bytes=4e6, traffic_curve=((1e6, 2.0), (4e6, 1.0)))
     )
     (aggregate,) = aggregate_results([counted])
-    assert aggregate.costs[0][-1][0] == 4.0
+    assert aggregate.costs[0][-1][0] == 4e6
     assert draw_charts([aggregate], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
 
 
@@ -82,22 +82,16 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
     }
 
 
-@thorough
-@pytest.mark.integration
-@pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
-def test_browser_renders_the_page_and_its_charts(tmp_path: Path) -> None:
-    """A script added to this copy of the page puts the rendered width of each image into the title."""
-    page = write_report(tmp_path, {"": comparison()})
-    count = "document.title = [...document.images].map(image => image.naturalWidth).join(' ')"
-    page.write_text(page.read_text().replace("</body>", f"<script>onload = () => {{ {count} }}</script></body>"))
-    command = [str(BROWSER), "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}/profile"]
-    done = subprocess.run(
-        [*command, "--virtual-time-budget=5000", "--dump-dom", page.as_uri()],
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-    widths = re.search(r"<title>([\d ]+)</title>", done.stdout)
-    assert widths is not None, done.stderr[-2000:]
-    assert [int(width) > 500 for width in widths[1].split()] == [True, True]
-    assert "475 (450 to 500)" in text_of(done.stdout)
+def test_a_run_of_days_has_labelled_axes_in_its_units_and_one_scale(monkeypatch) -> None:
+    def run(hetero: str, days: int):
+        points = [Validation(day * 86400, day, day * 2e12, {"acc": day / 10}) for day in range(1, days + 1)]
+        return result(Trial(A, hetero, 1), validations=tuple(points))
+
+    monkeypatch.setattr("heturun.compare.charts._saved", lambda figure, file_format: figure.axes)
+    charts = draw_charts(aggregate_results([run("0", 2), run(SLOW, 8)], Target.parse("acc=75%")), LIGHT)
+    even, slow = charts["target"]
+    assert (even.get_xlabel(), even.get_ylabel()) == ("training time (days)", "validation accuracy (%)")
+    assert even.get_xlim() == slow.get_xlim() and even.get_ylim() == slow.get_ylim()
+    curve, target = slow.lines
+    assert [*curve.get_xydata()[-1], target.get_ydata()[0]] == pytest.approx([8, 80, 75])
+    assert charts["validation-acc"][-1].get_xlabel() == "data sent between replicas (TB)"

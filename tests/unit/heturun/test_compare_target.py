@@ -1,6 +1,7 @@
 """`heturun compare --target`: the time, samples and bytes until a validation reaches a value."""
 
 import json
+import random
 import sys
 from itertools import pairwise
 from pathlib import Path
@@ -8,8 +9,13 @@ from pathlib import Path
 import pytest
 
 from heturun.commands import compare
-from heturun.compare.metrics import extract_metrics
+from heturun.compare.metrics import RunMetrics, Validation, extract_metrics
+from heturun.compare.results import Result, plan_trials
 from heturun.compare.storage import read_comparison
+from heturun.compare.table import aggregate_results
+from heturun.compare.variants import Variant
+from heturun.compare.verdicts import conclusions
+from pipeline.core.target import Target
 from pipeline.errors import UserError
 
 # By --kind: the seconds of a step, and each seed's accuracy after 10, 20 and 30 steps of 8 samples.
@@ -29,11 +35,17 @@ def validation(update, accuracy):
 
 
 @pytest.fixture
-def launches(monkeypatch, tmp_path):
+def mishaps():
+    """The number of a launch -> "signal" or the error that ends it after its first validation."""
+    return {}
+
+
+@pytest.fixture
+def launches(monkeypatch, tmp_path, mishaps):
     """Replace the jobs by their metrics files; return the flags of each."""
     launches = []
 
-    def run_heturun(argv, log, printed):
+    def run_heturun(argv, log, **_):
         flags = dict(pairwise(argv))
         launches.append(flags)
         step_s, accuracies = RUNS[flags["--kind"]]
@@ -41,9 +53,15 @@ def launches(monkeypatch, tmp_path):
         for update, accuracy in zip((10, 20, 30), accuracies[int(flags["--seed"])], strict=True):
             sent = {"event": "sent", "update": update, "bytes": update * 2e6}
             events += [window(update, step_s), sent, validation(update, accuracy)]
+        mishap = mishaps.get(len(launches), "")
+        if mishap:
+            del events[3:]
         Path(flags["--metrics"]).write_text("\n".join(map(json.dumps, events)))
-        log.touch()
-        return 0
+        Path(flags["--checkpoint"]).mkdir(exist_ok=True)
+        log.write_text(mishap)
+        if mishap == "signal":
+            raise SystemExit(143)
+        return 2 if mishap else 0
 
     monkeypatch.setattr("heturun.compare.runner.run_heturun", run_heturun)
     monkeypatch.chdir(tmp_path)
@@ -74,14 +92,14 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
     assert quick[6] == "+0.02 ± 0.025"  # of 0.01, 0.02 and 0.03
     assert lossy[:3] == ["1 of 3", "missed (1 to missed)", "n/a"]
     assert lossy[5:] == ["nan", "n/a"]
-    assert "quick reaches acc >= 0.9 first, after 5 s; it is missed by lossy." in printed
+    assert "quick reaches acc >= 0.9 first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
     assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
     assert not any("--max-steps" in flags for flags in launches)
 
 
 def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(launches, capsys, monkeypatch):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
-    with pytest.raises(UserError, match="the validations have loss, acc;"):
+    with pytest.raises(UserError, match="the validations of out/trials/001 have loss, acc;"):
         run("--target", "accuracy=0.9")
     assert len(launches) == 1
     run("--target", "acc=0.99")
@@ -92,6 +110,61 @@ def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(laun
     assert str(read_comparison(Path("out")).target) == "loss <= 1.5"
     with pytest.raises(UserError, match="has a comparison with --target"):
         run()
+
+
+def test_an_interrupted_trial_is_unknown_and_only_the_same_command_continues_it(launches, mishaps, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    mishaps.update({2: "signal", 3: "signal"})
+    for _ in range(2):
+        with pytest.raises(SystemExit):
+            run("--target", "acc=90%")
+    report = Path("out/table.md").read_text()
+    assert report.startswith("This report is partial: 8 unfinished of 9 trials.") and "missed" not in report
+    assert "by plain after 20 s; there is no result for quick and lossy" in report
+    assert "+0 at 80 samples" in report and report.count("| 3 at 80 |") == 2
+    assert list(Path("out/trials").glob("*/checkpoint")) == [Path("out/trials/002/checkpoint")]
+
+    with pytest.raises(UserError, match="another command"):
+        run("--target", "acc=90%", flags=["--epochs", "9"])
+    Path("train.py").write_text("learning_rate = 2")
+    assert run("--target", "acc=90%") == 0
+    assert [Path(flags["--out"]).name for flags in launches[:4]] == ["001", "002", "002", "003"]
+    assert "partial" not in Path("out/table.md").read_text()
+
+
+def test_a_diverged_trial_has_missed_and_a_failed_one_is_continued(launches, mishaps, monkeypatch, capsys):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    mishaps.update({1: "the loss is not finite any more: the training has diverged", 5: "a disk is gone"})
+    assert run("--target", "acc=90%") == 1
+    plain, quick, _ = (line.split(" | ")[1:3] for line in capsys.readouterr().out.splitlines()[4:7])
+    assert plain == ["2 of 3", "30 (10 to missed)"]
+    assert quick == ["1 of 1, 1 failed, 1 unfinished", "5"]
+    assert run("--target", "acc=90%") == 0
+    assert [Path(flags["--out"]).name for flags in launches[8:]] == ["005", "009"]
+
+
+def share_with_a_winner(times, noise, target, comparisons=600):
+    """Return how many comparisons of three rounds name a winner, if the runs take these times on average."""
+    generator = random.Random(0)
+    trials = plan_trials([Variant(str(run), ()) for run in range(len(times))], [], 3)
+    named = 0
+    for _ in range(comparisons):
+        results = []
+        for trial in trials:
+            seconds = times[int(trial.variant.label)] * generator.gauss(1, noise)
+            figures = RunMetrics(samples_per_s=1 / seconds, validations=(Validation(seconds, 1, 0, {"acc": 1.0}),))
+            results.append(Result(trial=trial, figures=figures))
+        (sentence,) = conclusions(aggregate_results(results, target))
+        named += "within the noise" not in sentence
+    return named / comparisons
+
+
+@pytest.mark.parametrize("target", [None, Target.parse("acc=90%")], ids=["speed", "target"])
+@pytest.mark.parametrize("runs", [2, 5])
+def test_equal_runs_rarely_get_a_winner_and_a_real_lead_is_found(runs, target):
+    for noise in (0.05, 0.1, 0.2):
+        assert share_with_a_winner([1] * runs, noise, target) <= 0.065
+    assert share_with_a_winner([1.5] * (runs - 1) + [1], 0.05, target) >= 0.9
 
 
 @pytest.mark.parametrize("text", ["acc", "0.9", "acc=high", "acc=nan", "acc=0,9"])

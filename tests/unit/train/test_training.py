@@ -194,7 +194,11 @@ def test_no_plots_leaves_out_only_the_plots(
 ) -> None:
     monkeypatch.setenv("HETURUN_NO_PLOTS", variable)
     run_here(tmp_path, max_steps=2, no_plots=flag)
-    assert {path.name for path in (tmp_path / "out").iterdir()} == {"summary.txt", "summary.json", "trace.json"}
+    assert {path.name for path in (tmp_path / "out").iterdir()} - {"warnings.txt"} == {
+        "summary.txt",
+        "summary.json",
+        "trace.json",
+    }
 
 
 def test_max_steps_counts_updates_and_validates_at_the_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,64 @@
+"""Arrange separate jobs as trials: those that differ only in --seed and --hetero are one run's rounds and scenarios."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from os.path import commonprefix
+from string import digits
+from typing import Any, NamedTuple
+
+from heturun.compare.results import Trial
+from heturun.compare.variants import NO_STRAGGLERS, Variant
+
+MAY_DIFFER = ("seed", "hetero", "blocks_per_stage", "flushes_each_batch")  # start-up chooses the last two
+
+
+class _Run(NamedTuple):
+    settings: Mapping[str, Any]
+    jobs: dict[tuple[str, int], str]  # (scenario, seed) -> its name
+
+
+def trials_of_jobs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> dict[str, Trial]:
+    """Return the trial that each job stands for. Equal seeds make a round; if runs share none, their order does."""
+    runs = _runs(settings_by_job)
+    own_seeds = [sorted({seed for _, seed in run.jobs}) for run in runs]
+    runs_by_seed = Counter(seed for seeds in own_seeds for seed in seeds)
+    pairs_by_seed = max(runs_by_seed.values()) > 1 and max(map(len, own_seeds)) > 1
+    trials = {}
+    for run, seeds in zip(runs, own_seeds, strict=True):
+        variant = Variant(_label(list(run.jobs.values())), ())
+        rounds = sorted(runs_by_seed) if pairs_by_seed else seeds
+        for (scenario, seed), job in run.jobs.items():
+            trials[job] = Trial(variant, scenario, rounds.index(seed) + 1)
+    return trials
+
+
+def _runs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> list[_Run]:
+    has_scenarios = any(settings.get("hetero") for settings in settings_by_job.values())
+    runs: list[_Run] = []
+    for job, settings in settings_by_job.items():
+        common = {name: value for name, value in settings.items() if name not in MAY_DIFFER}
+        scenario = ""
+        if has_scenarios and settings:
+            scenario = str(settings.get("hetero") or NO_STRAGGLERS)
+        place = scenario, settings.get("seed") or 0
+        # A second job with the same seed may differ in its script, and so is another run.
+        run = next((run for run in runs if run.settings == common and place not in run.jobs), None)
+        if run is None:
+            run = _Run(common, {})
+            runs.append(run)
+        run.jobs[place] = job
+    return runs
+
+
+def _label(jobs: Sequence[str]) -> str:
+    """Name several paths as a shell would.
+
+    >>> _label(["out/preduce-10", "out/preduce-11"]), _label(["out/a"])
+    ('out/preduce-{10,11}', 'out/a')
+    """
+    if len(jobs) == 1:
+        return jobs[0]
+    prefix = commonprefix(jobs).rstrip(digits)  # noqa: RUF071 (a part of a name may be common too)
+    return f"{prefix}{{{','.join(job.removeprefix(prefix) for job in jobs)}}}"

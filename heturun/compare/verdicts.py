@@ -1,0 +1,174 @@
+"""The sentences above a comparison's table: who wins, as far as the rounds show it, and what limits that."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import median
+
+from heturun.compare.differences import describe_groups, listed
+from heturun.compare.metrics import RunMetrics
+from heturun.compare.noise import LEAST_ROUNDS, ByRound, is_clearly_lower_loss, leaders
+from heturun.compare.results import Comparison
+from heturun.compare.table import Aggregate
+from heturun.compare.units import TIMES, unit_for
+from heturun.compare.variants import hetero_label
+from pipeline.core.target import Target
+from pipeline.sync.registry import MIXING
+
+ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
+
+
+def partial_notice(comparison: Comparison) -> str:
+    """Return the line at the top of a report that lacks some results; "" if it has all."""
+    results = comparison.all_results
+    lacking = [result for result in results if not result.is_final(comparison.target)]
+    if not lacking:
+        return ""
+    failed = sum(bool(result.why) for result in lacking)
+    counts = {"unfinished": len(lacking) - failed, "failed": failed}
+    states = " and ".join(f"{count} {state}" for state, count in counts.items() if count)
+    kind = "trials" if comparison.command else "jobs"
+    return f"This report is partial: {states} of {len(results)} {kind}. Medians and verdicts use only what is known."
+
+
+def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
+    """Return one summary sentence per --hetero scenario, as far as its rounds support one."""
+    sentences = []
+    has_one_round = False
+    for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
+        here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
+        seconds = {row.label: _known_seconds(row) for row in here if _known_seconds(row)}
+        can_rank = all(len(rounds) >= LEAST_ROUNDS for rounds in seconds.values())
+        has_one_round |= not can_rank and len(seconds) > 1
+        sentence = ""
+        if seconds and here[0].to_target is not None:
+            describe = _first_at_target if can_rank else _times_to_target
+            sentence = describe(here[0].to_target.target, seconds)
+        elif can_rank and len(seconds) > 1:
+            sentence = _fastest(here, seconds)
+        unknown = [row.label for row in here if row.label not in seconds]
+        if sentence and unknown:
+            sentence += f"; there is no result for {listed(unknown)}"
+        if sentence:
+            where = f"{hetero_label(hetero)}: " if hetero else ""
+            sentences.append(f"{where}{sentence}.")
+        idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
+        sentences += idle[:1]
+    return [ONE_ROUND, *sentences] if has_one_round else sentences
+
+
+def _known_seconds(row: Aggregate) -> ByRound:
+    """Return what ranks a run: its times to the target, or else per sample."""
+    if row.to_target is not None:
+        return row.to_target.seconds
+    if row.figures.is_unfinished:
+        return {}
+    return {number: 1 / speed for number, speed in row.speed_by_round.items() if speed}
+
+
+def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
+    """Return sentences on where the variants differ in how they learn, which throughput does not show."""
+    runs = {aggregate.label: aggregate.figures for aggregate in aggregates if aggregate.figures.global_batch}
+    sentences = []
+    for quantity, describe in (("global batch", _global_batch), ("staleness", _staleness)):
+        labels_by_value: dict[str, list[str]] = {}
+        for label, figures in runs.items():
+            labels_by_value.setdefault(describe(figures), []).append(label)
+        if len(labels_by_value) > 1:
+            sentences.append(f"The runs differ in {quantity}: {describe_groups(labels_by_value)}.")
+    if sentences and not any(aggregate.to_target for aggregate in aggregates):
+        sentences.append(
+            "So they may need different numbers of samples for the same quality; --target compares their time to it."
+        )
+    return sentences
+
+
+def _global_batch(figures: RunMetrics) -> str:
+    return f"{figures.global_batch:,}"
+
+
+def _staleness(figures: RunMetrics) -> str:
+    age = f"{figures.gradient_age} update(s)"
+    if figures.weight_lag:
+        return f"{age} and {figures.weight_lag}"
+    if figures.settings.get("synchroniser") in MIXING:
+        return f"{age} and replicas that drift apart between averages"
+    return age
+
+
+def _duration(seconds: float) -> str:
+    unit = unit_for(seconds, TIMES)
+    return f"{seconds / unit.size:.3g} {unit.name}"
+
+
+def _reaching(seconds: Mapping[str, ByRound]) -> dict[str, float]:
+    """Return the median times of the runs that reach the target in most of their rounds."""
+    medians = {label: median(rounds.values()) for label, rounds in seconds.items()}
+    return {label: median_s for label, median_s in medians.items() if median_s < math.inf}
+
+
+def _times_to_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
+    """State each variant's time to the target without ranking them."""
+    medians = _reaching(seconds)
+    missing = [label for label in seconds if label not in medians]
+    if not medians:
+        return f"{target} was missed by {listed(missing)}"
+    reached = [f"by {label} after {_duration(median_s)}" for label, median_s in medians.items()]
+    sentence = f"{target} was reached {listed(reached)}"
+    if missing:
+        sentence += f", but not by {listed(missing)}"
+    return sentence
+
+
+def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
+    """Say which variant's time to the target is the shortest."""
+    medians = _reaching(seconds)
+    if not medians:
+        return f"no variant reaches {target} in most of its rounds"
+    first = leaders({label: seconds[label] for label in medians})
+    soonest = _duration(min(medians.values()))
+    if len(medians) == 1:
+        sentence = f"{first[0]} reaches {target} after {soonest}"
+    elif len(first) == 1:
+        sentence = f"{first[0]} reaches {target} first, after {soonest}"
+    else:
+        sentence = f"{listed(first)} reach {target} equally soon within the noise, from {soonest} on"
+    misses = []
+    for label, rounds in seconds.items():
+        missed = list(rounds.values()).count(math.inf)
+        if missed:
+            misses.append(f"by {label} in {missed} of {len(rounds)} rounds")
+    if misses:
+        sentence += f"; it is missed {listed(misses)}"
+    return sentence
+
+
+def _fastest(aggregates: Sequence[Aggregate], seconds: Mapping[str, ByRound]) -> str:
+    """Say which variants have the highest throughput, and which the lowest loss at equal time."""
+    fastest = leaders(seconds)
+    baseline = aggregates[0].label
+    speed_up = max(row.speed_up or 0.0 for row in aggregates if row.label in fastest)
+    beats_baseline = speed_up and baseline in seconds and baseline not in fastest
+    if len(fastest) > 1:
+        sentence = f"{listed(fastest)} are equally fast within the noise"
+        if beats_baseline:
+            sentence += f", at up to {speed_up:.2f}x the speed of {baseline}"
+    elif beats_baseline:
+        sentence = f"{fastest[0]} trains {speed_up:.2f}x as fast as {baseline}"
+    else:
+        sentence = f"{fastest[0]} is the fastest"
+    return "; ".join(filter(None, [sentence, _lowest_loss([row for row in aggregates if row.label in seconds])]))
+
+
+def _lowest_loss(aggregates: Sequence[Aggregate]) -> str:
+    """Say which variant has the lowest loss at equal time; "" if fewer than two have a finite one."""
+    trained = [row for row in aggregates if row.equal_loss is not None and math.isfinite(row.equal_loss)]
+    if len(trained) < 2:
+        return ""
+    best, *others = sorted(trained, key=lambda row: row.equal_loss or 0.0)
+    for other in others:
+        curves = (*best.curves, *other.curves)
+        if not is_clearly_lower_loss(best.equal_loss_by_round, other.equal_loss_by_round, curves):
+            return "no loss at equal time is the lowest beyond the noise"
+    return f"{best.label} has the lowest loss at equal time"
