@@ -364,6 +364,8 @@ def _log_sync_differences(plan: RunPlan) -> None:
 
 
 def _log_excess_traffic(plan: RunPlan, world: World) -> None:
+    if world.rank != 0:
+        return
     line = describe_excess_traffic(plan.settings, world.places)
     if line.startswith("warning"):
         rank_zero_logger.warning(line)

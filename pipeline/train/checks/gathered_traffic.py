@@ -15,7 +15,7 @@ from pipeline.sync.factory import compressor_name
 
 # The synchronisers that send each replica's message to every other, and their default compressors.
 GATHERING = {"ef_sgd": "sign", "ef21": "sign", "dgc": "top-k", "signum": "sign", "sign_sgd": "sign"}
-PROBE_SHAPE = (256, 256)  # of the gradient whose message is measured
+PROBE_SHAPE = (128, 256)  # of the gradient whose message is measured; a larger one would have Numba compile kernels
 
 
 def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> str:
@@ -23,13 +23,15 @@ def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> st
     if settings.synchroniser not in GATHERING:
         return ""
     compressor = compressor_name(settings) or GATHERING[settings.synchroniser]
-    if is_plugin(compressor):  # it may count its calls, or draw from the global generator
+    if is_plugin(compressor) or compressor.startswith("low-rank"):  # their share may depend on the shapes
         return ""
     hosts_by_stage: defaultdict[int, list[str]] = defaultdict(list)
     for place in places:
         if place.pipeline % settings.team == 0:
             hosts_by_stage[place.stage].append(place.host)
     replicas = len(hosts_by_stage[0])
+    if replicas == 1:
+        return ""
 
     # Over all links, an all-reduce among n parties sends 2 (n - 1) gradients.
     messages = 0
@@ -41,7 +43,7 @@ def describe_excess_traffic(settings: SyncConfig, places: Sequence[Place]) -> st
     crosses_hosts = gradients > 0
     messages_per_gradient = messages / gradients if crosses_hosts else replicas / 2
     factor = messages_per_gradient * _message_share(compressor, settings)
-    if factor <= 1 or replicas == 1:
+    if factor <= 1:
         return ""
 
     excess = (

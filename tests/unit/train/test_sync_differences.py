@@ -62,6 +62,7 @@ def test_gathering_more_than_all_reduce_sends_between_hosts_gets_a_warning_with_
     [
         ("aab", {"compressor": "int8"}),
         ("aaaa bbbb", {"compressor": "int8"}),
+        ("a" * 8 + "b" * 8, {"compressor": "low-rank"}),
         ("ab", {"compressor": "none"}),
         ("a" * 8 + "b" * 8, {"compressor": "top-k:0.001"}),
         ("a" * 8 + "b" * 8, {"sync": "powersgd"}),
