@@ -604,7 +604,7 @@ def fitted_to_memory(
     """Return the job with the flushes that start-up would choose for these bytes by rank, and its `worker_memories`."""
     memories = worker_memories(settings, job, costs, placement)
     load = _load(memories, limits)
-    if load <= MAX_LOAD:
+    if load <= MAX_LOAD or settings.no_memory_check:
         return job, memories
     flushing = replace(job, flushes_each_batch=True)
     flushing_memories = worker_memories(settings, flushing, costs, placement)

@@ -117,9 +117,16 @@ def estimate_memory(
     trained = sum(block.trained for block in blocks) - sum(tie.nbytes for tie in again if not tie.frozen)
     in_step = round(scratch.of_all * trained + scratch.of_largest * max(block.largest for block in blocks))
     borrowed = {tie.name: tie for tie in tied if tie.borrower in names and tie.owner not in names}.values()
-    filling = math.ceil(spec.stages / spec.microbatches) if schedule.flushes else spec.depth  # updates
-    feed = range(2 * spec.microbatches * spec.accumulate * filling)  # long enough to reach the steady state
     steady = replace(spec, batches_per_epoch=None, first=0)
+    filling = spec.depth  # updates
+    if schedule.flushes:
+        filling = math.ceil(spec.stages / spec.microbatches)
+    if schedule.spans_updates and spec.batches_per_flush > 1:  # further batches only repeat those of a full pipeline
+        repeating = max(0, spec.accumulate - 4 * filling)
+        # Whole rounds of the workers are left out, so that an interleaved schedule's groups get no smaller.
+        steady = replace(steady, accumulate=spec.accumulate - repeating // spec.workers * spec.workers)
+        filling = 1
+    feed = range(2 * spec.microbatches * steady.accumulate * filling)  # long enough to reach the steady state
     versions = peak_versions(updates_of(schedule, steady, worker, feed), predicts=spec.predicts_weights_on(worker))
     recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
     buckets = trained if footprint in (BUCKETS, BF16_BUCKETS) else 0

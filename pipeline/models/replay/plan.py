@@ -70,6 +70,7 @@ class Plan:
         assigned: an attribute that code outside the units assigns in every forward -> the last position of that.
         counters: the tensors of units, outside the state dict, that every forward changes.
         written: the tensors outside the state dict that a forward writes to.
+        written_state: those in the state dict, other than the statistics of norm layers.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
         problem_type: what a classifier of transformers has inferred from its labels, and noted in its config.
     """
@@ -98,6 +99,7 @@ class Plan:
     written: set[str] = field(default_factory=set)
     evaluation_error: str | None = None
     problem_type: str | None = None
+    written_state: set[str] = field(default_factory=set)
 
     @property
     def outer_changes(self) -> list[str]:

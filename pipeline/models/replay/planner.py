@@ -19,6 +19,7 @@ from pipeline.models.replay.trace import Tracer
 from pipeline.models.replay.trial import Trial, explained
 from pipeline.models.replay.units import find_units, has_extra_state, held_tensors
 from pipeline.models.tensor_access import views_of_others
+from pipeline.torch_internals import NormBase
 
 Positions = dict[str, set[int]]  # by the path of a unit, or by the full name of a parameter or buffer
 Trace = Callable[..., Tracer]
@@ -76,6 +77,12 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
     state = {home.name for home in homes_of(trial.model)}
     buffers = dict(trial.model.named_buffers())
     plan.written = {name for name, tensor in held_tensors(trial.model) if id(tensor) in trial.probe.written} - state
+    plan.written_state = {
+        f"{path}.{name}".removeprefix(".")
+        for path, module in trial.model.named_modules()
+        for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False))
+        if id(tensor) in trial.probe.written and not isinstance(module, NormBase)
+    } & state
     counters = [
         name
         for name, tensor in held_tensors(trial.model)

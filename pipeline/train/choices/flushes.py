@@ -1,15 +1,22 @@
 """Whether a run drains its pipelines once per update, or after each accumulated batch, which needs less memory.
 
-The choice changes no result, so every start makes it anew.
+Every start chooses anew. That changes no result, except for the rounding of a large tied weight's gradient where one
+worker holds both its uses.
 """
 
 from __future__ import annotations
 
 from pipeline.checkpointing.resume import ResumeState
+from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
+from pipeline.core.plugins import is_plugin
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.torch_internals import NormBase
 from pipeline.train.choices.partitioning import resumed_partition, static_partition
 from pipeline.train.decisions import Decided
 from pipeline.train.profiling.memory_model import MemoryModel, separate_pipelines
@@ -18,7 +25,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 FLUSHES_EACH_BATCH = (
     "the pipeline drains after each accumulated batch, since the activations of several would not fit in memory; its "
-    "stages would idle less with --recompute or smaller micro-batches"
+    "stages would idle less with --recompute or smaller micro-batches, and --no-memory-check tries it anyway"
 )
 
 
@@ -33,9 +40,18 @@ def choose_flushes(
     """Return the leader's choice. All ranks call it; a dry run has no `collectives`."""
     if memory.batches_per_flush(settings) == 1:
         return Decided()
+    if settings.num_microbatches == 1 and memory.task.own_accumulate is None:
+        changing = memory.ask_leader(collectives, lambda: changing_tensor(settings, memory.task.model))
+        if changing:
+            logger.warning(
+                f"warning: the pipeline drains after each accumulated batch, since a forward may change {changing} in "
+                "place before an earlier one's backward; if that does no harm, give --microbatches 2 or more",
+                extra=STDOUT,
+            )
+            return Decided(flushes_each_batch=True)
 
     def is_short() -> bool:
-        if memory.is_ample(settings):
+        if settings.no_memory_check or memory.is_ample(settings):
             return False
         return must_flush_each_batch(
             load_per_update=highest_load(settings, memory, resume),
@@ -46,6 +62,21 @@ def choose_flushes(
         return Decided()
     logger.warning(f"warning: {FLUSHES_EACH_BATCH}", extra=STDOUT)
     return Decided(flushes_each_batch=True)
+
+
+def changing_tensor(settings: Settings, model: LayeredModel) -> str:
+    """Return a tensor that a forward may write to, other than a norm layer's statistics; "" if there is none."""
+    if isinstance(model, CutModel):
+        return min(model.recipe.plan.written | model.recipe.plan.written_state, default="")
+    if settings.task != FIT and not is_plugin(settings.model):
+        return ""
+    with GENERATOR_LOCK:  # a user's own blocks are never traced, so any buffer may be one
+        for block, skeleton in zip(model.blocks, model.skeletons, strict=True):
+            for name, buffer in skeleton.named_buffers():
+                owner = skeleton.get_submodule(name.rpartition(".")[0])
+                if buffer.is_floating_point() and not isinstance(owner, NormBase):
+                    return block.prefix + name
+    return ""
 
 
 def highest_load(settings: Settings, memory: MemoryModel, resume: ResumeState | None = None) -> float:

@@ -34,7 +34,7 @@ from pipeline.schedules.config import stored_microbatches
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.train.choices.flushes import highest_load
+from pipeline.train.choices.flushes import changing_tensor, highest_load
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.decisions import Decisions
@@ -92,6 +92,8 @@ def choose_preset_microbatches(
 
     def choose() -> int:
         *fewer, most = preset_counts(settings, workers=max(memory.world.placement.depths))
+        if changing_tensor(settings, memory.task.model):  # see `choose_flushes`
+            return most
         for count in fewer:
             candidate = settings.trying_microbatches(count)
             if memory.is_ample(candidate) or highest_load(candidate, memory) <= MAX_LOAD:

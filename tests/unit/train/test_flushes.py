@@ -7,6 +7,9 @@ from dataclasses import replace
 from math import inf
 
 import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
 
 from pipeline.analysis.simulate import on_pipelines, predict, settings_of
 from pipeline.core.actions import render
@@ -24,7 +27,8 @@ from pipeline.train.profiling import memory_model
 from pipeline.transport.local import local_transports
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts, run_threads, small_mlp
-from tests.helpers.threaded_jobs import train_here
+from tests.helpers.scripts.tiny_task import tiny_settings
+from tests.helpers.threaded_jobs import task_for_threads, train_here, train_in_threads
 
 SPANNING = {"1f1b": 1, "zb-h1": 1, "zb-h2": 1, "interleaved": 2, "zb-interleaved": 2, "1f1b-v": 2, "zb-v": 2}
 
@@ -127,6 +131,38 @@ def test_a_job_that_lacks_the_memory_says_so_and_learns_the_same(tmp_path, monke
     assert settings["flushes_each_batch"] and same_loss == loss
     assert capsys.readouterr().out.count("drains after each accumulated batch") == 1
     assert not trained(tmp_path / "full", microbatches=4)[0]["flushes_each_batch"], "that would save nothing"
+
+
+class Fading(nn.Linear):
+    """Its backward needs a buffer that the next forward changes, unseen by autograd."""
+
+    def __init__(self):
+        super().__init__(4, 4)
+        self.register_buffer("scale", torch.ones(4))
+
+    def forward(self, inputs):
+        self.scale.data.mul_(0.5)
+        return super().forward(inputs) * self.scale
+
+
+def test_no_forward_overtakes_a_backward_whose_buffer_it_would_change(tmp_path):
+    def make_model():
+        torch.manual_seed(0)
+        return nn.Sequential(Fading(), nn.Linear(4, 4))
+
+    inputs = torch.ones(4, 4)
+    labels = torch.zeros(4, dtype=torch.int64)
+    plain = make_model()
+    for _ in range(2):
+        (nn.functional.cross_entropy(plain(inputs), labels) / 2).backward()
+    torch.optim.SGD(plain.parameters(), lr=0.05).step()
+
+    options = {"batch_size": 2, "microbatches": 1, "accumulate": 2, "epochs": 1, "weight_decay": 0, "warmup_epochs": 0}
+    settings = tiny_settings(
+        tmp_path, partition="1,1", export=str(tmp_path / "w.safetensors"), no_plots=True, **options
+    )
+    train_in_threads(settings, task_for_threads(make_model(), (inputs, labels), settings), stages=2)
+    torch.testing.assert_close(load_file(settings.export), dict(plain.state_dict()))
 
 
 def test_a_preset_keeps_its_four_microbatches_for_memory_and_when_it_resumes(tmp_path, monkeypatch):
