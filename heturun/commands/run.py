@@ -250,7 +250,7 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     launcher_flags = argv[: len(argv) - len(options.command)]
     command = with_early_import(worker_command(options, without_dashes(options.command)))
     if "--replan" in (*launcher_flags, *command):
-        command, replan_flags = _without_replan_flags(command)
+        command, replan_flags = without_replan_flags(command)
         if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
             options = parser().parse_args([*replan_flags, *launcher_flags])
     options.command = command
@@ -335,7 +335,7 @@ def _apply_invite(options: argparse.Namespace) -> None:
         options.listen = endpoint.port
 
 
-def _without_replan_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
+def without_replan_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return a training script's command without --replan and its options, and those; its own flags stay."""
     from pipeline.core.training_script import find_training_script
 

@@ -17,7 +17,7 @@ from heturun.commands.parser import (
     worker_command,
 )
 from heturun.commands.plan import available_devices
-from heturun.commands.run import _without_replan_flags, local_hosts, resolve_layout
+from heturun.commands.run import local_hosts, resolve_layout, without_replan_flags
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
@@ -46,7 +46,7 @@ def main(argv: Sequence[str]) -> int:
     options = parser.parse_args(argv)
     command = worker_command(options, without_dashes(options.command))
     if options.replan or "--replan" in command:  # the launcher also takes it among the script's flags
-        command, replan_flags = _without_replan_flags(command)
+        command, replan_flags = without_replan_flags(command)
         options.replan |= "--replan" in replan_flags
     if options.replan and options.plot is not None:
         raise UserError("--plot varies the number of pipelines, which --replan would choose; give one of them")

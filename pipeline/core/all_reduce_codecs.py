@@ -10,6 +10,7 @@ CODECS = (BF16, INT8)  # the values of --compressor that all-reduce takes
 
 BLOCK = 256  # the gradients that share a scale under int8
 ROW_BYTES = BLOCK + 4  # their levels and their scale
+BUCKET_BYTES = 4 << 20
 CODEC_BUCKET_BYTES = 25 << 20  # under NCCL, where each bucket costs a codec's launches; DDP's default
 
 # With this variable, all-reduce divides the pipelines between N hosts, so that one machine can check the codecs.

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.core.all_reduce_codecs import CODEC_BUCKET_BYTES, INT8, codec_in_effect
+from pipeline.core.all_reduce_codecs import BUCKET_BYTES, CODEC_BUCKET_BYTES, INT8, codec_in_effect
 from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
@@ -32,7 +32,7 @@ from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, largest_quantised
 from pipeline.stage.weights import Weights
 
-DEFAULT_BUCKET_BYTES = 4 << 20
+DEFAULT_BUCKET_BYTES = BUCKET_BYTES
 
 
 @dataclass
