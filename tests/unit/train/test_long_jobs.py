@@ -145,7 +145,9 @@ def test_a_run_that_alternates_between_two_directories_takes_the_further_one(cap
 def test_a_roll_back_is_made_once_for_each_choice_of_options(capsys):
     fit(checkpoint="ck", optimizer="sgd")
     command = {"resume": "ck/step-00000004", "checkpoint": "ck", "optimizer": "sgd", "keep": 9}
-    for options, start in [({"epochs": 2}, 4), ({}, 8), ({"learning_rate": 0.01}, 4), ({"learning_rate": 0.01}, 12)]:
+    compressed = [({"compressor": "int8"}, 4), ({"compressor": "int8"}, 12)]
+    exact = [({"epochs": 2}, 4), ({}, 8), ({"learning_rate": 0.01}, 4), ({"learning_rate": 0.01}, 12)]
+    for options, start in compressed + exact:
         fit(**command, **options)
         assert f"after {start} updates, with" in printed(capsys)
 
