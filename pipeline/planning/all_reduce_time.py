@@ -9,7 +9,9 @@
 
 A ring or a tree uses all its links at once, so the slowest sets its pace. Under int8, a bucket's phases take turns:
 
-    [ add inside the host ][ encode ][ between the hosts ][ gather inside the host ][ decode ]
+    [ add inside the host ][ encode ][ between the hosts ][ add, encode ][ gather inside the host ][ decode ]
+
+Gradients are taken to be float32, since a profile does not record their type.
 """
 
 from __future__ import annotations
@@ -20,7 +22,15 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from pipeline.core.all_reduce_codecs import BF16, BLOCK, CODEC_BUCKET_BYTES, INT8, ROW_BYTES, codec_in_effect
+from pipeline.core.all_reduce_codecs import (
+    BF16,
+    BLOCK,
+    BUCKET_BYTES,
+    CODEC_BUCKET_BYTES,
+    INT8,
+    ROW_BYTES,
+    codec_in_effect,
+)
 from pipeline.core.launch_costs import KERNEL_LAUNCH_S
 from pipeline.models.profile_file import BlockCost, TiedSize
 
@@ -28,7 +38,6 @@ Link = tuple[str, str]  # from this host to that one
 LinkTime = Callable[[str, str], tuple[float, float]]  # (from, to) -> the seconds for the first byte, and per byte
 Backend = Literal["nccl", "gloo", "shared memory"]
 
-BUCKET_BYTES = 4 << 20
 MAX_BUCKETS_PER_BLOCK = 16  # more would not change a prediction
 GPU_MEMORY_BYTES_PER_S = 900e9  # of a V100; a profile does not record it
 CPU_MEMORY_BYTES_PER_S = 20e9
@@ -48,7 +57,7 @@ ENCODE = Work(9, 10.0)
 DECODE = Work(1, 1.25)
 DECODE_TWO = Work(3, 5.5)  # two hosts' messages, and their sum
 DECODE_PIECES = Work(2, 2.5)  # every host's piece, and their sum
-POWERSGD = Work(180, 20.0)  # the kernels are those of one block of the model
+POWERSGD = Work(29, 32.0)  # at rank 4; the kernels are per block, both of ResNet-50 and of BERT-base
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,9 +92,8 @@ def all_reduce_cost(hosts: Sequence[str], link_time: LinkTime, *, backend: Backe
     codec = codec_in_effect(codec, hosts=len(members), nccl=backend == "nccl") or ""
     if backend == "shared memory":
         return _through_shared_memory(members, link_time, codec)
-    bucket_bytes = CODEC_BUCKET_BYTES if backend == "nccl" else BUCKET_BYTES
     if codec == INT8:
-        return _int8_phases(members, link_time, bucket_bytes)
+        return _int8_phases(members, link_time, over_nccl=backend == "nccl")
 
     is_cast = codec == BF16 and len(hosts) > 1
     share = SENT_SHARES[BF16] if is_cast else 1.0
@@ -97,6 +105,7 @@ def all_reduce_cost(hosts: Sequence[str], link_time: LinkTime, *, backend: Backe
         cost = _ring(list(members.elements()), link_time, share)
     if not is_cast:
         return cost
+    bucket_bytes = CODEC_BUCKET_BYTES if backend == "nccl" else BUCKET_BYTES
     return replace(
         cost,
         serial_s=CAST.passes / GPU_MEMORY_BYTES_PER_S,
@@ -144,8 +153,7 @@ def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: st
     if codec == BF16:
         passes = CAST.passes
     elif codec == INT8:
-        sending, receiving = _int8_work(len(members))
-        passes = sending.passes + receiving.passes
+        passes = _owners_work(len(members)).passes + DECODE.passes
     return AllReduceCost(
         between=_ring(list(members), link_time, SENT_SHARES[codec]).between,
         inside={host: count * ring_share(count) for host, count in members.items() if count > 1},
@@ -154,36 +162,36 @@ def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: st
     )
 
 
-def _int8_work(hosts: int) -> tuple[Work, Work]:
-    """Return the work on a host's sum until it has left, and the work on what arrives last."""
+def _owners_work(hosts: int) -> Work:
+    """Return the work of encoding a host's sum, adding the hosts' messages, and encoding their mean."""
     if hosts == 2:
-        return ENCODE, DECODE_TWO
-    # Each host adds one piece of all messages, and encodes it again.
-    kernels = 2 * ENCODE.kernels + DECODE_PIECES.kernels
+        return Work(2 * ENCODE.kernels + DECODE_TWO.kernels, 2 * ENCODE.passes + DECODE_TWO.passes)
+    # Each host adds only one piece of all messages.
     passes = ENCODE.passes + DECODE_PIECES.passes + ENCODE.passes / hosts
-    return Work(kernels, passes), DECODE
+    return Work(2 * ENCODE.kernels + DECODE_PIECES.kernels, passes)
 
 
-def _int8_phases(members: Counter[str], link_time: LinkTime, bucket_bytes: int) -> AllReduceCost:
-    """Equal hosts divide a bucket among their replicas; on unequal ones, the first replica takes all of it."""
+def _int8_phases(members: Counter[str], link_time: LinkTime, *, over_nccl: bool) -> AllReduceCost:
+    """Under NCCL, equal hosts divide a bucket among their replicas. Otherwise a host's first replica owns all of it."""
     hosts = list(members)
-    most = max(members.values())
-    shards = most if len(set(members.values())) == 1 else 1
-    messages = 2 if len(hosts) == 2 else 1  # that every replica decodes
+    are_equal = len(set(members.values())) == 1
+    shards = members[hosts[0]] if over_nccl and are_equal else 1
+    bucket_bytes = CODEC_BUCKET_BYTES if over_nccl else BUCKET_BYTES
+    memory_bytes_per_s = GPU_MEMORY_BYTES_PER_S if over_nccl else CPU_MEMORY_BYTES_PER_S
     exchanges = 1 if len(hosts) == 2 else 2
     # A host's one network card carries its messages to all others, so they are charged to one link, as in a ring.
     between = _ring(hosts, link_time, SENT_SHARES[INT8]).between
 
-    moved = 1 + messages * SENT_SHARES[INT8]  # inside a host: the gradients, and later the messages
+    moved = 1 + SENT_SHARES[INT8]  # inside a host: the gradients, and later their encoded mean
     inside = {host: moved * (count - 1) for host, count in members.items() if count > 1}
     moved_by_one = moved * (shards - 1) / shards if shards > 1 else moved
     inside_s = max((moved_by_one * link_time(host, host)[1] for host in inside), default=0.0)
 
-    sending, receiving = _int8_work(len(hosts))
-    passes_s = (sending.passes / shards + receiving.passes) / GPU_MEMORY_BYTES_PER_S
+    owned = _owners_work(len(hosts))
+    passes_s = (owned.passes / shards + DECODE.passes) / memory_bytes_per_s
     latency_s = exchanges * max(link_time(*link)[0] for link in between)
     latency_s += 2 * max((link_time(host, host)[0] for host in inside), default=0.0)
-    kernels = sending.kernels + receiving.kernels + exchanges + 2 * bool(inside)
+    kernels = owned.kernels + DECODE.kernels + exchanges + 2 * bool(inside)
     return AllReduceCost(
         between=between,
         inside=inside,
@@ -246,4 +254,4 @@ def powersgd_s(block: BlockGradients, *, on_gpu: bool) -> float:
     if not block.nbytes:
         return 0.0
     bytes_per_s = GPU_MEMORY_BYTES_PER_S if on_gpu else CPU_MEMORY_BYTES_PER_S
-    return POWERSGD.kernels * KERNEL_LAUNCH_S + POWERSGD.passes * block.nbytes / bytes_per_s
+    return max(POWERSGD.kernels * KERNEL_LAUNCH_S, POWERSGD.passes * block.nbytes / bytes_per_s)

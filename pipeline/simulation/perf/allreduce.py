@@ -15,7 +15,8 @@ from typing import Any, Protocol
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.core.actions import Action
+from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.core.sections import Sections
 from pipeline.loading.epochs import Segments
@@ -134,6 +135,7 @@ class TimedReducer:
         self._sums = sums
         self._now = now
         self._update = 0
+        self._is_open = False
         self.waited_s = 0.0
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -141,10 +143,14 @@ class TimedReducer:
         return counts
 
     def open(self) -> None:
+        self._is_open = True
         for all_reduce in reversed(self._sums):
             all_reduce.begun(self._update)
 
     def finish(self) -> None:
+        if not self._is_open:
+            return
+        self._is_open = False
         started = self._now()
         for all_reduce in reversed(self._sums):
             all_reduce.ended(self._update, self._computed())
@@ -219,6 +225,23 @@ class AllReduceWorker(TimedWorker):
             return
         if action.microbatch == 0 or self.spec.ends_update(action.microbatch - 1):
             self.replicas.reducer.share(())
+
+    @override
+    def _messages(self) -> Handlers:
+        """Under int8, NCCL starts kernels in launch order, so the last gradient leaves after the stage's exchange."""
+        handlers = super()._messages()
+        job = self.job
+        crosses_hosts = any(len(set(job.hosts[section])) > 1 for section in self.sections)
+        is_in_launch_order = job.codec == INT8 and job.backend == "nccl" and crosses_hosts
+        # In unequal pipelines, a worker's sections end at different times, which `TimedReducer` does not know.
+        if not is_in_launch_order or job.partitions or Op.SEND_GRADIENT not in handlers:
+            return handlers
+
+        def send_gradient(action: Action) -> None:
+            self.reducer.finish()
+            handlers[Op.SEND_GRADIENT](action)
+
+        return handlers | {Op.SEND_GRADIENT: send_gradient}
 
     @override
     def _codec_launch_s(self) -> float:

@@ -82,8 +82,9 @@ def link_time(source, to, inside_rate=10 * RATE):
         ("nccl", "", SIXTEEN + "c" * 8, 2 * 23 / 24, 0),
         ("nccl", "bf16", SIXTEEN, 0.5, 0),
         ("nccl", "int8", "aaaa", 0, 1.5),
-        ("nccl", "int8", SIXTEEN, INT8, 7 / 8 * (1 + 2 * INT8)),
-        ("nccl", "int8", "aab", INT8, 1 + 2 * INT8),
+        ("nccl", "int8", SIXTEEN, INT8, 7 / 8 * (1 + INT8)),
+        ("nccl", "int8", "aab", INT8, 1 + INT8),
+        ("gloo", "int8", SIXTEEN, INT8, 1 + INT8),
         ("nccl", "int8", "aabbccdd", 1.5 * INT8, 1 / 2 * (1 + INT8)),
     ],
 )
@@ -142,6 +143,17 @@ def test_all_time_models_agree_on_what_the_backward_of_bert_leaves_exposed(tmp_p
     devices = [rgpu(host, index) for host in ("w0", "w1") for index in range(3)]
     predicted_s = steps_s(tmp_path, profile, {"max_steps": 4, "device": "cuda", **options}, devices)
     assert predicted_s == pytest.approx([work_s + exposed_s] * 3, rel=0.05)
+
+
+@pytest.mark.parametrize(("codec", "step_s"), [("bf16", 1 + 1 + 5), ("int8", 1 + 4 * INT8 + 1 + 5)])
+def test_only_under_int8_does_a_stages_exchange_hold_up_the_backward_before_it(tmp_path, codec, step_s):
+    blocks = BlockCost("first", 0.5, 5.0, 8, 4), BlockCost("last", 0.5, 1.0, 8, 4_000_000)
+    profile = Profile(Conditions("m", 8, "4", "cuda", "float32"), blocks, data=ProfiledData(("float32",), tied=()))
+    save_profile(tmp_path / "p.json", gpu_profiles.on_two_hosts(profile, gbit=8 * RATE / 1e9))
+    options = {"batch_size": 8, "pipeline": "1f1b", "microbatches": 1, "max_steps": 3, "compressor": codec}
+    placement = Placement("apart", tuple((rgpu("w0", stage), rgpu("w1", stage)) for stage in range(2)))
+    prediction = predict(fit_settings({"device": "cuda", **options}), placement, profile=tmp_path / "p.json")
+    assert prediction.seconds / 3 == pytest.approx(step_s, rel=0.02)
 
 
 def test_powersgd_takes_time_to_compute_however_fast_the_link_is(tmp_path):
