@@ -6,7 +6,7 @@
 
 The closing line and `heturun top` show its entries. `journal_file.py` says where it lies.
 
-A new launcher learns from it that the job has trained.
+A new launcher learns from it that the job has trained, with which program, and how far.
 """
 
 from __future__ import annotations
@@ -19,14 +19,21 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from enum import Enum
+from pathlib import Path
 from typing import NamedTuple
 
-from heturun.launch.journal_file import JournalFile
+from heturun.launch.journal_file import NAME, JournalFile, is_written_on_this_host
+from pipeline.checkpointing.lock import ENDING
+from pipeline.errors import UserError
 
 RECENT_ENTRIES = 20  # for `heturun top`
 OUTPUT_LINES_PER_HOUR = 100  # a script may warn at every step
 LINE = re.compile(r"(\S+ \S+) (\w+) +(.*)")
 INTERRUPTED = re.compile(r"status \d+: ended by SIG(TERM|USR1|HUP|PIPE)")  # the job has saved, and is to go on
+PROGRAM = re.compile(r"\(program (\w+)\)$")
+REACHED = re.compile(r"training had reached step (\d+)$")
+DECLARED_LOST = re.compile(r"coordinator: pipeline (\d+) was declared lost: (.*)")
+TWIN_S = 5.0  # for another launcher of the same command to end
 
 
 class Topic(Enum):
@@ -37,6 +44,7 @@ class Topic(Enum):
     TRAINING = "training"  # has begun
     SAVE = "save"
     RESUME = "resume"
+    REPEAT = "repeat"  # of steps that were not saved
     FAULT = "fault"
     WAIT = "wait"  # for an obstacle to pass
     RESTART = "restart"
@@ -85,6 +93,8 @@ class Journal:
         continues: whether the same command has trained before, and was interrupted or has lost its launcher.
         last_save: the entry of the last checkpoint that was written.
         advice: the warnings that name a checkpoint to go back to.
+        trained_program: the digest of the program that has last made a step; "" if it is unknown.
+        known_losses: by pipeline, the cause of a loss that the launcher has told the coordinator, which will repeat it.
     """
 
     def __init__(self, command: str = "", file: JournalFile | None = None) -> None:
@@ -92,6 +102,10 @@ class Journal:
         self.continues = False
         self.last_save: Entry | None = None
         self.advice: list[str] = []
+        self.trained_program = ""
+        self.known_losses: dict[int, str] = {}
+        self._step = 0  # the last one that a worker has reported
+        self._awaits_first_step = True
         self._lock = threading.RLock()
         self._recent: deque[Entry] = deque(maxlen=RECENT_ENTRIES)
         self._about_parts: list[Entry] = []  # under this launcher
@@ -101,6 +115,7 @@ class Journal:
 
     def _read(self, lines: Iterable[str], command: str) -> None:
         last_command = ""
+        has_ended = True
         for entry in filter(None, map(Entry.from_line, lines)):
             self._remember(entry)
             if entry.topic is Topic.COMMAND:
@@ -109,6 +124,18 @@ class Journal:
                 self.continues = False
             elif entry.topic is Topic.TRAINING:
                 self.continues = True
+            has_ended = entry.topic is Topic.END
+            reached = REACHED.search(entry.text)
+            if reached is not None:
+                self._step = int(reached[1])
+            elif entry.topic is Topic.TRAINING:
+                self._step = 0
+        if not has_ended:
+            self._step = self.file.earlier_step() or self._step
+            text = "the last launcher was lost: it was killed, or its host failed"
+            if self._step:
+                text += f"; training had reached step {self._step}"
+            self.add(Topic.FAULT, text)
 
     def add(self, topic: Topic, text: str, *, part: str = "", cause: str = "") -> Entry:
         """Record that something has happened now."""
@@ -117,6 +144,32 @@ class Journal:
             self._remember(entry)
             self.file.append(entry.to_line())
         return entry
+
+    def add_training(self, text: str, *, program: str, part: str = "") -> None:
+        """Record a first step, with the digest of the `program` if there is one."""
+        if program:
+            text += f" (program {program})"
+        self.add(Topic.TRAINING, text, part=part)
+
+    def reach(self, step: int) -> None:
+        """Note that a worker has made this step. An attempt's first one shows which steps it repeats."""
+        with self._lock:
+            if self._awaits_first_step and step <= self._step:
+                count = self._step - step + 1
+                self.add(Topic.REPEAT, f"at least {count} step(s) are trained again: {step} to {self._step}")
+            self._awaits_first_step = False
+            self._step = step
+            self.file.step = step
+
+    def add_helper_output(self, line: str, *, where: str) -> None:
+        """Record a helper's line. Only the coordinator notices a pipeline that is frozen, cut off or diverged."""
+        loss = DECLARED_LOST.match(line)
+        if loss is not None:
+            known_cause = self.known_losses.pop(int(loss[1]), None)
+            if known_cause is None or known_cause not in loss[2]:
+                self.add(Topic.FAULT, f"[{where}] {line}")
+                return
+        self.add_output(Topic.NOTE, line, where=where)
 
     def add_output(self, topic: Topic, line: str, *, where: str) -> None:
         """Record a line of a process, unless it repeats a recent one, or there have been too many."""
@@ -130,6 +183,11 @@ class Journal:
     def _remember(self, entry: Entry) -> None:
         if entry.topic is Topic.SAVE:
             self.last_save = entry
+        elif entry.topic is Topic.START:
+            self._awaits_first_step = True
+        elif entry.topic is Topic.TRAINING:
+            program = PROGRAM.search(entry.text)
+            self.trained_program = "" if program is None else program[1]
         if entry.topic not in ROUTINE:
             self._recent.append(entry)
         if entry.part:
@@ -148,8 +206,32 @@ class Journal:
     def end(self, status: int, text: str) -> None:
         """Record the job's end, and finish the file."""
         was_restarted = any(entry.topic in (Topic.RESTART, Topic.RELAUNCH) for entry in self.about_parts())
+        if status and self._step:
+            text += f"; training had reached step {self._step}"
         self.add(Topic.END, f"status {status}: {text}")
         self.file.close(is_eventful=was_restarted)
+
+
+def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
+    """Raise `UserError` if another launcher of this host runs the same command, and is not about to end.
+
+    Otherwise one of them could hold the journal while the workers of the other hold the directory.
+    """
+    path = checkpoints / NAME
+    deadline = time.monotonic() + TWIN_S
+    while not file.take_over() and is_written_on_this_host(path):
+        entries = filter(None, map(Entry.from_line, path.read_text(encoding="utf-8", errors="replace").splitlines()))
+        commands = [entry.text for entry in entries if entry.topic is Topic.COMMAND]
+        if commands[-1:] != [_one_line(command)]:  # such as an evaluation
+            return
+        if time.monotonic() > deadline:
+            if (checkpoints / ENDING).exists():  # the workers wait for its last checkpoint
+                return
+            raise UserError(
+                f"--checkpoint {checkpoints}: another job writes there (heturun runs the same command on this host); "
+                "give another directory, or end that job first"
+            )
+        time.sleep(0.2)
 
 
 def _one_line(text: str) -> str:

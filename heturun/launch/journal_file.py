@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import tempfile
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -21,7 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 
 NAME = "journal.txt"
-RETRY_S = 5.0
+STEP_NAME = ".journal-step"  # beside it while the job runs: the last step, for the successor of a lost launcher
+RETRY_S = 2.0
 CLOSE_S = 3.0
 MAX_WAITING_LINES = 10_000
 
@@ -34,7 +36,8 @@ class JournalFile:
 
     Attributes:
         path: None until the place is chosen.
-        warn: is told once if the file cannot be written.
+        warn: is told once if the file cannot be written, and where the lines are that it has never taken.
+        step: how far the job has trained.
     """
 
     def __init__(self, checkpoints: Path | None, log_dir: Path | None = None, out: Path | None = None) -> None:
@@ -43,6 +46,9 @@ class JournalFile:
         self._out = out
         self.path: Path | None = None
         self.warn: Callable[[str], None] | None = None
+        self.step = 0
+        self._stored_step = 0
+        self._has_warned = False
         self._owns_checkpoints = False
         self._is_due = checkpoints is None and log_dir is not None  # whether the place may be chosen
         self._is_closing = False
@@ -51,15 +57,28 @@ class JournalFile:
         self._descriptor: int | None = None  # holds the lock, which shows that this launcher lives
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
 
+    def take_over(self) -> bool:
+        """Go on with the journal in the checkpoint directory; return False if there is none, or another's."""
+        if self.path is None and self._checkpoints is not None:
+            with suppress(OSError):
+                if self._lock(self._checkpoints / NAME):
+                    self.path = self._checkpoints / NAME
+        return self.path is not None
+
+    def earlier_step(self) -> int:
+        """Return the last step that a lost launcher has stored, or 0."""
+        if self.path is not None:
+            with suppress(OSError, ValueError):
+                return int(self.path.with_name(STEP_NAME).read_text())
+        return 0
+
     def earlier_lines(self) -> Iterator[str]:
-        """Yield the journal in the checkpoint directory, and go on with it, unless another launcher is writing it."""
-        if self._checkpoints is None:
+        """Yield the journal that `take_over` finds."""
+        self.take_over()
+        path = self.path
+        if path is None:
             return
-        path = self._checkpoints / NAME
         with suppress(OSError):
-            if not self._lock(path):
-                return
-            self.path = path
             line = "\n"
             with path.open(encoding="utf-8", errors="replace") as file:
                 for line in file:
@@ -109,19 +128,45 @@ class JournalFile:
 
     def _run(self) -> None:
         while True:
-            self._has_news.wait(RETRY_S if self._waiting else None)
+            self._has_news.wait(RETRY_S)
             self._has_news.clear()
             is_last = self._is_closing
             try:
                 self._write(may_create=is_last)
             except OSError as error:
-                if self.warn is not None:
+                if is_last:
+                    self._rescue(error)
+                elif self.warn is not None and not self._has_warned:
                     self.warn(f"the journal cannot be written for now ({error}); its lines are kept until it can")
-                self.warn = None
+                self._has_warned = True
+            with suppress(OSError):  # the count of repeated steps is then too low
+                self._store_step(is_last=is_last)
             if is_last:
                 break
         if self._descriptor is not None:
             os.close(self._descriptor)
+
+    def _store_step(self, *, is_last: bool) -> None:
+        if self.path is None or self.path.parent != self._checkpoints:
+            return
+        path = self.path.with_name(STEP_NAME)
+        step = self.step
+        if is_last:
+            path.unlink(missing_ok=True)
+        elif step != self._stored_step and self.path.exists():
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w") as file:  # in place, which needs no room
+                file.write(f"{step:20}\n")
+            self._stored_step = step
+
+    def _rescue(self, error: OSError) -> None:
+        """Write the waiting lines to the temporary directory, and say so."""
+        outcome = "are lost"
+        with suppress(OSError):
+            with tempfile.NamedTemporaryFile(prefix="heturun-journal-", suffix=".txt", delete=False) as file:
+                file.writelines(map(_encode, list(self._waiting)))
+            outcome = f"are in {file.name}"
+        if self.warn is not None:
+            self.warn(f"the journal cannot be written ({error}); its last lines {outcome}")
 
     def _write(self, *, may_create: bool) -> None:
         """Append the waiting lines. A file that has gone is not made anew, since its disk may only be unmounted."""
@@ -132,10 +177,10 @@ class JournalFile:
         flags = os.O_WRONLY | os.O_APPEND | (os.O_CREAT if may_create else 0)
         descriptor = os.open(self.path, flags, 0o666)
         try:
-            while self._waiting:
-                os.write(descriptor, f"{self._waiting[0]}\n".encode(errors="replace"))
+            lines = list(self._waiting)
+            _append_whole(descriptor, b"".join(map(_encode, lines)))
+            for _ in lines:
                 self._waiting.popleft()
-            os.fsync(descriptor)  # the next fault may be a power cut
         finally:
             os.close(descriptor)
 
@@ -146,6 +191,39 @@ class JournalFile:
         if directory is None:
             return
         directory.mkdir(parents=True, exist_ok=True)
-        (directory / NAME).touch()
-        self._lock(directory / NAME)
-        self.path = directory / NAME
+        path = directory / NAME
+        path.touch()
+        copy = 1
+        # Two jobs may share --out or --log-dir. The checkpoint directory is this job's, whoever still has the lock.
+        while not self._lock(path) and not (self._owns_checkpoints and directory == self._checkpoints):
+            copy += 1
+            path = directory / f"journal-{copy}.txt"
+            path.touch()
+        self.path = path
+
+
+def is_written_on_this_host(path: Path) -> bool:
+    """Return whether a process of this host has locked a journal. The lock of another host may be a dead one's."""
+    try:
+        inode = path.stat().st_ino
+        locks = Path("/proc/locks").read_text().splitlines()
+    except OSError:
+        return False
+    return any(" FLOCK " in line and f":{inode} " in line for line in locks)
+
+
+def _encode(line: str) -> bytes:
+    return f"{line}\n".encode(errors="replace")
+
+
+def _append_whole(descriptor: int, data: bytes) -> None:
+    """Append all of `data`, or raise `OSError` and leave none of it. A full disk may take only its beginning."""
+    size = os.fstat(descriptor).st_size
+    try:
+        while data:
+            written = os.write(descriptor, data)
+            data = data[written:]
+        os.fsync(descriptor)  # NFS reports a full disk only here, and the next fault may be a power cut
+    except OSError:
+        os.ftruncate(descriptor, size)
+        raise

@@ -68,6 +68,7 @@ class Members:
         invited_at: the address that is written into that file, which is then an invitation.
         relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
+        has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
         identity: the private key for ssh.
         timeout_s: for the services of the cluster's hosts to start.
 
@@ -92,6 +93,7 @@ class Members:
         timeout_s: float,
         note: Callable[[str], object],
         afresh: bool = False,
+        has_trained: bool = False,
         relay: bool = False,
         invited_at: str | None = None,
     ) -> None:
@@ -121,6 +123,7 @@ class Members:
         else:
             self.network = DirectNetwork(self._key)
         self._afresh = afresh
+        self._has_trained = has_trained
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
@@ -187,7 +190,7 @@ class Members:
         self._adopt(self._stored())  # a host of the cluster file may have the job
         is_new = self._afresh or self._job is None
         for host, failure in failures.items():
-            if is_new or host == self._own.host:
+            if (is_new and not self._has_trained) or host == self._own.host:
                 raise UserError(failure)
             self._note(f"{failure.partition('; ')[0]}; going on without it")
         if self._job is None:
@@ -220,7 +223,9 @@ class Members:
         job_name = stored_job.job_name(self._digest, self._job.run)
         if not is_new:
             self._note(f"adopted the job {job_name} of an earlier launcher, with {', '.join(self._members)}")
-        if not self._job.saved:
+        if is_new and self._has_trained:
+            self._note(f"job {job_name} continues from the last checkpoint, if there is one")
+        elif not self._job.saved:
             reason = "is new" if is_new else "has no snapshot"
             self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
         others = {saved.name for saved in state.saved_states() if saved.snapshot is not None} - {job_name}

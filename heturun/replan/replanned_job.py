@@ -174,7 +174,7 @@ class ReplannedJob(Job):
             is_alone=is_alone,
             error=fault.error,
             out_of_memory=fault.out_of_memory,
-            lacks_resource=fault.lacks_resource,
+            lacks_resource=fault.may_pass,
             devices=self._devices_of(failed_ranks),
         )
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FILE, head_of, run_of
-from pipeline.cluster.launcher_client import FIRST_STEP
+from pipeline.cluster.launcher_client import FIRST_STEP, OWN_LOOP, LauncherClient
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.resume_rule import LAST_SAVE, RESTART_VARIABLE, SHARED_DIRECTORY, Save
@@ -24,6 +24,17 @@ def report_first_step(world: World) -> None:
     if not _has_trained:
         _has_trained.append(True)
         _publish(world, FIRST_STEP, "")
+
+
+def report_step(world: World, step: int) -> None:
+    """Tell the launcher, from a last stage, which step of the job is done; it counts those that a resume repeats."""
+    if world.is_last_stage and isinstance(world.control, LauncherClient):
+        world.control.report_step(step)
+
+
+def report_own_loop(world: World) -> None:
+    """Tell the launcher that only the program knows whether steps remain."""
+    _publish(world, OWN_LOOP, "")
 
 
 def report_save(world: World, save: Save) -> None:

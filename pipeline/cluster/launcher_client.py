@@ -28,10 +28,13 @@ from pipeline.core.error_report import ErrorReport
 CONNECT_S = 20.0
 ACK_S = 5.0  # timeout for the launcher to acknowledge a failure
 PROGRESS_EVERY_S = 0.1
+STEP_EVERY_S = 0.25
 CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
 FIRST_STEP = "first step"  # key: this process has made one, so its start has succeeded
+STEP = "step"  # key: the step of the job that a pipeline has just made
+OWN_LOOP = "own loop"  # key: the program has a loop of its own, so heturun cannot tell whether steps remain
 FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may go on for any time
 SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
 SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
@@ -105,8 +108,8 @@ class LauncherClient:
         self.has_lost_launcher = False
         self._gone = False
         self._status_providers: list[Callable[[], dict[str, Any]]] = []
-        self._progress_at = 0.0
-        self._unacked_progress: int | None = None  # unacknowledged progress update; the launcher may be suspended
+        self._updated_at: dict[str, float] = {}  # by the type of the message
+        self._unacked_updates: dict[str, int] = {}  # likewise; the launcher may be suspended
         threading.Thread(target=self._listen, name="control", daemon=True).start()
 
     @classmethod
@@ -150,16 +153,27 @@ class LauncherClient:
 
     def progress(self, done: int, total: int, text: str) -> None:
         """Update the launcher's progress bar. Updates are rate-limited, but the final one is always sent."""
+        message = {"type": "progress", "done": done, "total": total, "text": text}
+        self._send_update(message, every_s=PROGRESS_EVERY_S, is_final=done >= total)
+
+    def report_step(self, step: int) -> None:
+        """Tell the launcher how far the job has trained. Reports are rate-limited."""
+        self._send_update({"type": STEP, "step": step}, every_s=STEP_EVERY_S)
+
+    def _send_update(self, message: channel.ControlMessage, *, every_s: float, is_final: bool = False) -> None:
+        """Send a message, unless the last of its type is recent or unacknowledged."""
+        kind = message["type"]
         now = time.monotonic()
         with self._lock:
-            if done < total and (self._unacked_progress is not None or now < self._progress_at + PROGRESS_EVERY_S):
+            is_early = kind in self._unacked_updates or now < self._updated_at.get(kind, 0.0) + every_s
+            if is_early and not is_final:
                 return
             self._last_request += 1
-            self._unacked_progress = self._last_request
-            self._progress_at = now
             number = self._last_request
+            self._unacked_updates[kind] = number
+            self._updated_at[kind] = now
         with suppress(ConnectionError):  # a job that has lost its launcher still has to save
-            self._send({"type": "progress", "done": done, "total": total, "text": text, "number": number})
+            self._send({**message, "number": number})
 
     def elastic(self, min_replicas: int) -> None:
         """Declare that the job now survives the loss of a pipeline as long as `min_replicas` pipelines remain.
@@ -269,8 +283,7 @@ class LauncherClient:
             return
         number = message["number"]
         with self._lock:
-            if number == self._unacked_progress:
-                self._unacked_progress = None
+            self._unacked_updates = {kind: sent for kind, sent in self._unacked_updates.items() if sent != number}
             waiting = self._replies.get(number) if isinstance(number, int) else None
         if waiting is not None:  # otherwise the request has timed out
             waiting.put(message)

@@ -6,11 +6,15 @@ The launcher searches a worker's output for the error only if there is no such r
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from pipeline.errors import PeerLost, TooFewReplicas, UserError, one_line
 
 GPU_ERROR = re.compile(r"(?:CUDA|HIP) error: .*|Cuda failure .*")  # in the words of torch, and of NCCL
+OUTAGE_CLASS = re.compile(r"Timeout|Connect")  # requests, httpx and botocore do not derive theirs from Python's
+BAD_SAMPLE = "BadSample"  # among a report's classes: one sample cannot be read, although others can
+_BAD_SAMPLE_ATTRIBUTE = "heturun_bad_sample"
 
 
 class ErrorReport(NamedTuple):
@@ -27,6 +31,11 @@ class ErrorReport(NamedTuple):
     def is_a(self, *names: str) -> bool:
         """Return whether the exception is an instance of a class with one of these names."""
         return any(name in self.classes for name in names)
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether it is a timeout or a connection error."""
+        return any(OUTAGE_CLASS.search(name) for name in self.classes)
 
     @property
     def line(self) -> str:
@@ -47,10 +56,33 @@ def report_of(error: BaseException) -> ErrorReport:
     gpu_error = find_gpu_error(error)
     if gpu_error is not None:
         return gpu_error
+    for link in error_chain(error):
+        if bad_sample_of(link):
+            return ErrorReport(bad_sample_of(link), (*_class_names(error), BAD_SAMPLE))
     if isinstance(error, UserError):
         return ErrorReport(one_line(error), _class_names(error))
     first_line, _, _ = str(error).strip().partition("\n")
     return ErrorReport(first_line, _class_names(error))
+
+
+def mark_bad_sample(error: object, text: str) -> None:
+    """Attach the line that names a bad sample to an exception, which keeps its class, or to its wrapper."""
+    vars(error)[_BAD_SAMPLE_ATTRIBUTE] = text
+
+
+def bad_sample_of(error: object) -> str:
+    """Return the line of `mark_bad_sample`, or ""."""
+    return str(vars(error).get(_BAD_SAMPLE_ATTRIBUTE, ""))
+
+
+def error_chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, and then those that have led to it."""
+    seen = set()
+    link: BaseException | None = error
+    while link is not None and id(link) not in seen:
+        seen.add(id(link))
+        yield link
+        link = link.__cause__ or link.__context__
 
 
 def find_gpu_error(error: BaseException) -> ErrorReport | None:
@@ -59,15 +91,11 @@ def find_gpu_error(error: BaseException) -> ErrorReport | None:
     Such an error sticks, so the code that cleans up after it raises further ones, among them the loss of a peer.
     """
     earliest = None
-    seen = set()
-    link: BaseException | None = error
-    while link is not None and id(link) not in seen:
-        seen.add(id(link))
+    for link in error_chain(error):
         may_quote_a_peer = isinstance(link, PeerLost | TooFewReplicas)
         match = GPU_ERROR.search(str(link))
         if match is not None and not may_quote_a_peer:
             earliest = ErrorReport(match[0].strip(), _class_names(link))
-        link = link.__cause__ or link.__context__
     return earliest
 
 

@@ -19,6 +19,7 @@ from tqdm import tqdm
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
+from pipeline.checkpointing.last_save import report_first_step
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
@@ -122,6 +123,7 @@ class Training:
         tell_callbacks = handler.on_train_end
 
         def on_train_end(*arguments: Any, **keywords: Any) -> Any:
+            report_first_step(self._jobs.world)  # if no step was left, what fails from here on is no obstacle
             if self._jobs.is_started:
                 self._end_training()
             return tell_callbacks(*arguments, **keywords)

@@ -10,7 +10,7 @@ from typing import Any
 from pipeline.core.stateless_rng import draw
 from pipeline.loading.collate import Collator
 from pipeline.loading.pairs import REPEATED_SAMPLES
-from pipeline.loading.read_retry import read_sample
+from pipeline.loading.read_retry import can_read_others, read_sample
 from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples
@@ -80,7 +80,12 @@ class BatchSource:
 
     def sample(self, key: tuple[int, int]) -> Any:
         """Return a sample as the data set has it."""
-        return read_sample(lambda: self._read(key), lambda: f"sample {key[1]}")
+        epoch, index = key
+
+        def reads_others() -> bool:
+            return not self.stream and can_read_others(lambda other: self._read((epoch, other)), index, len(self))
+
+        return read_sample(lambda: self._read(key), lambda: f"sample {index}", reads_others=reads_others)
 
     def _read(self, key: tuple[int, int]) -> Any:
         if self.stream:

@@ -27,9 +27,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate, get_worker_info
 
+from pipeline.core.error_report import bad_sample_of, error_chain, mark_bad_sample
 from pipeline.errors import DamagedSample, SampleReadError, UserError
 from pipeline.loading.processes import LoaderProcesses, Read
-from pipeline.loading.read_retry import read_sample
+from pipeline.loading.read_retry import blame_sample, can_read_others, read_sample
 from pipeline.loading.sampler import EMPTY_KEY
 from pipeline.models.criterion import Criterion
 from pipeline.transport.protocol import Tensors
@@ -168,7 +169,7 @@ class MicrobatchFeed:
         try:
             for microbatch, loaded in enumerate(self._fetch(sampler), sampler.start):
                 if isinstance(loaded, _ReadError):
-                    raise loaded.kind(loaded.message)
+                    raise loaded.exception()
                 if self._normalise is not None and loaded:
                     loaded = (self._normalise(loaded[0]), *loaded[1:])
                 yield microbatch, loaded
@@ -249,6 +250,13 @@ class _ReadError:
 
     kind: type[Exception]
     message: str
+    is_bad_sample: bool
+
+    def exception(self) -> Exception:
+        error = self.kind(self.message)
+        if self.is_bad_sample:
+            mark_bad_sample(error, self.message)
+        return error
 
 
 class _BatchReader:
@@ -278,12 +286,23 @@ class _BatchReader:
     def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         try:
             return () if keys == [EMPTY_KEY] else self._read(keys)
-        except DamagedSample as error:
-            return _ReadError(UserError, f"{error}; train_resnet.py can also skip it, with --skip-damaged N")
         except (UserError, SampleReadError) as error:
-            return _ReadError(UserError if isinstance(error, UserError) else SampleReadError, str(error))
+            return self._as_value(error, keys[0])
         finally:
             self._publish_index(-1)
+
+    def _as_value(self, error: UserError | SampleReadError, first_key: tuple[int, int]) -> _ReadError:
+        if isinstance(self._samples, BatchReadable) and isinstance(self._samples, Locatable):  # such as BERT's shards
+            blame_sample(error, partial(self._place, first_key[1]), partial(self._reads_others, first_key))
+        message = str(error)
+        if isinstance(error, DamagedSample):
+            message += "; train_resnet.py can also skip it, with --skip-damaged N"
+        kind = UserError if isinstance(error, UserError) else SampleReadError
+        return _ReadError(kind, message, is_bad_sample=any(map(bad_sample_of, error_chain(error))))
+
+    def _reads_others(self, key: tuple[int, int]) -> bool:
+        epoch, index = key
+        return can_read_others(lambda other: self._samples[epoch, other], index, len(self._samples))
 
     def size_bytes(self, keys: list[tuple[int, int]]) -> int:
         """Estimate a micro-batch's size from its first sample; 0 if that cannot be read.
@@ -328,7 +347,9 @@ class _BatchReader:
 
     def _one(self, key: tuple[int, int]) -> Batch:
         self._publish_index(key[1])
-        return read_sample(lambda: self._samples[key], lambda: self._place(key[1]))
+        return read_sample(
+            lambda: self._samples[key], lambda: self._place(key[1]), reads_others=lambda: self._reads_others(key)
+        )
 
 
 def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: str = "") -> None:

@@ -29,6 +29,7 @@ import torch
 
 from pipeline.core import patches
 from pipeline.core.device_thread import DeviceThread
+from pipeline.core.error_report import bad_sample_of, mark_bad_sample
 from pipeline.core.log import get_logger
 from pipeline.errors import SampleReadError
 from pipeline.torch_internals import ExceptionWrapper, loader_worker
@@ -128,7 +129,11 @@ class LoaderProcesses:
         self._reads.remove(read)
         loaded = read.future.result()
         if isinstance(loaded, ExceptionWrapper):
-            loaded.reraise()  # type: ignore[no-untyped-call]
+            try:
+                loaded.reraise()  # type: ignore[no-untyped-call]
+            except Exception as error:
+                mark_bad_sample(error, bad_sample_of(loaded))
+                raise
         return loaded
 
     def _replace(self, number: int) -> None:
@@ -262,5 +267,7 @@ def _answer_requests(reader: Reader, pipe: Connection, parent: int) -> None:
                 return
             try:
                 pipe.send(reader.read_for_sending(keys))
-            except Exception:
-                pipe.send(ExceptionWrapper(where="in a data loader process"))  # type: ignore[no-untyped-call]
+            except Exception as error:
+                wrapper = ExceptionWrapper(where="in a data loader process")  # type: ignore[no-untyped-call]
+                mark_bad_sample(wrapper, bad_sample_of(error))
+                pipe.send(wrapper)

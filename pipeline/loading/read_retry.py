@@ -7,16 +7,27 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from pipeline.errors import SampleReadError, UserError
+from pipeline.core.error_report import bad_sample_of, error_chain, mark_bad_sample, report_of
+from pipeline.errors import SampleReadError, UserError, first_line, one_line
 
 T = TypeVar("T")
 
 PAUSES_S = (0.1, 0.3, 1.0)  # before each further attempt
 BAD_PATH = (errno.ENOENT, errno.EACCES, errno.EISDIR, errno.ENOTDIR)  # mistakes that no restart corrects
+NETWORK_DOWN = (errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
+OTHER_SAMPLES = 6  # are read to tell a bad sample from a bad disk
 
 
-def read_sample(read: Callable[[], T], name: Callable[[], str], *, pause: Callable[[float], object] = time.sleep) -> T:
+def read_sample(
+    read: Callable[[], T],
+    name: Callable[[], str],
+    *,
+    reads_others: Callable[[], bool] = lambda: False,
+    pause: Callable[[float], object] = time.sleep,
+) -> T:
     """Return `read()`, which is tried again after an I/O error; `name()` names the sample.
+
+    If it fails although `reads_others()`, the error is marked as that of a bad sample, which no restart mends.
 
     Raises:
         SampleReadError: the I/O error persists. A missing or forbidden file, like any other error, keeps its type.
@@ -35,14 +46,46 @@ def read_sample(read: Callable[[], T], name: Callable[[], str], *, pause: Callab
         if pause_s is not None:
             pause(pause_s)
     assert failure is not None
+    blame_sample(failure, name, reads_others)
     cause = _io_error(failure)
     if cause is not None and cause.errno not in BAD_PATH:
+        if bad_sample_of(failure):
+            raise SampleReadError(bad_sample_of(failure)) from failure
         text = str(failure) if isinstance(failure, UserError) else f"{name()} cannot be read ({failure})"
         raise SampleReadError(f"{text}; trying again did not help: is the file system responding?") from failure
     if not isinstance(failure, UserError):  # the launcher quotes a traceback's last line, so the note repeats the error
         notes = failure.__dict__.setdefault("__notes__", [])  # `add_note` needs Python 3.11
         notes.append(f"while reading {name()}: {failure!r:.200}")
     raise failure
+
+
+def blame_sample(error: Exception, name: Callable[[], str], reads_others: Callable[[], bool]) -> None:
+    """Mark an error as that of a bad sample if others can be read, unless it is a timeout or a connection error."""
+    for link in error_chain(error):
+        is_network_down = isinstance(link, OSError) and link.errno in NETWORK_DOWN
+        if is_network_down or report_of(link).is_outage or bad_sample_of(link):
+            return
+    if not reads_others():
+        return
+    if isinstance(error, UserError | SampleReadError):  # it names the sample
+        mark_bad_sample(error, one_line(error))
+    else:
+        mark_bad_sample(error, f"{name()} cannot be read ({first_line(error)}), although other samples can")
+
+
+def can_read_others(read: Callable[[int], object], index: int, size: int) -> bool:
+    """Return whether samples from all over a data set can be read. One may be bad too; more suggest a missing disk."""
+    others = {(index + part * size // (OTHER_SAMPLES + 1)) % size for part in range(1, OTHER_SAMPLES + 1)}
+    others.discard(index % size)
+    failures = 0
+    for other in sorted(others):
+        try:
+            read(other)
+        except Exception:  # the caller raises the first sample's error
+            failures += 1
+            if failures > 1:
+                return False
+    return failures < len(others)
 
 
 def _io_error(error: BaseException) -> OSError | None:

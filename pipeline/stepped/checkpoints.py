@@ -16,7 +16,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from pipeline.checkpointing.directory import checkpoints, find_latest
+from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, checkpoints, find_latest
+from pipeline.checkpointing.last_save import report_own_loop
 from pipeline.checkpointing.resume import (
     ResumeState,
     find_resume_state,
@@ -106,6 +107,8 @@ class LoopCheckpoints:
         worker.session.save_to(directory, worker.steps, scheduler_values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
+        if directory.name != TRAINER_STATE_DIRECTORY:  # a Trainer reports the end of its loop
+            report_own_loop(worker.world)
 
     def _check_writable(self, directory: Path) -> None:
         if directory.exists() and not directory.is_dir():

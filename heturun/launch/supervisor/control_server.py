@@ -32,6 +32,7 @@ from heturun.launch.events import (
 from heturun.launch.supervisor.hang_report import HangReporter
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS
 from heturun.launch.supervisor.status_poll import StatusPoller
+from pipeline.cluster.launcher_client import STEP
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections, raise_file_limit
 from pipeline.cluster.signals import END, HOLD, SIGNALLED
@@ -335,6 +336,9 @@ class ControlServer:
             _send(channel, {"type": "ack", "number": message["number"]})
         elif kind == "progress":
             self._deliver(ProgressUpdate(rank, int(message["done"]), int(message["total"]), str(message["text"])))
+            _send(channel, {"type": "ack", "number": message["number"]})
+        elif kind == STEP:
+            self._deliver(Published(rank, STEP, str(int(message["step"]))))
             _send(channel, {"type": "ack", "number": message["number"]})
         elif kind == "failed":
             self._deliver(_failed(message, rank, incarnation))

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -304,6 +305,8 @@ class SupervisorState:
         has_resumed: that attempt was elastic, so this one survives the loss of a pipeline from its start.
         began_at: when the first pipeline of this attempt had made a step.
         saves: the workers have begun to train with checkpoints.
+        is_edited: the program that was last started is not the one that has trained.
+        has_own_loop: only the program knows whether steps remain.
     """
 
     pipelines: tuple[PipelineState, ...]
@@ -321,6 +324,8 @@ class SupervisorState:
     is_restart: bool = False
     has_resumed: bool = False
     saves: bool = False
+    is_edited: bool = False
+    has_own_loop: bool = False
     began_at: float | None = None
 
     @classmethod
@@ -346,7 +351,8 @@ class SupervisorState:
 
     def following(self, previous: SupervisorState, now: float) -> SupervisorState:
         """Return the initial state of an attempt that repeats the layout of `previous`."""
-        return self._restarted(previous.recovery, previous.elastic, now)
+        state = replace(self, has_own_loop=previous.has_own_loop)
+        return state._restarted(previous.recovery, previous.elastic, now)
 
     def continuing(self, now: float) -> SupervisorState:
         """Return the initial state of a job that has trained under an earlier launcher."""
@@ -532,7 +538,8 @@ class SupervisorState:
         return state, AbandonPipeline(pipeline.number, pipeline.incarnation, verdict, self.left, is_repeat)
 
     def _classify(self, verdict: RootCause, outcome: RankStates, tail: Tail, *, is_restart: bool) -> Fault:
-        return classify(
+        classify_failure = partial(
+            classify,
             verdict,
             tail(verdict.rank),
             secondary=outcome.primary is None,
@@ -540,6 +547,12 @@ class SupervisorState:
             differs=self.difference(verdict.rank) is not None,
             is_restart=is_restart,
         )
+        fault = classify_failure(suspects_program=self.is_edited)
+        last = self.recovery.of(JOB)
+        recurs = last.fault is not None and not last.is_free and last.fault.error == fault.error
+        if self.has_own_loop and recurs:  # it may follow the loop, which has no step left
+            return classify_failure(suspects_program=True)
+        return fault
 
     def difference(self, rank: int) -> str | None:
         """Return how a rank has found its program to differ from the job's, if it has."""

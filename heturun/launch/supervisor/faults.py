@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from heturun.launch.supervisor.crash_output import find_cause
 from heturun.launch.supervisor.root_cause import SIGNALLED, USER_ERROR_STATUS, RootCause
-from pipeline.core.error_report import GPU_ERROR, ErrorReport
+from pipeline.core.error_report import BAD_SAMPLE, GPU_ERROR, ErrorReport
 
 KILLED = tuple(128 + number for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1))
 NOT_STARTED_STATUS = 127  # the command or its working directory is missing
@@ -26,12 +26,10 @@ BROKEN_DEVICE = re.compile(
 )
 NO_USABLE_GPU = re.compile(r"the GPUs of \S+ cannot be used")
 MISSING_DEVICE = re.compile(rf"gpu\d+ does not exist|invalid device ordinal|{NO_USABLE_GPU.pattern}")
-# Libraries also report a missing file with classes of their own.
-MISSING_FILE = re.compile(r"No such file|[Nn]ot found|does(n't| not) exist|No space left|Read-only file system")
-# A file server or a network that is down fails all pipelines alike, and the same work may succeed later.
-OUTAGE_CLASSES = ("SampleReadError", "ConnectionError", "TimeoutError")
+# A file server or a network that is down fails all pipelines alike, and the same work may succeed later. These
+# words stand for a class in the errors of native code.
 OUTAGE = re.compile(
-    r"file system responding|no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
+    r"no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
     r"|Connection\w*Error|operation timeout|remote process exited"
 )
 
@@ -55,19 +53,20 @@ class Fault(NamedTuple):
 
     Attributes:
         error: what identifies an error or a native crash, without numbers; "" for a kill, a timeout or an outage.
-        lacks_resource: whether it may come from a missing file, disk or memory. That includes every usage error,
-            since a command that has trained has no mistake.
+        may_pass: whether an error may go away by itself, if it keeps a job that has trained from starting.
+        is_bad_sample: whether one sample cannot be read, although others can. Its `error` keeps its numbers.
     """
 
     cause: Cause
     error: str = ""
     out_of_memory: bool = False
-    lacks_resource: bool = False
+    may_pass: bool = False
+    is_bad_sample: bool = False
 
     @property
     def is_obstacle(self) -> bool:
         """Whether it may go away by itself, if it keeps a job that has trained from starting."""
-        return self.lacks_resource or self.cause in (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
+        return self.may_pass or self.cause in (Cause.UNREACHABLE, Cause.WORKER_LOST, Cause.DEVICE_FAILED)
 
 
 def is_stop(verdict: RootCause) -> bool:
@@ -94,6 +93,7 @@ def classify(
     has_started: bool = True,
     differs: bool = False,
     is_restart: bool = False,
+    suspects_program: bool = False,
 ) -> Fault:
     """Return the kind of a failure.
 
@@ -103,6 +103,8 @@ def classify(
         has_started: all processes had started.
         differs: the rank has found that its program is not the job's.
         is_restart: the job has run before, so a missing host or device is no mistake in its command.
+        suspects_program: it may have a mistake although it has trained, as after an edit. Then only the lack of a file
+            or of memory may pass, and otherwise any error.
     """
     if secondary and is_restart and not has_started:
         return Fault(Cause.UNREACHABLE)
@@ -120,11 +122,13 @@ def classify(
         return Fault(Cause.DIVERGED, identity)
 
     cause = Cause.USAGE_ERROR if verdict.exited == USER_ERROR_STATUS else Cause.SCRIPT_FAILED
-    if error.is_a(*OUTAGE_CLASSES) or OUTAGE.search(error.line):
-        return Fault(cause, lacks_resource=True)
-    lacks_file = error.is_a("OSError", "ModuleNotFoundError") or MISSING_FILE.search(error.line) is not None
+    if error.is_a(BAD_SAMPLE) and not out_of_memory:
+        return Fault(cause, re.sub(r"0x\w+", "", error.message), is_bad_sample=True)
+    if error.is_a("SampleReadError") or error.is_outage or OUTAGE.search(error.line):
+        return Fault(cause, may_pass=True)
+    lacks_file = error.is_a("OSError", "ModuleNotFoundError")
     lacks_resource = out_of_memory or lacks_file or verdict.exited in (USER_ERROR_STATUS, NOT_STARTED_STATUS)
-    return Fault(cause, identity, out_of_memory, lacks_resource)
+    return Fault(cause, identity, out_of_memory, may_pass=lacks_resource or not suspects_program)
 
 
 def _identity(error: ErrorReport) -> str:

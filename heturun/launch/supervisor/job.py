@@ -56,7 +56,7 @@ from heturun.launch.events import (
     RankOutput,
     Signalled,
 )
-from heturun.launch.journal import Journal, Topic
+from heturun.launch.journal import Journal, Topic, check_no_twin
 from heturun.launch.journal_file import JournalFile
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
@@ -78,13 +78,22 @@ from heturun.launch.supervisor.grace_period import GracePeriod
 from heturun.launch.supervisor.hang_report import format_hang_report
 from heturun.launch.supervisor.job_report import JobReport, describe_exit, describe_losses
 from heturun.launch.supervisor.job_view import JobView, build_view, with_journal
+from heturun.launch.supervisor.program_files import program_digest
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.launch.supervisor.split_program import ProgramGracePeriod, forward_input
 from heturun.launch.supervisor.straggler_watch import StragglerWatch
 from heturun.replan.members import Members
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.launcher_client import COORDINATOR, FIRST_STEP, JOURNAL_VARIABLE, SERVER_LOST, SERVER_RETURNED
+from pipeline.cluster.launcher_client import (
+    COORDINATOR,
+    FIRST_STEP,
+    JOURNAL_VARIABLE,
+    OWN_LOOP,
+    SERVER_LOST,
+    SERVER_RETURNED,
+    STEP,
+)
 from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
@@ -162,6 +171,7 @@ class Job:
         self.ended: list[LaunchEnded] = []  # handled once their agents have disconnected
         self.started_helpers: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
+        self._program = ""  # the digest of what was last started, if the job may be tried again
         self.fallback_status = 1  # exit status for a failure that has none
         self._earlier_saves = saves
         self.saves = saves or SavedProgress()
@@ -199,6 +209,8 @@ class Job:
             self.console.output(event)
         elif isinstance(event, ProgressUpdate):
             self.console.progress(event)
+        elif isinstance(event, Published) and event.key == STEP:
+            self.console.journal.reach(int(event.value))
         else:
             if isinstance(event, Exited):
                 self.console.exited(event.rank)
@@ -214,12 +226,19 @@ class Job:
         Call it on the main thread; for the first start before any other thread exists, as `die_with_parent` requires.
         """
         self._restore_files()
+        self._look_for_edits()
         helpers = [helper for helper in self.plan.helpers if not helper.role.on_demand]
         for launch in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
             if self._has_threads:
                 self._spawn(launch, tied(launch.argv, launch.death_signal), None)
             else:
                 self._spawn(launch, launch.argv, partial(die_with_parent, launch.death_signal))
+
+    def _look_for_edits(self) -> None:
+        if self.rules.max_restarts or self.members is not None:
+            self._program = program_digest(self.plan)
+            is_edited = self.console.journal.trained_program not in ("", self._program)
+            self.job_state = replace(self.job_state, is_edited=is_edited)
 
     def _register_helper(self, helper: Helper) -> LaunchCommand:
         self.started_helpers.add(helper.rank)
@@ -394,6 +413,8 @@ class Job:
             self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == LAST_SAVE:
             self.saves = self.saves.after(Save.from_json(event.value), is_restart=self._earlier_saves is not None)
+        elif isinstance(event, Published) and event.key == OWN_LOOP:
+            self.job_state = replace(self.job_state, has_own_loop=True)
         elif isinstance(event, HangReport) and not self.stopping:
             self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
@@ -428,11 +449,11 @@ class Job:
         elif event.key == FIRST_STEP:
             journal.file.settle()
             if before.began_at is None and self.job_state.began_at is not None:
-                journal.add(Topic.TRAINING, "the first step is done")
+                journal.add_training("the first step is done", program=self._program)
             for old, new in zip(before.pipelines, self.job_state.pipelines, strict=True):
                 if new.incarnation and old.began_at != new.began_at:
                     part = self._part(new.number)
-                    journal.add(Topic.TRAINING, f"{part} trains again", part=part)
+                    journal.add_training(f"{part} trains again", program=self._program, part=part)
 
     def _is_checkpoint_option(self, directory: str) -> bool:
         given = self.plan.options.checkpoint
@@ -471,6 +492,7 @@ class Job:
         if isinstance(action, NotifyHelpers):
             notice = {"type": "lost", "pipeline": number, "incarnation": action.incarnation, "message": action.message}
             self.monitor.remember(notice)
+            self.console.journal.known_losses[action.pipeline] = action.message
             for helper in self.plan.helpers:
                 self.control.push(helper.rank, notice)
         elif isinstance(action, AbandonPipeline):
@@ -493,6 +515,7 @@ class Job:
                 part = self._part(action.pipeline)
                 self.console.note(f"{part} starts again ({times})", topic=Topic.RESTART, part=part)
             self.console.forget_tails(ranks)
+            self._look_for_edits()
             self._start_more(*self.launch_commands.again(pipeline, action.incarnation))
 
     def _restart_helper(self, action: RestartHelper) -> None:
@@ -640,8 +663,15 @@ class Job:
         return False
 
 
-def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool) -> Journal:
-    """Return the journal of a job. One that is restarted or replanned has a file even without a checkpoint."""
+def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool, may_adopt: bool = False) -> Journal:
+    """Return the journal of a job. One that is restarted or replanned has a file even without a checkpoint.
+
+    Args:
+        may_adopt: whether this launcher may take over the job of one that still runs.
+
+    Raises:
+        UserError: another launcher of this host runs the same command.
+    """
     options = plan.options
     checkpoints = None
     if options.checkpoint:
@@ -649,7 +679,11 @@ def open_journal(plan: ProcessPlan, *, log_dir: Path | None, is_unattended: bool
     out = None
     if is_unattended:
         out = Path(plan.directory, options.outputs.get("--out", "out"))
-    return Journal(shlex.join(plan.command), JournalFile(checkpoints, log_dir, out))
+    command = shlex.join(plan.command)
+    file = JournalFile(checkpoints, log_dir, out)
+    if checkpoints is not None and not may_adopt:
+        check_no_twin(file, checkpoints, command)
+    return Journal(command, file)
 
 
 def repeated_advice(journal: Journal) -> list[str]:

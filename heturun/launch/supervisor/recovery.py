@@ -3,9 +3,11 @@
 The job is judged by what it has done. Progress is a save at a later step. The first row that matches applies:
 
 the job                                                       it is tried again                  uses a restart
+has failed `SAME_ERRORS` times at one sample, while others    never
+  can be read
 has trained, and meets an obstacle before its first step:     by `BLOCKED` or `UNREACHABLE`,     no
-  a kill, a timeout, or the lack of a host, a device, memory,   for --wait-for-hosts
-  a file or its last checkpoint
+  any other failure; after an edit, only a kill, a timeout,     for --wait-for-hosts
+  or the lack of a host, a device, memory or a file
 has a diverged loss or an edited program, or a usage error    never
   before any progress
 fails after progress                                          at once                            yes
@@ -19,6 +21,7 @@ The failures of a part cost only that part:
 a pipeline     meets such an obstacle                         likewise, without end              no
                finds a device unusable, or another program    by `LEFT_OUT`                      no
                is killed, or times out                        at once                            yes
+               keeps failing at one sample, as above          never
                has an error                                   at once, then by `ERRORS`          yes
 a host         fails alone, under --replan                    by `LEFT_OUT`                      no
 a device       fails under --replan                           at once, then by `DEVICES`         no
@@ -130,6 +133,7 @@ class Recovery:
         replans: whether the job has --replan, and so waits for obstacles even without restarts.
         has_trained: whether any attempt has made a step.
         has_progressed: whether any has made progress.
+        bad_samples: each failure at a sample, with its error. Progress mends no sample, so they stay.
     """
 
     max_restarts: int = 0
@@ -138,6 +142,7 @@ class Recovery:
     replans: bool = False
     has_trained: bool = False
     has_progressed: bool = False
+    bad_samples: tuple[tuple[Part, str], ...] = ()
 
     def of(self, part: Part) -> Record:
         return self.records.get(part, Record())
@@ -171,6 +176,8 @@ class Recovery:
             history = history.progressed()
         if worked_s is not None:
             history = history.trains(part)
+        if fault.is_bad_sample:
+            history = replace(history, bad_samples=(*history.bad_samples, (part, fault.error)))
         if worked_s is None and history._waits_for(part.kind, fault):
             record = history._after_obstacle(part, fault, now)
         else:
@@ -206,14 +213,15 @@ class Recovery:
         errors = before.errors
         if part.kind is Kind.JOB and fault.error and not saved:
             errors = (*errors, fault.error)
-        why_not = self._why_not(part.kind, fault, restarts=before.restarts, same_errors=errors.count(fault.error))
+        why_not = self._why_not(part, fault, restarts=before.restarts, same_errors=errors.count(fault.error))
         if why_not is not None:
             return Record(fault=fault, restarts=before.restarts, retry_at=inf, why_not=why_not, errors=errors)
         delay_s = _failure_delay_s(part.kind, fault.cause, before, worked_s=worked_s, saved=saved)
         return Record(fault=fault, restarts=before.restarts + 1, delay_s=delay_s, retry_at=now + delay_s, errors=errors)
 
-    def _why_not(self, kind: Kind, fault: Fault, *, restarts: int, same_errors: int) -> str | None:
+    def _why_not(self, part: Part, fault: Fault, *, restarts: int, same_errors: int) -> str | None:
         """Return why a part that has used `restarts` gets no other, which may be ""; None if it does."""
+        kind = part.kind
         if kind in (Kind.HOST, Kind.DEVICE):
             return None
         if not self.max_restarts:
@@ -224,6 +232,8 @@ class Recovery:
             return "its program is no longer the one that it started with"
         if kind is Kind.JOB and fault.cause is Cause.USAGE_ERROR and not self.has_progressed:
             return ""
+        if self.bad_samples.count((part, fault.error)) >= SAME_ERRORS:
+            return f"one sample has failed {SAME_ERRORS} times, and must be replaced or removed"
         if same_errors >= SAME_ERRORS:
             return f"{SAME_ERRORS} attempts have ended with the same error, without progress"
         if restarts >= self.max_restarts:

@@ -277,6 +277,8 @@ class Restarter:
             if record.is_free:
                 job.console.note(line, topic=Topic.WAIT)
             else:
+                if isinstance(end, RootCause):  # otherwise each pipeline's loss has its entry
+                    job.console.journal.add(Topic.FAULT, cause)
                 job.console.note(line, topic=Topic.RESTART, part=ALL_WORKERS, cause=cause)
         job.pause(record.delay_s)
         if job.signalled is not None:

@@ -17,7 +17,13 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from typing_extensions import override
 
-from pipeline.checkpointing.last_save import check_visible, last_save_before_start, report_first_step, report_resume
+from pipeline.checkpointing.last_save import (
+    check_visible,
+    last_save_before_start,
+    report_first_step,
+    report_resume,
+    report_step,
+)
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.agreement import Fold
 from pipeline.core.host_data import is_host_data
@@ -324,6 +330,7 @@ class SteppedWorker(Worker):
         self.live_stats.updated(self.samples)
         self._stop_clocks(started)
         report_first_step(self.world)
+        report_step(self.world, self.steps)
         return means
 
     def _check_has_resumed(self) -> None:

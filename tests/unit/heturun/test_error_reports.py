@@ -100,7 +100,7 @@ def test_an_error_before_heturun_was_called_is_read_from_its_traceback():
         (KeyError(17), Cause.SCRIPT_FAILED, False, True),
         (ValueError("a bug\nthat once ran out of memory"), Cause.SCRIPT_FAILED, False, True),
         (FileNotFoundError(2, "gone"), Cause.SCRIPT_FAILED, True, True),
-        (RuntimeError("Dataset not found or corrupted."), Cause.SCRIPT_FAILED, True, True),
+        (RuntimeError("Dataset not found or corrupted."), Cause.SCRIPT_FAILED, False, True),
         (MemoryError(), Cause.SCRIPT_FAILED, True, True),
         (UserError("no folder data/train"), Cause.USAGE_ERROR, True, True),
         (SampleReadError("sample 3 cannot be read"), Cause.SCRIPT_FAILED, True, False),
@@ -110,7 +110,8 @@ def test_an_error_before_heturun_was_called_is_read_from_its_traceback():
     ],
 )
 def test_reported_errors_are_told_apart(error, cause, is_obstacle, counts):
-    fault = classify(reported(error))
+    assert classify(reported(error)).is_obstacle == (cause is not Cause.DIVERGED)
+    fault = classify(reported(error), suspects_program=True)
     assert (fault.cause, fault.is_obstacle, bool(fault.error)) == (cause, is_obstacle, counts)
 
 
@@ -121,4 +122,4 @@ def test_running_out_of_memory_is_one_error_whatever_the_sizes():
 
 def test_a_silent_crash_counts_as_an_error_and_a_kill_does_not():
     assert classify(RootCause(0, 139, None)).error == "status 139"
-    assert classify(RootCause(0, 137, None), ["KeyError: 3"]) == (Cause.WORKER_LOST, "", False, False)
+    assert classify(RootCause(0, 137, None), ["KeyError: 3"]) == (Cause.WORKER_LOST, "", False, False, False)

@@ -8,16 +8,19 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from queue import Queue
 
 import pytest
 
-from heturun.launch.journal import OUTPUT_LINES_PER_HOUR, Journal, Topic
-from heturun.launch.journal_file import NAME, JournalFile
+from heturun.launch.journal import OUTPUT_LINES_PER_HOUR, Journal, Topic, check_no_twin
+from heturun.launch.journal_file import NAME, STEP_NAME, JournalFile
 from heturun.launch.supervisor.job import repeated_advice
 from heturun.launch.supervisor.job_report import ALL_WORKERS, describe_losses
 from heturun.launch.supervisor.job_view import JobView, with_journal
 from heturun.top.table import render_lines
+from pipeline.errors import UserError
 from tests.helpers.heturun_jobs import ROOT
+from tests.unit.train.test_checkpoint_manager import small_disk as small_disk
 
 COMMAND = "python3 train.py --checkpoint ck --resume"
 
@@ -74,6 +77,72 @@ def test_a_second_launcher_neither_continues_nor_writes_the_journal_of_one_that_
     first.end(0, "done")
     assert first.continues and not second.continues
     assert "another job" not in (tmp_path / NAME).read_text()
+
+
+def texts(directory: Path, topic: str) -> list[str]:
+    return re.findall(rf"^\S+ \S+ {topic} +(.*)", (directory / NAME).read_text(), re.MULTILINE)
+
+
+def test_the_same_command_is_refused_while_its_launcher_lives_and_two_jobs_never_share_a_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("heturun.launch.journal.TWIN_S", 0.0)
+    trained(tmp_path).end(143, "ended by SIGTERM")
+    first = Journal(COMMAND, JournalFile(tmp_path))
+    with pytest.raises(UserError, match="another job writes there"):
+        check_no_twin(JournalFile(tmp_path), tmp_path, COMMAND)
+    check_no_twin(JournalFile(tmp_path), tmp_path, f"{COMMAND} --evaluate")
+    Journal("other", JournalFile(None, log_dir=tmp_path)).end(0, "done")
+    first.end(0, "done")
+    assert texts(tmp_path, "command") == [COMMAND] * 2 and "other" in (tmp_path / "journal-2.txt").read_text()
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_lost_launcher_and_the_steps_that_each_resume_repeats_are_recorded(tmp_path, is_lost):
+    journal = trained(tmp_path)
+    journal.add_training("the first step is done", program="5f")
+    for steps in ([1, 14], [11, 12], [13, 17]):
+        journal.add(Topic.START, "")
+        for step in steps:
+            journal.reach(step)
+    if is_lost:
+        journal.file.close(is_eventful=False)
+        (tmp_path / STEP_NAME).write_text("17")
+    else:
+        journal.end(130, "ended by SIGINT")
+    later = Journal(COMMAND, JournalFile(tmp_path))
+    later.reach(13)
+    later.end(0, "done")
+    assert [re.findall(r"\d+", text) for text in texts(tmp_path, "repeat")] == [["4", "11", "14"], ["5", "13", "17"]]
+    assert len(texts(tmp_path, "fault")) == is_lost and later.trained_program == "5f"
+
+
+def test_every_loss_that_only_the_coordinator_sees_is_a_fault(tmp_path):
+    journal = trained(tmp_path)
+    journal.known_losses[1] = "a process ended"
+    for why in ("a process ended", "silent", "silent"):
+        journal.add_helper_output(f"coordinator: pipeline 1 was declared lost: {why}", where="w0")
+    journal.end(0, "done")
+    assert [text.split()[-1] for text in texts(tmp_path, "fault")] == ["silent", "silent"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_freed", [True, False])
+def test_a_full_disk_cuts_and_loses_no_line(small_disk, is_freed):
+    trained(small_disk).end(143, "ended by SIGTERM")
+    (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free))
+    journal = Journal(COMMAND, JournalFile(small_disk))
+    warnings = Queue()
+    journal.file.warn = warnings.put
+    journal.add(Topic.FAULT, "x" * 5000)
+    journal.file.start()
+    assert "No space left" in warnings.get(timeout=20)
+    if is_freed:
+        (small_disk / "filler").unlink()
+    journal.end(0, "done")
+    assert texts(small_disk, "fault") == ["x" * 5000] * is_freed
+    if not is_freed:
+        rescued = Path(warnings.get(timeout=20).split()[-1])
+        assert "x" * 5000 in rescued.read_text()
+        rescued.unlink()
 
 
 def test_a_checkpoint_option_of_an_unknown_program_is_not_made_a_directory(tmp_path):

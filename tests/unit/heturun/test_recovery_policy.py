@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
 from heturun.launch.events import Elastic, Failed, Lost, Published, Started
-from heturun.launch.supervisor.elastic_policy import AbandonPipeline, RestartPipeline
+from heturun.launch.supervisor.elastic_policy import AbandonPipeline, FaultPolicy, RestartPipeline, SupervisorState
 from heturun.launch.supervisor.faults import Cause, Fault, classify
+from heturun.launch.supervisor.program_files import program_digest
 from heturun.launch.supervisor.recovery import JOB, Kind, Part, Recovery
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.saved_progress import SavedProgress
@@ -140,9 +144,10 @@ def test_a_resumed_elastic_job_starts_without_a_pipeline_whose_gpu_is_gone():
 
 OTHER_BUG = Fault(Cause.SCRIPT_FAILED, "ValueError: ")
 KILL = Fault(Cause.WORKER_LOST)
-OUTAGE = Fault(Cause.SCRIPT_FAILED, lacks_resource=True)
-NO_FILE = Fault(Cause.USAGE_ERROR, "no folder", lacks_resource=True)
+OUTAGE = Fault(Cause.SCRIPT_FAILED, may_pass=True)
+NO_FILE = Fault(Cause.USAGE_ERROR, "no folder", may_pass=True)
 BAD_GPU = Fault(Cause.DEVICE_FAILED, "ECC")
+BAD_SAMPLE = Fault(Cause.SCRIPT_FAILED, "sample 3", is_bad_sample=True)
 FRESH = Recovery(max_restarts=6, wait_s=100.0)
 AT_START = {"worked_s": None}
 IN_TRAINING = {"worked_s": 1.0}
@@ -160,6 +165,10 @@ AFTER_PROGRESS = {"worked_s": 1.0, "saved": True}
         (Recovery(wait_s=10.0, replans=True).trains(), [KILL], AT_START, [5, 5], 0, "--wait-for-hosts 10"),
         (Recovery(max_restarts=6, wait_s=0.0).trains(), [KILL], AT_START, [], 0, "--wait-for-hosts 0"),
         (Recovery().trains(), [KILL], AT_START, [], 0, ""),
+        # bad samples
+        (FRESH.progressed(), [BAD_SAMPLE], AT_START, [0, 5], 2, "replaced or removed"),
+        (FRESH, [BAD_SAMPLE], AFTER_PROGRESS, [0, 0], 2, "replaced or removed"),
+        (FRESH, [BAD_SAMPLE, BAD_SAMPLE._replace(error="sample 4")], AFTER_PROGRESS, [0] * 4, 4, "replaced or removed"),
         # failures after progress
         (FRESH, [BUG], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
         (FRESH, [NO_FILE], AFTER_PROGRESS, [0] * 6, 6, "is used up"),
@@ -187,6 +196,37 @@ def test_a_job_that_keeps_failing_ends_after_these_delays(recovery, faults, when
     record = recovery.of(JOB)
     assert (waited, record.restarts) == (delays, restarts)
     assert record.why_not.endswith(why_not) and bool(record.why_not) == bool(why_not)
+
+
+@pytest.mark.parametrize(
+    ("changes", "first_error", "waits"),
+    [
+        ({}, "ValueError: empty", True),
+        ({"is_edited": True}, "KeyError: 1", False),
+        ({"has_own_loop": True}, "KeyError: 1", True),
+        ({"has_own_loop": True}, "ValueError: empty", False),
+    ],
+)
+def test_any_error_at_the_start_is_waited_for_unless_it_may_be_the_programs(changes, first_error, waits):
+    def ended(state, error, *, saved):
+        state = state.after(Started(0), 0.0).after(Failed(0, error, secondary=False, status=1), 0.0)
+        return state.ended_by(state.fault(RootCause(0, 1, error)), 0.0, saved=saved)
+
+    new = replace(SupervisorState.of([[0]], helpers=[], rules=FaultPolicy(max_restarts=9)), **changes)
+    first = ended(replace(new, began_at=0.0), first_error, saved=True)
+    second = ended(new.following(first, 0.0), "ValueError: empty", saved=False)
+    assert second.recovery.of(JOB).is_free == waits
+
+
+def test_an_edit_of_the_script_its_modules_or_its_config_changes_the_program_and_its_output_does_not(tmp_path):
+    files = {"train.py": "import model", "model.py": "import layers", "layers.py": "", "a.yml": "", "log.json": ""}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    plan = SimpleNamespace(command=["python3", "train.py", "--config=a.yml", "log.json"], directory=tmp_path)
+    for name, text in files.items():
+        before = program_digest(plan)
+        (tmp_path / name).write_text(f"{text}\nrate = 2")
+        assert (program_digest(plan) == before) == (name == "log.json")
 
 
 def test_progress_clears_the_errors_and_a_step_clears_the_wait():

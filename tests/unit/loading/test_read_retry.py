@@ -12,6 +12,7 @@ import pytest
 import torch
 from PIL import Image
 
+from pipeline.core.error_report import BAD_SAMPLE, report_of
 from pipeline.datasets.image_io import read_rgb
 from pipeline.errors import SampleReadError, UserError
 from pipeline.loading import read_retry
@@ -103,3 +104,29 @@ def test_image_on_a_failing_disk_is_a_fault_but_a_damaged_or_missing_one_a_usage
     monkeypatch.setattr(Image, "open", fail)
     with pytest.raises(SampleReadError, match=r"a\.png: cannot be read \(Input/output error\)"):
         read()
+
+
+class ReadTimeout(Exception):
+    """As httpx has it."""
+
+
+@pytest.mark.parametrize(
+    "read", [fed, batched, pytest.param(lambda data: fed(data, 1), marks=pytest.mark.integration, id="process")]
+)
+def test_sample_is_blamed_only_if_others_can_be_read_and_never_for_the_network(read):
+    class HalfMounted(Flaky):
+        def __getitem__(self, key):
+            index = key[1] if isinstance(key, tuple) else key
+            return super().__getitem__(min(index, 3))
+
+    def report(samples):
+        with pytest.raises((OSError, KeyError, UserError, ReadTimeout)) as raised:
+            read(samples)
+        return report_of(raised.value)
+
+    for error in (OSError("truncated"), KeyError("label"), os_error(errno.ENOENT), UserError("sample 3 is empty")):
+        assert not report(HalfMounted(*[error] * 99)).is_a(BAD_SAMPLE)
+        alone = report(Flaky(*[error] * 99))
+        assert alone.is_a(BAD_SAMPLE) and alone.message.startswith("sample 3 ")
+    for error in (TimeoutError(), ConnectionResetError(), os_error(), ReadTimeout()):
+        assert not report(Flaky(*[error] * 99)).is_a(BAD_SAMPLE)
