@@ -121,7 +121,7 @@ class Console:
             if line.startswith(WARNINGS):
                 self.journal.add_output(Topic.WARNING, line, where=process.where)
             elif isinstance(process, Helper):
-                self.journal.add_output(Topic.NOTE, line, where=process.where)
+                self.journal.add_helper_output(line, where=process.where)
         with self._lock:
             writer = self._out if event.stream == "stdout" else self._err
             if writer is not None:

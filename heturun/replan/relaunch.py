@@ -30,7 +30,7 @@ from heturun.launch.cluster_config import Node
 from heturun.launch.console import Console
 from heturun.launch.encryption import check_encryption
 from heturun.launch.events import JobEvent, Published, Signalled
-from heturun.launch.journal import Topic
+from heturun.launch.journal import Journal, Topic
 from heturun.launch.process_plan import ProcessPlan, plan_job, shown
 from heturun.launch.supervisor.attempts import Signals, handling_signals, private_folder, run_attempts
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
@@ -131,6 +131,7 @@ class Relauncher:
         self._replanner = Replanner(
             Launch(first.placement), self._links.slow, relay_host=members.relay_host, min_replicas=self._min_replicas
         )
+        self._users_launch = self._replanner.launch
         pipelines = first.placement.num_pipelines
         self._attempt = Attempt(number=0, job=secrets.randbits(62), first_pipelines=pipelines, resumes=False)
         self._trained: Launch | None = None  # the last layout that has trained
@@ -253,6 +254,8 @@ class Relauncher:
         if self._plans_first and self._replanner.workload is None:
             return Launch.measuring(with_workers[0])
         self._guessed = self._replanner.workload is None
+        if self._guessed and self._hosts.can_run(self._users_launch):  # its hosts were missing, and are back
+            return self._users_launch
         failed = self._hosts.failed_devices()
         broken = self._hosts.failed_devices(only_broken=True)
         launch = self._plan(hosts, failed)
@@ -353,7 +356,7 @@ class Relauncher:
                 self._console.note("nothing is saved, so training repeats from the job's first step")
         elif launch.only_measures:
             self._console.note(f"measuring the model on {launch.placement.hosts[0]}, to plan the first layout")
-        elif self._plans_first:
+        elif self._plans_first or launch.placement is not self._first.placement:
             self._console.note(f"starting with {launch.describe()}")
         plan = self._process_plan(launch)
         self._snapshot_step = self._saves.highest_snapshot_step()
@@ -463,6 +466,8 @@ class Relauncher:
             is_known=self._members.identity is not None,
         )
         self._state, decision = self._state.ended(ending, now)
+        if cause is not Cause.DRAINED and decision.step is not Step.END and not job.job_state.losses:
+            self._console.journal.add(Topic.FAULT, reason)
         left_out = self._hosts.follow(self._state.recovery)
         if left_out:
             reason = f"{', '.join(left_out)}: {reason}"
@@ -595,6 +600,15 @@ class Relauncher:
         return replace(view, latency_s=latency_s, bytes_per_s=bytes_per_s)
 
 
+@contextmanager
+def _recording_refusal(journal: Journal) -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        journal.end(USER_STATUS, str(error))
+        raise
+
+
 def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int:
     """Run the job of `plan` with --replan and the other `options` of the launcher; return its exit status."""
     faults = fault_policy(options.min_replicas, 0, options.timeout)  # a relaunch takes the place of a restart
@@ -605,7 +619,8 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         "max_restarts": options.max_restarts,
     }
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
-    console = Console((), options.log_dir, open_journal(plan, log_dir=options.log_dir, is_unattended=True))
+    journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
+    console = Console((), options.log_dir, journal)
     members = Members(
         plan,
         listen=options.listen,
@@ -615,10 +630,12 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         timeout_s=faults.start_s,
         note=console.note,
         afresh=options.start_afresh,
+        has_trained=plan.options.resumes and journal.continues,
         invited_at=options.public_address,
     )
     with (
         handling_signals() as signals,
+        _recording_refusal(journal),
         members,
         SnapshotKeeper(members, console.note, adopted_at=members.attempt, has_saved=members.has_saved) as keeper,
         private_folder() as folder,

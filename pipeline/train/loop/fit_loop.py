@@ -22,7 +22,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.checkpointing.last_save import report_first_step
+from pipeline.checkpointing.last_save import report_first_step, report_step
 from pipeline.cluster.signals import current_watch
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
@@ -256,6 +256,7 @@ class FitLoop(Worker):
             batch_index = assignment.batch_index(batch)
             batches_done = self.segments.batch(batch_index) + 1
             self.batches_left = self.step_schedule.total_batches - batches_done
+            report_step(self.world, self.step_schedule.updates_after(batches_done))
             sums = self.stage.take_sums()
             if self._is_first_loss_due:
                 self._is_first_loss_due = False
