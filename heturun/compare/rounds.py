@@ -27,7 +27,7 @@ def trials_of_jobs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> dict[str
     pairs_by_seed = max(runs_by_seed.values()) > 1 and max(map(len, own_seeds)) > 1
     trials = {}
     for run, seeds in zip(runs, own_seeds, strict=True):
-        variant = Variant(_label(list(run.jobs.values())), ())
+        variant = Variant(_label(list(run.jobs.values()), list(settings_by_job)), ())
         rounds = sorted(runs_by_seed) if pairs_by_seed else seeds
         for (scenario, seed), job in run.jobs.items():
             trials[job] = Trial(variant, scenario, rounds.index(seed) + 1)
@@ -52,13 +52,22 @@ def _runs(settings_by_job: Mapping[str, Mapping[str, Any]]) -> list[_Run]:
     return runs
 
 
-def _label(jobs: Sequence[str]) -> str:
-    """Name several paths as a shell would.
+def _label(jobs: Sequence[str], among: Sequence[str]) -> str:
+    """Name several paths as a shell would, in a way that matches no other.
 
-    >>> _label(["out/preduce-10", "out/preduce-11"]), _label(["out/a"])
-    ('out/preduce-{10,11}', 'out/a')
+    >>> _label(["0/a", "1/a"], ["0/a", "1/a", "0/b"]), _label(["run-10", "run-11"], ["run-10", "run-11", "run-12"])
+    ('*/a', 'run-{10,11}')
     """
     if len(jobs) == 1:
         return jobs[0]
-    prefix = commonprefix(jobs).rstrip(digits)  # noqa: RUF071 (a part of a name may be common too)
-    return f"{prefix}{{{','.join(job.removeprefix(prefix) for job in jobs)}}}"
+    prefix = _common_start(jobs).rstrip(digits)
+    rests = [job.removeprefix(prefix) for job in jobs]
+    suffix = _common_start([rest[::-1] for rest in rests])[::-1]
+    matching = [job for job in among if job.startswith(prefix) and job.endswith(suffix)]
+    if (prefix or suffix) and len(matching) == len(jobs):
+        return f"{prefix}*{suffix}"
+    return f"{prefix}{{{','.join(rests)}}}"
+
+
+def _common_start(texts: Sequence[str]) -> str:
+    return commonprefix(texts)  # noqa: RUF071 (a part of a name may be common too)

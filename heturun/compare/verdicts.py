@@ -108,10 +108,16 @@ def _reaching(seconds: Mapping[str, ByRound]) -> dict[str, float]:
     return {label: median_s for label, median_s in medians.items() if median_s < math.inf}
 
 
+def _with_misses(label: str, seconds: ByRound) -> str:
+    if len(seconds) == 1:
+        return label
+    return f"{label} in {list(seconds.values()).count(math.inf)} of {len(seconds)} rounds"
+
+
 def _times_to_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
     """State each variant's time to the target without ranking them."""
     medians = _reaching(seconds)
-    missing = [label for label in seconds if label not in medians]
+    missing = [_with_misses(label, seconds[label]) for label in seconds if label not in medians]
     if not medians:
         return f"{target} was missed by {listed(missing)}"
     reached = [f"by {label} after {_duration(median_s)}" for label, median_s in medians.items()]
@@ -134,11 +140,7 @@ def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
         sentence = f"{first[0]} reaches {target} first, after {soonest}"
     else:
         sentence = f"{listed(first)} reach {target} equally soon within the noise, from {soonest} on"
-    misses = []
-    for label, rounds in seconds.items():
-        missed = list(rounds.values()).count(math.inf)
-        if missed:
-            misses.append(f"by {label} in {missed} of {len(rounds)} rounds")
+    misses = [f"by {_with_misses(label, rounds)}" for label, rounds in seconds.items() if math.inf in rounds.values()]
     if misses:
         sentence += f"; it is missed {listed(misses)}"
     return sentence

@@ -83,6 +83,8 @@ class FitLoop(Worker):
         self._stop_position: DataPosition | None = None  # if batches were handed back from among trained ones
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._segment_start = 0.0
+        self._seen_overflows = 0
+        self._unreported_overflows = 0  # those that another replica has reported
         self._is_first_loss_due = self.settings.task == FIT  # SDPipe has no such line
         if self.settings.logs_steps:  # unless the first step gets a progress line anyway
             self._is_first_loss_due = self.settings.disp_batches > self.step_schedule.accumulate
@@ -659,7 +661,13 @@ class FitLoop(Worker):
         )
 
     def _loss_scale(self) -> tuple[float, int]:
-        """Return the loss scale, and this pipeline's overflows; under all-reduce, the first reports those of all."""
+        """Return the loss scale, and the overflows to report. Of replicas that share gradients, only one has any."""
         scaler = self.stage.scaler
-        reports_overflows = self.collectives.is_elastic or self.world.pipeline == 0
-        return scaler.scale, scaler.overflows if reports_overflows else 0
+        if self.plan.spec.mixing:
+            reports = self.world.pipeline % self.settings.team == 0
+        else:
+            reports = self.collectives.is_logging_rank()
+        if not reports:
+            self._unreported_overflows += scaler.overflows - self._seen_overflows
+        self._seen_overflows = scaler.overflows
+        return scaler.scale, scaler.overflows - self._unreported_overflows

@@ -192,13 +192,13 @@ def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_pat
     compare.main([*jobs, "--target", "loss=9"])
     printed = capsys.readouterr().out
     assert [(row["run"], row["scenario"], row["reached"]) for row in table(printed)] == [
-        ("a-{7,9,late}", "no stragglers", "2 of 2"),
+        ("a-*", "no stragglers", "2 of 2"),
         ("b", "no stragglers", "1 of 1"),
-        ("a-{7,9,late}", "--hetero bad_worker", "1 of 1"),
+        ("a-*", "--hetero bad_worker", "1 of 1"),
     ]
     assert "\nb,0,2," in Path("out/compare/validation.csv").read_text(), "it has the seed of the second round"
     assert "- b (no stragglers): the warm-up of 9 steps takes over half" in printed
-    assert "a-{7,9,late}: --hetero bad_worker has done nothing" in printed and "--seed" not in printed
+    assert "a-*: --hetero bad_worker has done nothing" in printed and "--seed" not in printed
     assert not read_run(train(tmp_path, out="b", epochs=1), warmup=1).warnings, "a new job forgets the old one's"
 
 
