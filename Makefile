@@ -181,7 +181,7 @@ host:
 	    if ! { [ -x /usr/sbin/sshd ] && command -v ip >/dev/null && command -v rsync >/dev/null && [ -x /usr/sbin/nft ] \
 	           && command -v wg >/dev/null && command -v wireguard-go >/dev/null; } && command -v apt-get >/dev/null; then \
 	        { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-	              openssh-server iproute2 nftables rsync wireguard-go wireguard-tools; } \
+	              openssh-server tcsh iproute2 nftables rsync wireguard-go wireguard-tools; } \
 	            || echo "make: could not install sshd and ip; the two-host tests will be skipped" >&2; \
 	    fi; \
 	    mkdir -p /run/sshd; \
