@@ -190,7 +190,8 @@ def run(
         while now < seconds and review.proposal is None:
             outcome.samples += attempt.train(tick_s, slowdowns(now))
             now += tick_s
-            if review.decide(attempt, now) is None:
+            review.decide(attempt, now)
+            if review._planning is not None:
                 review.decide(attempt, now)  # the launcher looks several times a second, and planning takes less
         if review.proposal is not None:
             outcome.relaunches.append((now, proportional_shares(BATCH * replicas, review.proposal.layout.shares)))

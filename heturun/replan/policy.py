@@ -77,7 +77,7 @@ class Decision(NamedTuple):
         restores: for PLAN, whether devices do less than they have done before.
         delay_s: how long to wait before the next attempt.
         spell: for PLAN, the change of speed that is the reason.
-        retries: for PLAN, whether the devices that were left out as slow are to count as healthy.
+        retries: for PLAN, the devices that were left out as slow, and are to count as healthy.
     """
 
     step: Step
@@ -85,7 +85,7 @@ class Decision(NamedTuple):
     restores: bool = False
     delay_s: float = 0.0
     spell: Spell | None = None
-    retries: bool = False
+    retries: frozenset[Device] = frozenset()
 
 
 class Situation(NamedTuple):
@@ -100,8 +100,8 @@ class Situation(NamedTuple):
         saves: whether the workers have begun to train, which they say before their first update is seen.
         left_out: the hosts and devices that get no worker for now, since they have failed.
         slow: the devices that have no worker since they were slow.
-        workers: how many devices have one.
-        is_uneven: their benchmarks differ, and the layout has not been planned for that.
+        workers: the name and the device of each worker.
+        is_uneven: those devices' benchmarks differ, and the layout has not been planned for that.
     """
 
     hosts: frozenset[str]
@@ -112,12 +112,12 @@ class Situation(NamedTuple):
     saves: bool = False
     left_out: frozenset[Part] = frozenset()
     slow: frozenset[Device] = frozenset()
-    workers: int = 1
+    workers: tuple[tuple[str, Device], ...] = ()
     is_uneven: bool = False
 
     @property
     def idle_share(self) -> float:
-        return len(self.slow) / (len(self.slow) + self.workers)
+        return len(self.slow) / max(1, len(self.slow) + len(self.workers))
 
 
 class Ending(NamedTuple):
@@ -247,8 +247,12 @@ class ReplanState:
                 before = before._replace(hosts=before.hosts & situation.hosts)
             return replace(self, considered=before), None
         slow = self.slow_devices.observed(situation.idle_share, self.speeds, now, training_since=self.training_since)
-        decision = replace(self, slow_devices=slow)._why_plan(situation, now)
-        return replace(self, considered=situation, slow_devices=slow), decision
+        state = self
+        if slow != self.slow_devices or slow.on_trial or situation.slow:
+            suspects = frozenset(name for name, device in situation.workers if device in slow.on_trial)
+            speeds = replace(self.speeds, suspects=suspects, has_left_out=bool(situation.slow))
+            state = replace(self, slow_devices=slow, speeds=speeds)
+        return replace(state, considered=situation), state._why_plan(situation, now)
 
     def _why_plan(self, situation: Situation, now: float) -> Decision | None:
         """Return the decision to plan, if anything has changed since the last plan."""
@@ -268,27 +272,30 @@ class ReplanState:
             return Decision(Step.PLAN, spell.describe(), restores=not spell.is_slower, spell=spell)
         if situation.is_uneven and self.speeds.confirm_predictions:
             return Decision(Step.PLAN, "the devices differ in speed")
-        if now >= self.slow_devices.retry_at(situation.idle_share, self.pause_s):
+        if now >= self.slow_devices.retry_at(situation.idle_share, self.pause_s, short_s=self.speeds.least_s):
             devices = ", ".join(sorted(map(str, situation.slow)))
-            return Decision(Step.PLAN, f"{devices} may no longer be slow", restores=True, retries=True)
+            return Decision(Step.PLAN, f"{devices} may no longer be slow", restores=True, retries=situation.slow)
         return None
 
     def planned(self) -> ReplanState:
         """Return the state after planning, whose predictions account for all that was measured."""
         return replace(self, speeds=self.speeds.afresh())
 
-    def retried(self) -> ReplanState:
+    def retried(self, devices: frozenset[Device]) -> ReplanState:
         """Return the state after planning with the devices that were left out as slow."""
-        return replace(self, slow_devices=self.slow_devices.tried())
+        return replace(self, slow_devices=self.slow_devices.tried(devices), speeds=replace(self.speeds, answered=None))
 
     def weighed(self, spell: Spell, gain: float, now: float, *, transfer_s: float = 0.0) -> tuple[ReplanState, bool]:
         """Return the new state, and whether to relaunch now for a spell, with a layout that `repays`."""
-        if self.rules.weighs_spells and not self.slow_devices.on_trial:
+        is_new = spell.worker not in self.speeds.suspects
+        if self.rules.weighs_spells and is_new:
             due_at = spell.since + break_even_s(self._next_pause_s(transfer_s), gain)
+            if gain < MIN_GAIN and self.speeds.is_restless(now):  # the next spell may suit the running layout again
+                due_at = max(due_at, now + self.speeds.least_s)
             if now < due_at:
                 return replace(self, speeds=self.speeds.postponing(due_at)), False
         # A small gain is taken only after a long wait, which says nothing about the length of spells.
-        speeds = replace(self.speeds, answered=spell if gain >= MIN_GAIN else None)
+        speeds = replace(self.speeds, answered=spell if is_new and gain >= MIN_GAIN else None)
         slow_devices = replace(self.slow_devices, measuring_s=speeds.span_s)
         return replace(self, speeds=speeds, slow_devices=slow_devices), True
 

@@ -11,7 +11,6 @@ from heturun.replan.host_pool import HostPool
 from heturun.replan.policy import (
     Decision,
     ReplanState,
-    Situation,
     Step,
 )
 from heturun.replan.replanned_job import ReplannedJob
@@ -95,6 +94,8 @@ class Review:
         self._planning: _Planning | None = None
         self._meter = SpeedMeter(state.rules.patience_s)
         self._is_planned = replanner.launch.placement.name == NAME  # else the layout is the user's
+        self._devices = replanner.launch.devices
+        self._has_advised = False
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
 
@@ -108,7 +109,7 @@ class Review:
         situation = situation._replace(
             left_out=self._hosts.left_out(),
             slow=self._replanner.left_out_as_slow(situation.hosts),
-            workers=len(job.plan.processes),
+            workers=tuple(zip(map(str, job.plan.processes), self._devices, strict=True)),
             is_uneven=self.trained is not None and not self._is_planned and self._replanner.has_uneven_devices(),
         )
         self._hosts.release([name for name in leaving if name not in (*situation.used, situation.coordinator)])
@@ -136,17 +137,17 @@ class Review:
             return self._judge(job, situation.lost, now)
         self.state = state
         if decision is not None and self._replanner.forecast() is not None:
-            self._plan(job, decision, situation)
+            self._plan(job, decision)
         return None
 
-    def _plan(self, job: ReplannedJob, decision: Decision, situation: Situation) -> None:
+    def _plan(self, job: ReplannedJob, decision: Decision) -> None:
         """Start planning. New speeds stay in a draft, so that the measurements go on showing how long a spell lasts."""
         if decision.spell is not None:
             replanner = self._replanner.draft()
             replanner.calibrate(self._ratios_by_rank(job))
         elif decision.retries:
             replanner = self._replanner.draft()
-            replanner.forget_slowdowns(situation.slow)
+            replanner.forget_slowdowns(decision.retries)
         else:
             replanner = self._replanner
             self.calibrate(job)
@@ -217,9 +218,15 @@ class Review:
         if compute_s:
             ratios = {rank: forecast.slowdown(rank, compute_s[rank]) / forecast.slowdowns[rank] for rank in compute_s}
             self.state = self.state.measured({str(job.plan.who(rank)): ratios[rank] for rank in ratios}, now)
-        has_replicas = forecast.placement.num_pipelines > 1
-        waits_for_slowest = has_replicas and job.plan.options.synchroniser not in ASYNCHRONOUS
-        if waits_for_slowest and self.state.speeds.short_spells >= SHORT_SPELLS:
+        if not self._has_advised and self.state.speeds.short_spells >= SHORT_SPELLS:
+            self._has_advised = True
+            self._advise_partial_reduce(job)
+
+    def _advise_partial_reduce(self, job: ReplannedJob) -> None:
+        script = job.plan.training_script
+        is_refused = script is not None and script.uses_trainer
+        waits_for_slowest = len(job.plan.pipelines()) > 1 and job.plan.options.synchroniser not in ASYNCHRONOUS
+        if waits_for_slowest and not is_refused:
             problem = "slowdowns come and go faster than relaunches can follow"
             job.console.advise("--preduce", f"{problem}; under partial reduce (--preduce), no replica waits for them")
 
@@ -241,7 +248,7 @@ class Review:
         self._planning = None
         self.guessed = False
         if decision.retries:
-            self.state = self.state.retried()
+            self.state = self.state.retried(decision.retries)
         change = self._worthwhile_change(job, planning, lost)
         if decision.spell is not None:
             if change is not None:

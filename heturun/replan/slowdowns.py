@@ -16,6 +16,8 @@ from math import inf
 from statistics import median, median_low
 from typing import NamedTuple
 
+from pipeline.placement import Device
+
 OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
 CLEARLY_OFF = 1.8  # the same for a short measurement, which a busy moment on one host can distort
 MOSTLY = 0.8  # the share of its recent measurements that must be off
@@ -80,6 +82,9 @@ class Speeds:
         answered: the spell for which the job was last relaunched, until it is known whether that was short.
         short_until: it was, if another spell begins before this time.
         least_s: how long a spell must last, after short ones.
+        history: the typical ratios of some windows in that time, each with its start.
+        suspects: the workers whose devices have just been taken back, so that a spell of theirs is an old one.
+        has_left_out: whether a device is left out as slow, so that the end of its spell cannot be seen.
         short_spells, last_short_at: how many have ended too soon for a relaunch, and when the last has.
     """
 
@@ -91,12 +96,15 @@ class Speeds:
     answered: Spell | None = None
     short_until: float = -inf
     least_s: float = 0.0
+    history: tuple[tuple[float, Mapping[str, float]], ...] = ()
+    suspects: frozenset[str] = frozenset()
+    has_left_out: bool = False
     short_spells: int = 0
     last_short_at: float = -inf
 
     def afresh(self) -> Speeds:
         """Return the state for new predictions, to which the measurements so far do not refer."""
-        return replace(self, recent=(), spells={}, postponed=frozenset())
+        return replace(self, recent=(), history=(), spells={}, postponed=frozenset())
 
     def resumed(self, now: float, pause_s: float) -> Speeds:
         """Return the state once the job trains again."""
@@ -119,9 +127,18 @@ class Speeds:
             is_clear = any(spell.size >= CLEARLY_OFF for spell in ended)
             is_another = now > self.last_short_at + self.patience_s  # the workers of one host end theirs together
             state = replace(state, short_spells=self.short_spells + (is_clear and is_another), last_short_at=now)
-        elif now > self.last_short_at + MEMORY * self.least_s:
+        elif self.least_s and now > self.last_short_at + MEMORY * self.least_s:
             state = replace(state, least_s=0.0)
-        return state._judging_answer(now)
+        return state._judging_answer(now)._with_history(now)
+
+    def _with_history(self, now: float) -> Speeds:
+        if not self.least_s and not self.history:
+            return self
+        history = [(start, ratios) for start, ratios in self.history if start >= now - self.least_s]
+        window_start = self.recent[0].time
+        if self.least_s and (not history or window_start >= history[-1][0] + self.span_s / 2):
+            history.append((window_start, self._ratios))
+        return replace(self, history=tuple(history))
 
     def _spell_of(self, worker: str) -> Spell | None:
         """Return a worker's spell. Most recent measurements show it, and at its start the oldest and the newest."""
@@ -141,13 +158,15 @@ class Speeds:
         answered = self.answered
         if answered is None:
             return self
-        if self.recent[0].time > self.short_until:
+        if self.recent[0].time > self.short_until and not self.has_left_out:
             return replace(self, answered=None)
         same_worker = self.spells.get(answered.worker)
         has_deepened = same_worker is not None and same_worker.is_slower == answered.is_slower
+        if self.has_left_out:  # another device may have its rank now
+            has_deepened = False
         if not self.spells or has_deepened:
             return self
-        lasted_s = min(spell.since for spell in self.spells.values()) - answered.since
+        lasted_s = min(self.short_until, *(spell.since for spell in self.spells.values())) - answered.since
         return replace(self, answered=None, least_s=2 * lasted_s, short_spells=self.short_spells + 1, last_short_at=now)
 
     @property
@@ -158,19 +177,24 @@ class Speeds:
     def _spans_patience(self) -> bool:
         return len(self.recent) >= LEAST_MEASUREMENTS and self.recent[0].time <= self.recent[-1].time - self.patience_s
 
-    def _lasting(self, seconds: float) -> list[Spell]:
-        return [spell for spell in self.spells.values() if spell.since <= self.recent[-1].time - seconds]
+    @property
+    def _lasting(self) -> list[Spell]:
+        return [
+            spell
+            for spell in self.spells.values()
+            if spell.since <= self.recent[-1].time - self.least_s or spell.worker in self.suspects
+        ]
 
     def due(self, now: float) -> Spell | None:
         """Return the spell to plan for now, if any: that of the slowest worker, or else of the fastest."""
-        spells = [spell for spell in self._lasting(self.least_s) if spell.is_shown_by(self.recent[-1])]
+        spells = [spell for spell in self._lasting if spell.is_shown_by(self.recent[-1])]
         if now < self.due_at and self.postponed.issuperset(spell.worker for spell in spells):
             return None
         return max(spells, key=lambda spell: (spell.is_slower, spell.size), default=None)
 
     def postponing(self, until: float) -> Speeds:
         """Return the state in which the present spells are not due before this time."""
-        workers = frozenset(spell.worker for spell in self._lasting(self.least_s))
+        workers = frozenset(spell.worker for spell in self._lasting)
         return replace(self, postponed=workers, due_at=until)
 
     @property
@@ -192,19 +216,23 @@ class Speeds:
         """Each worker's typical ratio, for planning.
 
         Until the measurements span the patience, those that do not clearly differ count as equal. After short spells,
-        so do those whose spell may be short too.
+        a worker counts only as slow as it has been throughout `least_s`.
         """
         ratios = self._ratios
         if ratios and not self._spans_patience:
             usual = median_low(ratios.values())
             similar = [name for name, ratio in ratios.items() if usual / CLEARLY_OFF < ratio < usual * CLEARLY_OFF]
             ratios |= dict.fromkeys(similar, usual)
-        off = self.off
-        steady = [ratio for name, ratio in ratios.items() if name not in off]
-        if self.least_s and steady:
-            lasting = {spell.worker for spell in self._lasting(self.least_s - self.patience_s)}
-            ratios |= dict.fromkeys(off - lasting, median_low(steady))
+        for _, earlier in self.history:
+            ratios = {name: min(ratio, earlier.get(name, ratio)) for name, ratio in ratios.items()}
         return ratios
+
+    def is_restless(self, now: float) -> bool:
+        """Whether a short spell is under way, or the calm since the last has been no longer than such a spell."""
+        if self.least_s and now < self.last_short_at + self.least_s / 2 + self.patience_s:
+            return True
+        trusted = self.trusted_ratios
+        return any(ratio >= OFF * trusted[name] for name, ratio in self._ratios.items())
 
 
 def _relative(ratios: Mapping[str, float]) -> dict[str, float]:
@@ -227,30 +255,39 @@ class SlowDevices:
     Attributes:
         idle_since: when they were left out or last considered; inf if there are none.
         trials: how many in a row have found them still slow, or not worth a pause.
-        on_trial: they have just been taken back, so a spell is the old one, and needs no weighing.
+        on_trial: those that have just been taken back.
         measuring_s: how long it has taken to find them slow.
     """
 
     idle_since: float = inf
     trials: int = 0
-    on_trial: bool = False
+    on_trial: frozenset[Device] = frozenset()
     measuring_s: float = 0.0
 
     def observed(self, idle_share: float, speeds: Speeds, now: float, *, training_since: float) -> SlowDevices:
         """Return the state of a training job, of whose devices `idle_share` are left out as slow."""
         if idle_share:
-            return replace(self, idle_since=min(self.idle_since, now), on_trial=False)
+            return replace(self, idle_since=min(self.idle_since, now), on_trial=frozenset())
         is_measured = bool(speeds.recent) and speeds.recent[0].time >= training_since + speeds.span_s
-        if self.on_trial and (speeds.spells or not is_measured or len(speeds.recent) < LEAST_MEASUREMENTS):
+        if self.on_trial and (
+            speeds.suspects.intersection(speeds.spells) or not is_measured or len(speeds.recent) < LEAST_MEASUREMENTS
+        ):
             return self
         return SlowDevices(measuring_s=self.measuring_s)
 
-    def retry_at(self, idle_share: float, pause_s: float) -> float:
-        """Return the time of the next trial. The first is when healthy devices would have done as much as it costs."""
+    def retry_at(self, idle_share: float, pause_s: float, *, short_s: float) -> float:
+        """Return the time of the next trial. The first is when healthy devices would have done as much as it costs.
+
+        Args:
+            short_s: if spells have proved short, a time that they do not last; else 0.
+        """
         cost_s = 2 * pause_s + self.measuring_s
         share = max(LEAST_RETRY_SHARE, idle_share * pow(1 / RETRY_GROWTH, self.trials))
-        return self.idle_since + cost_s / share
+        interval_s = cost_s / share
+        if short_s and not self.trials:
+            interval_s = min(interval_s, short_s)
+        return self.idle_since + interval_s
 
-    def tried(self) -> SlowDevices:
+    def tried(self, devices: frozenset[Device]) -> SlowDevices:
         """Return the state once a layout with them has been planned."""
-        return replace(self, idle_since=inf, trials=self.trials + 1, on_trial=True)
+        return replace(self, idle_since=inf, trials=self.trials + 1, on_trial=devices)
