@@ -48,6 +48,7 @@ class StaticReplicas:
         shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
         codec: that of the all-reduce.
         has_shares: whether the pipelines differ in their numbers of micro-batches, which norm layers count.
+        batch_sizes: those of all pipelines, by which their running statistics are weighted.
 
     Attributes:
         gate: gives the batches of the current segment, which may end early.
@@ -72,12 +73,14 @@ class StaticReplicas:
         shared_memory: bool = True,
         codec: str | None = None,
         has_shares: bool = False,
+        batch_sizes: tuple[int, ...] = (),
     ) -> None:
         self._collectives = collectives
         self._stage = stage
         self._shared_memory = shared_memory
         self._pipelines = collectives.world.num_pipelines
         self._has_shares = has_shares
+        self._batch_sizes = batch_sizes
         self._segments = segments
         self._sampler = plan
         self.gate = BatchGate()
@@ -216,8 +219,12 @@ class StaticReplicas:
         flat = torch.cat([buffer.flatten() for buffer in buffers])
         if keeps_own:
             self.unaveraged |= self._gather_statistics(flat, buffers, group)
+        total_weight = self._pipelines
+        if len(set(self._batch_sizes)) > 1:  # in float64, which leaves frozen statistics exactly as they are
+            flat = flat.double() * self._batch_sizes[self._collectives.world.pipeline]
+            total_weight = sum(self._batch_sizes)
         dist.all_reduce(flat, group=group)
-        means = torch.split(flat.div_(self._pipelines), [buffer.numel() for buffer in buffers])
+        means = torch.split(flat.div_(total_weight), [buffer.numel() for buffer in buffers])
         for buffer, mean in zip(buffers, means, strict=True):
             buffer.copy_(mean.view_as(buffer))
 

@@ -173,6 +173,7 @@ def make_sync_components(
             shared_memory=not plan.settings.no_shared_memory,
             codec=codec,
             has_shares=plan.batch.has_own_counts,
+            batch_sizes=plan.batch.sizes,
         )
     )
 
