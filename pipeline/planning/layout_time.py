@@ -9,7 +9,6 @@ Both `heturun plan` and --replan rank layouts by this speed, times their sample 
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -17,7 +16,6 @@ from dataclasses import replace
 from functools import cache
 from itertools import accumulate, combinations, pairwise
 from math import ceil
-from typing import NamedTuple
 
 from pipeline.models.partition import stage_ranges
 from pipeline.planning.cost_tables import CostTables, Link
@@ -25,20 +23,11 @@ from pipeline.planning.device_types import resized
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
 from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
+from pipeline.planning.shares import PipelineTime, fastest_shares
 from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
 
 Pipelines = tuple[PipelinePlan, ...]
-
-
-class PipelineTime(NamedTuple):
-    """A pipeline's seconds for each micro-batch, and those that every batch takes in addition."""
-
-    period_s: float
-    fixed_s: float
-
-    def seconds(self, microbatches: int) -> float:
-        return self.fixed_s + microbatches * self.period_s
 
 
 class LayoutTimes:
@@ -212,8 +201,8 @@ class LayoutTimes:
         """Return the pipelines with the micro-batches that make them fastest; None if there is no valid division."""
         shares = [self.typical_share(len(pipelines))] * len(pipelines)
         total = self.total or sum(shares)
-        if self.strategy.allows_shares and total >= len(pipelines):
-            shares = _shares_of(total, self._times(pipelines))
+        if self.strategy.allows_shares:
+            shares = fastest_shares(total, self._times(pipelines)) or shares
         if sum(shares) != total:
             return None
         divided = tuple(plan._replace(microbatches=share) for plan, share in zip(pipelines, shares, strict=True))
@@ -403,21 +392,3 @@ def predicted_efficiency(problem: Problem, proposal: Proposal) -> Efficiency:
 def predicted_score(problem: Problem, proposal: Proposal) -> float:
     """Return what ranks a proposal before it is simulated: its progress, less the margins that it needs."""
     return proposal.batches_per_s * predicted_efficiency(problem, proposal).worth / proposal.needed_gain
-
-
-def _shares_of(total: int, times: Sequence[PipelineTime]) -> list[int]:
-    """Divide `total` micro-batches, at least one each, so that the last pipeline finishes soonest.
-
-    >>> _shares_of(32, [PipelineTime(1.0, 0.0), PipelineTime(3.0, 0.0)])
-    [24, 8]
-    """
-    end_s = (total + sum(time.fixed_s / time.period_s for time in times)) / sum(1 / time.period_s for time in times)
-    shares = [max(1, int((end_s - time.fixed_s) / time.period_s)) for time in times]
-    shares = shares if sum(shares) <= total else [1] * len(times)
-    queue = [(time.seconds(shares[number] + 1), number) for number, time in enumerate(times)]
-    heapq.heapify(queue)
-    for _ in range(total - sum(shares)):
-        number = queue[0][1]
-        shares[number] += 1
-        heapq.heapreplace(queue, (times[number].seconds(shares[number] + 1), number))
-    return shares
