@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
-from typing import Any
+from typing import Any, NamedTuple
 
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_INTEGER, MAX_TIMEOUT_S, MAX_WORKERS, OPTION_LIMITS, quoted
@@ -18,6 +18,16 @@ from pipeline.errors import UserError
 
 VARIABLE = "HETURUN_REPLAN"  # holds `Attempt.to_json()`; set in every attempt, and only under --replan
 WORKLOAD_OUTLINE = "workload outline"  # key under which a job without --replan describes itself to the launcher
+ALL_REDUCE_OPTIONS = "all-reduce options"  # key under which any job whose replicas all-reduce publishes them, as a list
+
+
+class AllReduceOptions(NamedTuple):
+    """What the launcher must know to advise a job that waits for its all-reduce."""
+
+    codec: str | None = None
+    replans: bool = False
+    could_replan: bool = True
+    is_trainer: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -81,6 +81,9 @@ class GradientReducer:
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
         rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
+
+    Attributes:
+        updates_without_overlap: in this many further updates, buckets leave only with the backward's last gradient.
     """
 
     def __init__(
@@ -120,6 +123,7 @@ class GradientReducer:
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._open = False
         self._started = 0
+        self.updates_without_overlap = 0
         self.bytes_sent = 0
         self.bytes_between_hosts = 0
         for index, slot in enumerate(weights.slots):
@@ -195,7 +199,11 @@ class GradientReducer:
             self._fill(index, gradient)
         if self._open:
             self._entries[number].missing.discard(index)
-            self._start_complete_buckets()
+            if not self.updates_without_overlap or self._has_all_early_gradients():
+                self._start_complete_buckets()
+
+    def _has_all_early_gradients(self) -> bool:
+        return not any(entry.missing for entry in self._entries if not entry.bucket.is_late)
 
     def _fill(self, index: int, gradient: Tensor | None) -> Tensor:
         """Put a gradient into its bucket, unless it is there already, and return the view of it."""
@@ -237,6 +245,7 @@ class GradientReducer:
             PeerLost: a replica did not take part in time.
         """
         self._open = False
+        self.updates_without_overlap = max(0, self.updates_without_overlap - 1)
         for entry in self._entries:
             for index in entry.bucket.offsets:
                 if index in entry.missing:

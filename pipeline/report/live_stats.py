@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 EVERY_S = 0.5
 MARKS = 20
+WARM_UP_UPDATES = 4  # in which replicas select kernels and fill their loaders, each at its own pace
+RECENT_WAITS = 32
 
 
 class Mark(NamedTuple):
@@ -78,6 +80,7 @@ class LiveStats:
     Attributes:
         trains: whether the worker is training, as opposed to starting or at a sync point.
         updates: the updates so far.
+        reduce_waits_s: how long each of some recent updates has waited for the replicas' gradients.
     """
 
     def __init__(self, spent: Callable[[], tuple[float, float]], *, now: Callable[[], float]) -> None:
@@ -89,6 +92,8 @@ class LiveStats:
         self._due = 0.0
         self.trains = False
         self.updates = 0
+        self.reduce_waits_s: tuple[float, ...] = ()
+        self._reductions = 0
 
     def begin(self, samples: int) -> None:
         """Start or resume the clock; `samples` is the total so far."""
@@ -108,6 +113,12 @@ class LiveStats:
         now = self._time()
         if now >= self._due:
             self._mark(now, samples)
+
+    def reduced(self, waited_s: float) -> None:
+        """Note an update's wait for the replicas' gradients."""
+        self._reductions += 1
+        if self._reductions > WARM_UP_UPDATES:
+            self.reduce_waits_s = (*self.reduce_waits_s, waited_s)[-RECENT_WAITS:]
 
     def computed(self) -> tuple[int, float] | None:
         """Return the updates and the compute seconds at the end of a recent update, or None before the first."""

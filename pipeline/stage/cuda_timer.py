@@ -9,6 +9,9 @@ Device time is the host's time at e0 plus all spans since; `begin` aligns the tw
 
 Events cost the host time, which short steps cannot spare. While no timeline is wanted, only a sample of those is
 timed, and each of the others counts as busy as the last one that was.
+
+Some kernels, such as cuDNN's channels-last BatchNorm, wait for a running all-reduce, and so for the slowest replica.
+A backward that overlaps one counts as computation only for as long as other backwards take, relative to their forwards.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from statistics import median_high
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -27,6 +31,7 @@ from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 FIRST_TIMED_STEPS = 16  # of a program: the pipeline fills, and kernels are selected
 MAX_UNTIMED_STEPS = 6  # in a row; one step in seven stays out of phase with the usual intervals of mixing and logging
 MAX_UNTIMED_S = 1.0  # of computation in a row, so that a slowdown shows soon
+REFERENCE_BACKWARDS = 3
 
 
 class StreamEvent(Protocol):
@@ -39,6 +44,34 @@ class StreamEvent(Protocol):
         """Return the milliseconds from this event to `end_event`; both must be complete."""
 
 
+class _BackwardTimes:
+    """How long a backward takes while no all-reduce runs, as a multiple of its forward."""
+
+    def __init__(self) -> None:
+        self._forwards_s: dict[tuple[int | None, int], float] = {}  # of this step, by stage and micro-batch
+        self._last_forward_s: dict[int | None, float] = {}  # by stage; it stands for a forward of an earlier step
+        self._multiples: dict[int | None, deque[float]] = {}
+
+    def computed_s(self, action: Action, span_s: float, *, overlaps_reduce: bool) -> float:
+        """Take the span of an action that computes, and return the part of it that is no wait for an all-reduce."""
+        op, microbatch, stage = action
+        if op is Op.FORWARD:
+            self._forwards_s[stage, microbatch] = span_s
+            self._last_forward_s[stage] = span_s
+        forward_s = self._forwards_s.get((stage, microbatch), self._last_forward_s.get(stage))
+        if not op.traits.ends_graph or not forward_s:
+            return span_s
+        multiples = self._multiples.setdefault(stage, deque(maxlen=REFERENCE_BACKWARDS))
+        if not overlaps_reduce:
+            multiples.append(span_s / forward_s)
+        elif multiples:
+            return min(span_s, forward_s * median_high(multiples))
+        return span_s
+
+    def end_step(self) -> None:
+        self._forwards_s.clear()
+
+
 class CudaTimer:
     """Passes each action's device span to `record` once it is complete, and sums the compute time.
 
@@ -47,6 +80,8 @@ class CudaTimer:
         synchronize: waits until the device is idle.
         record: takes (action, start, end), in seconds on the clock of `now`.
         end_step: called for each `end_step()`, in order with the spans.
+        reduced: takes the seconds for which each timed step has waited for the replicas' gradients.
+        reduces_early: whether the reduction that has just been opened runs during the backward.
     """
 
     def __init__(
@@ -56,6 +91,8 @@ class CudaTimer:
         synchronize: Callable[[], object],
         record: Callable[[Action, float, float], object],
         end_step: Callable[[], object],
+        reduced: Callable[[float], object] = lambda seconds: None,
+        reduces_early: Callable[[], bool] = lambda: True,
         now: Callable[[], float] = perf_counter,
     ) -> None:
         self._stamp = stamp
@@ -63,6 +100,10 @@ class CudaTimer:
         self._now = now
         self._record = record
         self._end_step = end_step
+        self._reduced = reduced
+        self._reduces_early = reduces_early
+        self._is_reducing = False  # during the action being queued
+        self._backwards = _BackwardTimes()
         self._waiting: deque[tuple[StreamEvent | None, Callable[[], None]]] = deque()  # what to do after each event
         self._last: StreamEvent | None = None
         self._time_s = 0.0  # of `_last`
@@ -100,7 +141,10 @@ class CudaTimer:
             handler(action)
             if not self._untimed_steps:
                 event = self._stamp()
-                self._waiting.append((event, partial(self._take, action, event, is_recorded=self._is_recorded)))
+                take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
+                self._waiting.append((event, take))
+                if action.op is Op.OPEN_REDUCE:
+                    self._is_reducing = self._reduces_early()
 
         return act
 
@@ -110,6 +154,7 @@ class CudaTimer:
         Args:
             records_next: whether `record` needs the spans of the next step.
         """
+        self._is_reducing = False
         was_timed = not self._untimed_steps
         self._waiting.append((None, partial(self._close_step, was_timed=was_timed)))
         self._collect()
@@ -152,13 +197,16 @@ class CudaTimer:
         self._time_s += self._last.elapsed_time(event) / 1e3
         self._last = event
 
-    def _take(self, action: Action, event: StreamEvent, *, is_recorded: bool) -> None:
+    def _take(self, action: Action, event: StreamEvent, *, is_recorded: bool, is_reducing: bool) -> None:
         start = self._time_s
         self._advance_to(event)
+        span_s = self._time_s - start
         if action.op.traits.computes:
-            self._busy_s += self._time_s - start
+            computed_s = self._backwards.computed_s(action, span_s, overlaps_reduce=is_reducing)
+            self._busy_s += computed_s
+            self._reduce_s += span_s - computed_s
         elif action.op is Op.REDUCE:
-            self._reduce_s += self._time_s - start
+            self._reduce_s += span_s
         if is_recorded:
             self._record(action, start, self._time_s)
 
@@ -166,6 +214,8 @@ class CudaTimer:
         if was_timed:
             self._step_busy_s = self._busy_s - self._busy_before_step_s
             self._step_reduce_s = self._reduce_s - self._reduce_before_step_s
+            self._reduced(self._step_reduce_s)
+            self._backwards.end_step()
         else:
             self._busy_s += self._step_busy_s
             self._reduce_s += self._step_reduce_s
@@ -179,6 +229,8 @@ def make_cuda_timer(
     *,
     record: Callable[[Action, float, float], object],
     end_step: Callable[[], object],
+    reduced: Callable[[float], object] = lambda seconds: None,
+    reduces_early: Callable[[], bool] = lambda: True,
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> CudaTimer:
     """Return a timer for the current stream of `device`, on which the stages compute."""
@@ -195,4 +247,6 @@ def make_cuda_timer(
         synchronize=lambda: waiter.wait_stream(stream, "its queued steps"),
         record=record,
         end_step=end_step,
+        reduced=reduced,
+        reduces_early=reduces_early,
     )

@@ -179,7 +179,7 @@ class Job:
             self.control.publish(LAST_SAVE, self.saves.last.to_json())
         self.signalled: Signalled | None = None  # the first signal, even if it came while the job was stopping
         self.monitor = CoordinatorMonitor(self.control, coordinator.rank, self.events.put)
-        self._stragglers = StragglerWatch(plan.processes, self.control.poller, lambda line: console.note(line))
+        self._stragglers = StragglerWatch(plan.processes, self.control.poller, lambda *advice: console.advise(*advice))
         self.grace = GracePeriod(self.control, lambda line: console.note(line))
         if plan.program_rank is not None:
             self.grace = ProgramGracePeriod(self.control, console.note, plan)

@@ -1,37 +1,44 @@
-"""Name a lasting straggler of a job without --replan, once, with what --replan would gain."""
+"""Say once what holds a job back: its all-reduce or, without --replan, a lasting straggler."""
 
 from __future__ import annotations
 
+import json
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from heturun.launch.events import JobEvent, Published
 from heturun.launch.process_plan import Process
+from heturun.launch.supervisor.all_reduce_wait import LEAST_UPDATES, Cause, explain_wait
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
-from pipeline.core.attempt import WORKLOAD_OUTLINE
+from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions
 
 MEASURE_S = 10.0
 MAX_NAMED = 4
 
 
 class StragglerWatch:
-    """Polls the workers on a thread, from when their leader has described the job.
+    """Polls the workers on threads, from when their leader has described the job.
 
     Args:
-        note: prints a line of the launcher.
+        advise: prints a line of the launcher, unless there has been one on the same subject.
     """
 
-    def __init__(self, processes: Sequence[Process], poller: StatusPoller, note: Callable[[str], object]) -> None:
+    def __init__(
+        self, processes: Sequence[Process], poller: StatusPoller, advise: Callable[[str, str], object]
+    ) -> None:
         self._processes = processes
         self._poller = poller
-        self._note = note
-        self._has_begun = False
+        self._advise = advise
+        self._unstarted: dict[str, Callable[[str], None]] = {
+            WORKLOAD_OUTLINE: self._watch_speeds,
+            ALL_REDUCE_OPTIONS: self._watch_all_reduce,
+        }
         self._closed = threading.Event()
 
     def observe(self, event: JobEvent) -> None:
-        if isinstance(event, Published) and event.key == WORKLOAD_OUTLINE and not self._has_begun:
-            self._has_begun = True
-            threading.Thread(target=self._watch, args=(event.value,), name="straggler watch", daemon=True).start()
+        if isinstance(event, Published) and event.key in self._unstarted:
+            watch = self._unstarted.pop(event.key)
+            threading.Thread(target=watch, args=(event.value,), name="straggler watch", daemon=True).start()
 
     def close(self) -> None:
         self._closed.set()
@@ -40,7 +47,26 @@ class StragglerWatch:
         while not self._closed.wait(MEASURE_S):
             yield self._poller.poll()
 
-    def _watch(self, outline: str) -> None:
+    def _watch_all_reduce(self, published: str) -> None:
+        """Name the causes that two polls in a row agree on, with a few updates between them."""
+        options = AllReduceOptions(*json.loads(published))
+        earlier: Collection[Cause] = ()
+        judged_updates = 0
+        for replies in self._polls():
+            rows = {row["rank"]: row for reply in replies.values() for row in reply.rows}
+            updates = min((row["updates"] for row in rows.values()), default=0)
+            if 0 <= updates - judged_updates < LEAST_UPDATES:  # a script's next training counts from 0 again
+                continue
+            judged_updates = updates
+            lines = explain_wait(self._processes, rows, options)
+            confirmed = [cause for cause in lines if cause in earlier]
+            if confirmed and not self._closed.is_set():
+                for cause in confirmed:
+                    self._advise(cause.value, lines[cause])
+                return
+            earlier = lines
+
+    def _watch_speeds(self, outline: str) -> None:
         search = None
         for compute_s in compute_times(self._polls(), ranks=len(self._processes)):
             if search is None:  # a short job need not import NumPy
@@ -50,7 +76,7 @@ class StragglerWatch:
                 search = StragglerSearch(Workload.from_json(outline), [process.host for process in self._processes])
             stragglers = search.measured(compute_s)
             if stragglers is not None and not self._closed.is_set():
-                self._note(self._describe(stragglers.slowdowns, stragglers.gain))
+                self._advise(Cause.SLOW_REPLICA.value, self._describe(stragglers.slowdowns, stragglers.gain))
                 return
 
     def _describe(self, slowdowns: Mapping[int, float], gain: float) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections import Counter
@@ -13,7 +14,7 @@ from math import gcd
 import torch
 
 from pipeline.cluster.world import World
-from pipeline.core.attempt import WORKLOAD_OUTLINE, current_attempt
+from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions, current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.plugins import is_plugin
@@ -37,7 +38,7 @@ from pipeline.sync.registry import ASYNCHRONOUS
 from pipeline.train.attempts.attempt_settings import check_options, reads_in_order
 from pipeline.train.checks.precision import compute_dtype
 from pipeline.train.choices.layout_costs import strategy_of
-from pipeline.train.choices.microbatches import depends_on_batch, overhead_samples
+from pipeline.train.choices.microbatches import depends_on_batch, may_compare_samples, overhead_samples
 from pipeline.train.emulated import emulated_block_costs, emulated_profile
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
 from pipeline.train.profiling.benchmark import benchmark, free_memory
@@ -74,6 +75,14 @@ def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives
     control = world.control
     if control is None:
         return
+    if collectives.is_leader and not collectives.is_elastic and world.num_pipelines > 1:
+        options = AllReduceOptions(
+            codec=plan.settings.all_reduce_codec,
+            replans=current is not None,
+            could_replan=_could_replan(plan.settings, memory.task, world),
+            is_trainer=world.amp_source == "trainer",
+        )
+        control.publish(ALL_REDUCE_OPTIONS, json.dumps(options))
     if current is None:
         if collectives.is_leader and _could_replan(plan.settings, memory.task, world):
             control.publish(WORKLOAD_OUTLINE, outline_of(plan, profile=profile).to_json())
@@ -146,8 +155,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     least_samples, least_share = least_sizes(
         settings,
         has_batch_norm=normalises_batches,
-        keeps_size=needs_its_size
-        or (plan.schedule.splits_batches and (depends_on_batch(task) and not normalises_batches)),
+        keeps_size=needs_its_size or (plan.schedule.splits_batches and may_compare_samples(task)),
     )
     return Workload(
         profile=costs,

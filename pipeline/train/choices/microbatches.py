@@ -243,10 +243,15 @@ def _max_count(settings: Settings, task: Task, wanted: int) -> int:
 
 def depends_on_batch(task: Task) -> bool:
     """Whether smaller micro-batches may train worse, through BatchNorm or a user's loss that compares samples."""
+    with GENERATOR_LOCK:
+        return may_compare_samples(task) or has_batch_norm(task.model)
+
+
+def may_compare_samples(task: Task) -> bool:
+    """Whether the loss may depend on which samples share a micro-batch, for another reason than BatchNorm."""
     model = task.model
     is_unknown = isinstance(model, CutModel) and model.recipe.loss is not default_loss and not task.has_count
-    with GENERATOR_LOCK:
-        return is_unknown or task.keeps_batches_whole or has_batch_norm(model)
+    return is_unknown or bool(task.keeps_batches_whole)
 
 
 def overhead_samples(model: LayeredModel, device: str) -> float:

@@ -47,7 +47,7 @@ from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
-from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
+from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
@@ -261,6 +261,7 @@ class Worker(ABC):
             "step": self.stage.updates + self.stage.skipped_updates,
             "computed": self.live_stats.computed(),
             "trained": self.live_stats.trained(),
+            "reduce_waits": self.live_stats.reduce_waits_s,
             "batches_left": self.batches_left,
             "pace": None if throughput is None else throughput._asdict(),
             "together": participants.last_group,
@@ -306,7 +307,10 @@ class Worker(ABC):
         def timed(action: Action) -> None:
             started = perf_counter()
             reduce(action)
-            self._host_reduce_s += perf_counter() - started
+            waited_s = perf_counter() - started
+            self._host_reduce_s += waited_s
+            if self.cuda_timer is None:
+                self.live_stats.reduced(waited_s)
 
         return {**handlers, Op.REDUCE: timed}
 
@@ -425,10 +429,17 @@ class Worker(ABC):
     def _make_cuda_timer(self) -> CudaTimer | None:
         if self.world.device.type != "cuda":
             return None
+        reducer = self.replicas.reducer
+        has_one_backward = self.plan.microbatches * self.settings.accumulate == 1
+        if isinstance(reducer, GradientReducer) and has_one_backward and has_batch_norm(self.task.model):
+            # The timer needs a few backwards without an all-reduce. The very first also selects kernels.
+            reducer.updates_without_overlap = 1 + REFERENCE_BACKWARDS
         return make_cuda_timer(
             self.world.device,
             record=self.recorder.record,
             end_step=self.recorder.end_step,
+            reduced=lambda seconds: self.live_stats.reduced(seconds),
+            reduces_early=lambda: isinstance(reducer, GradientReducer) and not reducer.updates_without_overlap,
             waiter=device_waiter(self.world),
         )
 

@@ -90,7 +90,9 @@ def test_the_launcher_names_them_with_the_gain(monkeypatch):
     updates = count(1)
     poller = SimpleNamespace(poll=lambda: replies(next(updates), CROSSED))
     notes = Queue()
-    watch = straggler_watch.StragglerWatch([SimpleNamespace(host="w0", rank=n) for n in range(4)], poller, notes.put)
+    watch = straggler_watch.StragglerWatch(
+        [SimpleNamespace(host="w0", rank=n) for n in range(4)], poller, lambda subject, line: notes.put(line)
+    )
     watch.observe(Published(0, WORKLOAD_OUTLINE, outline(UNTIMED, (8, 8), 2)[1].to_json()))
     try:
         line = notes.get(timeout=60)

@@ -210,3 +210,15 @@ def test_busy_time_is_known_while_the_program_runs() -> None:
     executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1), 0, range(3)))
     assert 0 < seen[0] < seen[1] < seen[2] == executor.busy_s
     assert recorded[-1] == Action(Op.UPDATE, 2)
+
+
+@pytest.mark.parametrize(("backward_s", "computed_s"), [(15.0, 6.0), (5.0, 5.0)])
+def test_a_backward_that_waits_for_the_all_reduce_counts_only_as_long_as_the_others(backward_s, computed_s) -> None:
+    bench = Bench()
+    bench.clock.begin()
+    for text, seconds in {"F0": 1.0, "F1": 2.0, "B0": 3.0, "RO1": 0.0, "B1": backward_s, "R1": 0.5, "U1": 1.0}.items():
+        bench.act(text, seconds)
+    bench.clock.end_step()
+    bench.clock.settle()
+    assert bench.clock.busy_s() == pytest.approx(7 + computed_s)
+    assert bench.clock.reduce_s() == pytest.approx(0.5 + backward_s - computed_s)
