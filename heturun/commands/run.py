@@ -142,7 +142,10 @@ def _add_replan_options(parser: Parser) -> None:
     )
     add("--replan", action="store_true", help="relaunch with a new layout when workers are lost or slow, or hosts join")
     add(
-        "--replan-after", type=float, metavar="S", help="seconds for which a worker must be off its speed (default: 30)"
+        "--replan-after",
+        type=float,
+        metavar="S",
+        help="seconds for which a worker must be off its speed (default: 30, or more if pauses are long)",
     )
     add(
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
