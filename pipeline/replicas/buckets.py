@@ -20,6 +20,8 @@ from pipeline.replicas.all_reduce import BucketSpec
 from pipeline.stage.weights import Slot
 from pipeline.sync.compression.int8_rows import is_quantised
 
+MIN_TREE_GPUS = 5  # from which NCCL takes its tree on two hosts
+
 
 @dataclass(frozen=True)
 class Bucket:
@@ -124,10 +126,17 @@ def _message_bytes(spec: BucketSpec) -> int:
     return spec.numel * dtype.itemsize
 
 
-def ring_traffic(spec: BucketSpec, hosts: Sequence[str]) -> Traffic:
-    """Return the mean bytes per replica of a ring all-reduce over replicas on these hosts, in this order."""
+def flat_traffic(spec: BucketSpec, hosts: Sequence[str], *, nccl: bool) -> Traffic:
+    """Return the mean bytes per replica of one all-reduce over replicas on these hosts, in this order.
+
+    Gloo makes a ring in that order. NCCL does not tell what it makes, so this takes its choice for a slow link.
+    """
     replicas = len(hosts)
     per_hop = 2 * _message_bytes(spec) * (replicas - 1) // replicas
+    if nccl and len(set(hosts)) == 2 and replicas >= MIN_TREE_GPUS:
+        return Traffic(per_hop, 2 * _message_bytes(spec) // replicas)
+    if nccl:  # its ring visits each host once
+        hosts = sorted(hosts)
     crossing_hops = sum(hosts[replica] != hosts[replica - 1] for replica in range(replicas))
     return Traffic(per_hop, per_hop * crossing_hops // replicas)
 

@@ -27,7 +27,7 @@ from pipeline.core.all_reduce_codecs import BUCKET_BYTES, CODEC_BUCKET_BYTES, IN
 from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
-from pipeline.replicas.buckets import Bucket, Traffic, make_buckets, ring_traffic, two_level_traffic
+from pipeline.replicas.buckets import Bucket, Traffic, flat_traffic, make_buckets, two_level_traffic
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, largest_quantised
 from pipeline.stage.weights import Weights
@@ -111,7 +111,9 @@ class GradientReducer:
         self._bucket_bytes = bucket_bytes
         self._codec = codec
         self._nccl = has_nccl(last, weights.device)
-        self._side_stream = torch.cuda.Stream(weights.device) if self._nccl and codec == INT8 else None
+        self._side_stream: torch.cuda.Stream | None = None
+        if self._nccl and codec == INT8:
+            self._side_stream = torch.cuda.Stream(weights.device)  # type: ignore[no-untyped-call]
         self._all_reduces: list[AllReduce] = []
         self._flags: list[tuple[Tensor, dict[int, int]]] = []  # of each section, and slot -> the position of its flag
         self._entries: list[_Entry] = []  # in the order of starting
@@ -155,7 +157,7 @@ class GradientReducer:
             if shared or host_groups:
                 traffic = two_level_traffic(bucket.spec, hosts, passes_messages_on=not shared)
             else:
-                traffic = ring_traffic(bucket.spec, hosts)
+                traffic = flat_traffic(bucket.spec, hosts, nccl=self._nccl)
             padding = torch.tensor(bucket.padding, device="cpu").to(device) if bucket.padding else None
             self._entries.append(_Entry(bucket, all_reduce, number, traffic, padding))
         positions = {index: position for position, index in enumerate(section.slots)}

@@ -9,6 +9,8 @@ from torch import nn
 
 from pipeline.core.all_reduce_codecs import describe_codec
 from pipeline.replicas import int8_mean
+from pipeline.replicas.all_reduce import BucketSpec
+from pipeline.replicas.buckets import flat_traffic
 from pipeline.replicas.reducer import GradientReducer, ReducedSection
 from pipeline.stage.weights import Weights
 from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
@@ -136,3 +138,9 @@ def test_the_bytes_that_leave_a_host_are_counted_as_a_share_of_the_gradients(cod
 )
 def test_start_up_says_what_is_compressed(codec, hosts, nccl, words):
     assert words in describe_codec(codec, hosts, nccl=nccl)
+
+
+@pytest.mark.parametrize(("hosts", "nccl", "share"), [("ab" * 8, True, 1), ("abab", True, 1.5), ("abab", False, 3)])
+def test_one_all_reduce_is_counted_as_the_tree_or_ring_of_its_backend(hosts, nccl, share):
+    traffic = flat_traffic(BucketSpec(1024, torch.float32), hosts, nccl=nccl)
+    assert traffic.between_hosts * len(hosts) / 2 == share * 4096
