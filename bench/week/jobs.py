@@ -641,7 +641,7 @@ class ReplannedJob(SimulatedJob):
             is_alone={self.launch.devices[rank].host for rank in failed} == {device.host},
             error=fault.error,
             out_of_memory=fault.out_of_memory,
-            lacks_resource=fault.may_pass,
+            may_pass=fault.may_pass,
             devices=(device,),
             has_stepped=self.began_at is not None,
             trained_hosts=trained_hosts if trained_hosts <= self.hosts() else frozenset(),

@@ -129,7 +129,7 @@ class Ending(NamedTuple):
         new_layout: whether its layout differs from the last one that trained.
         is_borrowed: whether that host has joined by itself.
         is_alone: whether the other hosts have failed only because that one has.
-        error, out_of_memory, lacks_resource: as in a `Fault`.
+        error, out_of_memory, may_pass, is_bad_sample: as in a `Fault`.
         devices: those of the workers that have failed by themselves.
         admits_hosts: whether the job has --listen.
         is_known: whether any worker has said what the job trains.
@@ -147,14 +147,15 @@ class Ending(NamedTuple):
     out_of_memory: bool = False
     admits_hosts: bool = False
     is_known: bool = True
-    lacks_resource: bool = False
+    may_pass: bool = False
+    is_bad_sample: bool = False
     devices: tuple[Device, ...] = ()
     has_stepped: bool = False
     trained_hosts: frozenset[str] = frozenset()
 
     @property
     def fault(self) -> Fault:
-        return Fault(self.cause, self.error, self.out_of_memory, self.lacks_resource)
+        return Fault(self.cause, self.error, self.out_of_memory, self.may_pass, self.is_bad_sample)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -420,6 +421,8 @@ class ReplanState:
 
     def _devices_failed(self, ending: Ending, now: float) -> ReplanState:
         """Count a failure against its devices, if it is theirs or has occurred on no other."""
+        if ending.is_bad_sample:
+            return self
         state = self
         for device in ending.devices:
             part = Part(Kind.DEVICE, device)

@@ -174,7 +174,8 @@ class ReplannedJob(Job):
             is_alone=is_alone,
             error=fault.error,
             out_of_memory=fault.out_of_memory,
-            lacks_resource=fault.may_pass,
+            may_pass=fault.may_pass,
+            is_bad_sample=fault.is_bad_sample,
             devices=self._devices_of(failed_ranks),
         )
 

@@ -266,7 +266,7 @@ def test_a_restart_that_only_resumes_has_made_no_progress(earlier):
     assert resumed.after(Save("ck/step-51", 51), is_restart=True).advances == 1
 
 
-NO_DATA = Ending(Cause.USAGE_ERROR, "b", is_alone=True, error="no folder", lacks_resource=True, trained_hosts=AB)
+NO_DATA = Ending(Cause.USAGE_ERROR, "b", is_alone=True, error="no folder", may_pass=True, trained_hosts=AB)
 
 
 @pytest.mark.parametrize("ending", [NO_DATA._replace(is_alone=False), Ending(Cause.WORKER_LOST, "a")])
