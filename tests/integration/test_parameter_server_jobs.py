@@ -95,7 +95,7 @@ def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: 
 def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_path: Path) -> None:
     saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": "1h"}
     with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epoch_s=250.0, heartbeat_timeout=1.0, **saves) as job:
-        job.wait_for_updates(20, within_s=60)
+        job.wait_for_updates(30, within_s=60)  # a resume repeats the last few
         assert checkpoints(tmp_path / "ck") == []
         (server,) = job.running("pipeline.replicas.parameter_server.main")
         os.kill(server, signal.SIGKILL)

@@ -73,11 +73,15 @@ def acknowledged_pushes(job: FaultyJob) -> dict[tuple[int, int], int]:
     """Map (pipeline, generation) to the number of acknowledged pushes in its last event log entry."""
     known: defaultdict[tuple[int, int], int] = defaultdict(int)
     lives: dict[int, int] = {}
+    before_healing = defaultdict(int)  # loading a state restarts the count
     for entry in job.entries():
+        whose = entry.pipeline, lives.get(entry.pipeline, 0)
         if entry.event == "joined":
             lives[entry.pipeline] = entry.values["generation"]
+        elif entry.event == "healed" and whose in known:
+            before_healing[whose] = known[whose]
         elif "changes" in entry.values:
-            known[entry.pipeline, lives.get(entry.pipeline, 0)] = entry.values["changes"]
+            known[whose] = before_healing[whose] + entry.values["changes"]
     return known
 
 

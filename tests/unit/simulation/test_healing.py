@@ -1,0 +1,104 @@
+"""Simulated jobs whose replicas heal after a fault, or save when the job is ended from outside."""
+
+import pytest
+
+from pipeline.errors import GroupBroken
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.healing import Healer, Standings
+from pipeline.replicas.sync_driver import CommContext
+from pipeline.simulation.events.job import Fault, JobRun
+from pipeline.simulation.events.worker import VirtualState
+from pipeline.simulation.fuzz.jobs import Case, first_violation, random_case, with_ending
+from pipeline.sync.comm_ops import Exchange
+from tests.conftest import thorough
+
+RESTART = Case.of(sync="ef-sgd", pipelines=3, samples=300, faults=(Fault(0.01, "killed", 0, 0, 0.015),))
+ENDINGS = [Fault(0.2, "power cut", 0, 0, 15.0), Fault(0.2, "terminated", 0, 0, 6.0)]
+
+
+def test_a_replica_that_heals_keeps_its_residual_and_one_that_joins_has_none(monkeypatch):
+    load = VirtualState.load_state_dict
+    loaded_residuals = []
+
+    def checked_load(state, tensors, values):
+        own, _ = state.state_dict()
+        residual = tensors.get("sync.0.error_memory")
+        loaded_residuals.append(residual)
+        assert residual is None or residual.equal(own["sync.0.error_memory"])
+        return load(state, tensors, values)
+
+    monkeypatch.setattr(VirtualState, "load_state_dict", checked_load)
+    break_one_exchange(monkeypatch)
+    JobRun(RESTART.job).run()
+    assert any(residual is not None for residual in loaded_residuals)
+
+
+def break_one_exchange(monkeypatch):
+    answer = CommContext.answer
+
+    def unreliable(context, request, arriving=None):
+        reply = answer(context, request, arriving)
+        if isinstance(request, Exchange) and request.number == 2 and context.pipeline == 2:
+            raise GroupBroken(1)
+        return reply
+
+    monkeypatch.setattr(CommContext, "answer", unreliable)
+
+
+def test_replicas_heal_after_an_exchange_that_breaks_without_a_loss(monkeypatch):
+    break_one_exchange(monkeypatch)
+    run = JobRun(RESTART.but(faults=()).job).run()
+    assert len({worker.common_state(0) for worker in run.workers.values()}) == 1
+    assert run.done == dict.fromkeys(range(75), 1)
+
+
+def test_the_fuzzer_notices_replicas_that_do_not_heal(monkeypatch):
+    assert not first_violation(RESTART)
+    monkeypatch.setattr(Healer, "heal", lambda *args, step, **more: step)
+    assert "apart" in first_violation(RESTART)
+
+
+@thorough
+def test_the_fuzzer_notices_a_rate_that_follows_a_replicas_own_batch(monkeypatch):
+    case = RESTART.but(pipelines=8, samples=1200, faults=(Fault(0.01, "killed", 0, 0, 0.02),))
+    assert not first_violation(case)
+    monkeypatch.setattr(ElasticReplicas, "_pace", lambda self: None)
+    assert "apart" in first_violation(case)
+
+
+def test_a_pause_keeps_fixed_shares():
+    case = RESTART.but(rules={"fixed": True})
+    run = JobRun(case.job).run()
+    assert {index % 3 for index in range(75) if index not in run.done} == {0}
+    assert run.done[72] == 1 and len(run.after_segments[0, 0]) == 1
+
+
+def test_the_reference_has_the_most_updates_and_has_not_just_joined():
+    columns = ([1, 2, 3, 3], [9, 7, 8, 8], [True, False, False, False], "abab")
+    standings = Standings(*(dict(enumerate(column)) for column in columns))
+    assert standings.reference == 2 and standings.sources() == {0: 2, 1: 3}
+
+
+@thorough(except_cases=["powersgd-*"])
+@pytest.mark.parametrize("ending", ENDINGS, ids=lambda fault: fault.kind)
+@pytest.mark.parametrize("sync", ["powersgd", "preduce, overlapped", "local-sgd", "hetpipe"])
+def test_a_survivor_saves_all_but_its_last_few_steps(sync, ending):
+    case = Case.of(sync=sync, stages=2, samples=2000, delay_s=0.004, interruptible=True, faults=(ending,))
+    run = JobRun(case.job).run()
+    steps = len(run.done) // 2
+    assert max(0, steps - 10) < run.workers[1, 0].emergency_offer.batches <= steps
+
+
+def test_the_fuzzer_notices_a_round_that_outlasts_the_grace_period(monkeypatch):
+    case = Case.of(samples=2000, interruptible=True, faults=(ENDINGS[1]._replace(at=0.02),))
+    assert not first_violation(case)
+    monkeypatch.setattr(ElasticGroup, "break_rounds", lambda self: None)
+    assert "nobody has saved" in first_violation(case)
+
+
+@thorough
+def test_random_jobs_that_are_ended_from_outside_keep_all_invariants():
+    for seed in range(40):
+        case = with_ending(random_case(seed, unequal=seed % 4 == 0))
+        assert not first_violation(case), case.text()
