@@ -161,7 +161,7 @@ class Healer:
         """Renew `offers`; return the tensors that are this replica's own, and the checksum of the rest."""
         self.offers = []
         offers = []
-        own_tensors = {}
+        own_tensors: dict[str, Tensor] = {}
         checksum = 0
         for section in sections:
             tensors, values = section.state_dict()
