@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -15,6 +15,8 @@ from torch import Tensor
 from bench.efficiency_tasks import Samples, Task
 from examples import algorithms
 from examples.algorithms import Pass, Waiting, Worker
+from pipeline.core.all_reduce_codecs import BLOCK, ROW_BYTES
+from pipeline.sync.compression import int8_rows
 
 PRESETS_IN_FLIGHT = (6, 4, 2, 1)  # four stages with --extra-in-flight 2
 POWERSGD_RANK = 4
@@ -25,6 +27,8 @@ class Setting(NamedTuple):
 
     Attributes:
         accumulate: batches per update.
+        sync: a synchroniser, or a codec of all-reduce.
+        replicas: under int8, the hosts, since the replicas of a host add exactly.
         updates_per_round: the length of a background round, the local steps of local SGD, or HetPipe's wave.
         slowdown: of the last replica.
         staleness: HetPipe's.
@@ -138,6 +142,58 @@ class PowerSgd(algorithms.Synchroniser):
         return left @ self._right_factors[name].T
 
 
+class Codec(algorithms.Synchroniser):
+    """All-reduce on one stage, with a function that turns the replicas' gradients into their lossy mean."""
+
+    def __init__(self, mean: Callable[[Sequence[Tensor]], Tensor]) -> None:
+        super().__init__()
+        self._mean = mean
+
+    def combine(self, worker: Worker, gradient: Tensor) -> Waiting[Tensor]:
+        mean = self.offer(worker, worker.updates, len(worker.job.workers), gradient)
+        if mean.value is not None:  # this was the last offer
+            mean.value = self._mean(mean.offers)
+        return mean.wait()
+
+
+def bf16_mean(gradients: Sequence[Tensor]) -> Tensor:
+    """Divide, cast, and round every partial sum as a ring does. A tree would round less."""
+    total = torch.zeros_like(gradients[0], dtype=torch.bfloat16)
+    for gradient in gradients:
+        total += (gradient / len(gradients)).bfloat16()
+    return total.float()
+
+
+class Int8Mean:
+    """The mean of the hosts' gradients, by the product's own encoder. Among more than two, it is quantised again."""
+
+    def __init__(self, shapes: dict[str, torch.Size]) -> None:
+        # The quantised parameters come first in a gradient. Each begins a new block.
+        places = []
+        self._blocks = 0
+        for shape in shapes.values():
+            if int8_rows.is_quantised(shape, torch.float32):
+                places.append(self._blocks * BLOCK + torch.arange(shape.numel()))
+                self._blocks += math.ceil(shape.numel() / BLOCK)
+        self._places = torch.cat(places)
+
+    def __call__(self, gradients: Sequence[Tensor]) -> Tensor:
+        hosts = len(gradients)
+        quantised = len(self._places)
+        blocks = torch.zeros(self._blocks, BLOCK)
+        scratch = torch.empty_like(blocks)
+        messages = list(torch.empty(hosts, self._blocks, ROW_BYTES, dtype=torch.int8))
+        for gradient, message in zip(gradients, messages, strict=True):
+            blocks.view(-1).index_copy_(0, self._places, gradient[:quantised])
+            int8_rows.encode(blocks, message, scratch, divisor=hosts)
+        int8_rows.decode_sum(messages, blocks, scratch)
+        if hosts > 2:
+            int8_rows.encode(blocks, messages[0], scratch)
+            blocks = int8_rows.decode(messages[0], scratch)
+        vectors = torch.stack([gradient[quantised:] for gradient in gradients])
+        return torch.cat([blocks.view(-1).index_select(0, self._places), vectors.mean(0)])
+
+
 def in_flight(setting: Setting) -> Sequence[int]:
     if setting.schedule == "dp":
         return (1,)
@@ -153,6 +209,10 @@ def synchroniser(
     match setting.sync:
         case "allreduce":
             return algorithms.AllReduce()
+        case "bf16":
+            return Codec(bf16_mean)
+        case "int8":
+            return Codec(Int8Mean(model.shapes[0]))
         case "ef_sgd":
             return algorithms.Int8()
         case "powersgd":

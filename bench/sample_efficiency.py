@@ -30,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from bench.efficiency_run import Setting, final_loss
 from bench.efficiency_tasks import TASKS
 from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.core.all_reduce_codecs import CODECS
 
 UPDATES = {1: 2000, 4: 500}  # by the number of stages
 TUNING_UPDATES = 200
@@ -39,13 +40,16 @@ LONGER = (1.5, 2.0, 3.0)
 SYNCHRONOUS = Setting()
 PIPEDREAM = Setting("pipedream", stages=4, accumulate=8, replicas=4)
 PRESETS = PIPEDREAM._replace(predict_weights=1)
-HETPIPE = PIPEDREAM._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2)
+HETPIPE = PIPEDREAM._replace(schedule="hetpipe", sync="hetpipe", updates_per_round=2, staleness=1)
 WITH_THREE_SEEDS = (
     PRESETS._replace(sync="preduce", updates_per_round=1),
     PRESETS._replace(sync="preduce", updates_per_round=1, slowdown=3),
     Setting(sync="preduce", replicas=4, updates_per_round=3),
     Setting(sync="preduce", replicas=16, updates_per_round=3),
     Setting(sync="preduce", replicas=4, updates_per_round=3, slowdown=3),
+    Setting(sync="int8", replicas=2),
+    Setting(sync="int8", replicas=4),
+    Setting(sync="bf16", replicas=16),
 )
 # In the order of measurement, so that an unfinished table has the rows that are needed most.
 FIRST = (
@@ -79,6 +83,8 @@ LAST = (
     Setting(sync="ef_sgd", replicas=16),
     Setting(sync="local_sgd", replicas=4, updates_per_round=16),
     PRESETS._replace(sync="local_sgd", updates_per_round=16),
+    HETPIPE._replace(staleness=0),
+    Setting(sync="adpsgd", replicas=16, updates_per_round=1),
 )
 COLUMNS = ("model", *Setting._fields, "efficiency", "lowest", "highest", "seeds", "updates", "learning_rate", "loss")
 
@@ -120,11 +126,8 @@ class Study:
                 self._losses[Setting(**run["setting"]), run["updates"], run["rate"], run["seed"]] = run["loss"]
 
     def row(self, setting: Setting, seeds: int) -> dict[str, object]:
-        """Return a setting's row of the table. HetPipe gets the better of its staleness 0 and 1."""
+        """Return a setting's row of the table."""
         updates = UPDATES[setting.stages]
-        if setting.sync == "hetpipe":
-            candidates = [setting._replace(staleness=staleness) for staleness in (0, 1)]
-            setting = min(candidates, key=lambda each: self.loss(each, updates, self.rate(each)))
         rate = self.rate(setting)
         losses = [self.loss(setting, updates, rate, seed) for seed in range(seeds)]
         efficiencies = [self.efficiency(loss, updates, seed) for seed, loss in enumerate(losses)]
@@ -145,6 +148,8 @@ class Study:
 
     def rate(self, setting: Setting) -> float:
         """Return the synchronous rate, its half or its double: whichever of these is best in a short run."""
+        if setting.sync in CODECS:  # `heturun plan` proposes these without changing the rate
+            return self.synchronous_rate(UPDATES[setting.stages])
         short_rate = self.synchronous_rate(TUNING_UPDATES)
         factor = min((1, 0.5, 2), key=lambda factor: self.loss(setting, TUNING_UPDATES, factor * short_rate))
         return factor * self.synchronous_rate(UPDATES[setting.stages])

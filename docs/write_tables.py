@@ -35,8 +35,10 @@ EFFICIENCIES = DOCS.parent / "pipeline/planning/sample_efficiency.csv"
 TABLES_OF_CHOICES = {"model": "models", "sync": "synchronisers", "compressor": "compressors", "topology": "topologies"}
 MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "allreduce": "all-reduce",
+    "bf16": "all-reduce with `bf16`",
+    "int8": "all-reduce with `int8`",
     "ef_sgd": "`ef_sgd` with `int8`",
-    "powersgd": "PowerSGD",
+    "powersgd": "PowerSGD, compressing about 7-fold",
     "preduce": "partial reduce",
     "adpsgd": "AD-PSGD",
     "local_sgd": "local SGD",
@@ -147,6 +149,8 @@ def optimisers_as_markdown() -> str:
 
 def measured_layout(row: Mapping[str, str]) -> str:
     layout = f"{row['stages']}x{row['replicas']}"
+    if row["sync"] == "int8":  # the replicas of a host add exactly
+        return f"1 stage on {row['replicas']} hosts"
     if row["schedule"] == "2bw":
         return f"{layout}, 2BW"
     if row["schedule"] != "pipedream" or row["predict_weights"] == "1":
@@ -163,6 +167,8 @@ def measured_synchroniser(row: Mapping[str, str]) -> str:
         words.append(f"{length} steps")
     elif row["sync"] == "preduce":
         words.append({"0": "blocking", "1": "short rounds", "3": "long rounds"}[length])
+    elif row["sync"] == "hetpipe":
+        words.append(f"staleness {row['staleness']}")
     if row["slowdown"] != "1":
         words.append("straggler")
     return ", ".join(words)
@@ -191,7 +197,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
     "efficiency": efficiencies_as_markdown,
-    "efficiency_compression": partial(efficiencies_as_markdown, sync="ef_sgd|powersgd"),
+    "efficiency_compression": partial(efficiencies_as_markdown, sync="bf16|int8|ef_sgd|powersgd"),
     "efficiency_hetpipe": partial(efficiencies_as_markdown, sync="hetpipe"),
     "efficiency_local_sgd": partial(efficiencies_as_markdown, sync="local_sgd"),
     "efficiency_partial_reduce": partial(efficiencies_as_markdown, sync="preduce|adpsgd"),

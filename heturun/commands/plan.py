@@ -29,9 +29,10 @@ if TYPE_CHECKING:
     from pipeline.placement import AvailableDevice
 
 USAGE = "heturun plan (-c FILE.yml | -w N) [--profile FILE] [options] -- python3 train_resnet.py ..."
-EPILOG = """COMMAND is the training command to plan for; nothing is started. Its --pipeline, --sync and mean
---microbatches are kept if given, and searched otherwise. Profiles come from `heturun profile`; several at different
-batch sizes improve the estimates. Give devices that were not profiled a relative speed in the cluster file:
+EPILOG = """COMMAND is the training command to plan for; nothing is started. Its global batch, --pipeline,
+--sync, --compressor and mean --microbatches are kept if given, and searched otherwise. Profiles come from
+`heturun profile`; several at different batch sizes improve the estimates. Give devices that were not profiled a
+relative speed in the cluster file:
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """
@@ -62,7 +63,9 @@ def main(argv: Sequence[str]) -> int:
         raise UserError("no hosts given; use -c FILE.yml, or -w N for N workers on this machine")
     typed = without_dashes(options.command)
     command = worker_command(options, typed)
-    report, best, variables = planned_command(cluster, command, profiles=options.profile, out=options.out)
+    report, best, variables = planned_command(
+        cluster, command, profiles=options.profile, out=options.out, tries_codecs=True
+    )
     where = ["-c", str(options.config)] if options.config else ["-w", str(options.workers)]
     where += [word for variable in variables for word in ("--env", variable)]
     if options.trainer:  # show the program as it was typed
@@ -82,10 +85,12 @@ def planned_command(
     out: Path = OUT,
     threads: bool = False,
     keeps_sync: bool = False,
+    tries_codecs: bool = False,
 ) -> tuple[str, list[str], list[str]]:
     """Return the report on the best plans, and the training command and the variables (NAME=VALUE) for the first.
 
     `keeps_sync`: do not search for a synchroniser, since the commands of hosts that join would lack it.
+    `tries_codecs`: also propose a compressed all-reduce, which only a user who reads the plan may turn on.
     """
     from heturun.launch.script_options import ScriptOptions, script_flags, without_layout_flags
 
@@ -103,6 +108,7 @@ def planned_command(
         profiles=profiles,
         out=out,
         threads=threads,
+        tries_codecs=tries_codecs,
     )
     if script.uses_trainer:
         return (

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cache, partial
-from itertools import product
+from itertools import permutations, product
 from pathlib import Path
 from statistics import mean
 from time import perf_counter
@@ -28,36 +28,40 @@ from pipeline.analysis.simulate import (
 )
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
+from pipeline.core.all_reduce_codecs import CODECS
+from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import TrainingScript, as_training_script
 from pipeline.errors import UserError, attempt
+from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Conditions, Profile, read_profile_file
 from pipeline.models.profiler import tied_size
-from pipeline.placement import AvailableDevice, Device, Placement
-from pipeline.planning.balance import LayoutCosts
-from pipeline.planning.batch_sizes import proposals_with_batch_sizes
+from pipeline.placement import AvailableDevice, Device, Placement, load_placement
 from pipeline.planning.device_types import describe_guesses, kinds_of
 from pipeline.planning.formatting import (
     SimulatedPlan,
     device_list,
     exact_alternative,
+    inexact_options,
     left_out,
+    note_on_global_batch,
     options_of,
     reason,
     table,
     unmeasured_alternative,
     without,
 )
-from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
-from pipeline.planning.layout_time import LayoutTimes, predicted_efficiency, predicted_score, with_predicted_speed
+from pipeline.planning.global_batch import problem_of, searched_problem
+from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.links import CPU
-from pipeline.planning.packing import MAX_PACKED, packed_proposal
-from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
-from pipeline.planning.sample_efficiency import estimate_efficiency
-from pipeline.planning.search import search
-from pipeline.precedence import without_overridden
+from pipeline.planning.packing import MAX_PACKED
+from pipeline.planning.problem import LEAST_SAMPLES, GlobalBatch, Problem, Proposal, Strategy
+from pipeline.planning.proposals import efficiency, is_synchronous, proposals_for, score, with_speeds
+from pipeline.planning.sample_efficiency import CODEC_GAIN, Efficiency
+from pipeline.planning.shares import BATCH_NORM_SAMPLES
+from pipeline.precedence import layer_of_words, without_overridden
 from pipeline.preset_defaults import with_choice
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import V_VERSIONS, schedule_of
@@ -71,6 +75,7 @@ from pipeline.sync.protocol import is_asynchronous
 from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER
 from pipeline.train.choices.layout_costs import allows_nccl, strategy_of
 from pipeline.train.emulated import emulated_block_costs, emulated_profile, model_to_emulate
+from pipeline.train.lr.schedules import SCALES
 from pipeline.train.profiling.memory_check import memory_table
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
@@ -78,7 +83,7 @@ from pipeline.zoo.registry import find_model
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
-SYNCHRONOUS = 3  # exact proposals that are kept, however many others are better
+LEAST_SIMULATED = 4  # however long that takes, so that a busy machine still compares the favourites
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
 MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
 LEAST_UPDATES = 12
@@ -95,16 +100,18 @@ def propose(
     profiles: Sequence[Path],
     out: Path,
     threads: bool = False,
+    tries_codecs: bool = True,
 ) -> tuple[str, list[str]]:
     """Write the best layouts to `out`, and return the report and the script options of the best plan.
 
     A schedule or synchroniser given in `argv` is kept; the rest is searched. Slower pipelines may get fewer of the
     micro-batches, or smaller batches. Workers that are `threads` all-reduce only between equal pipelines.
+    Without `tries_codecs`, all-reduce compresses only if `argv` says so.
 
     Raises:
         UserError: there is no profile, the options conflict, or the model does not fit.
     """
-    found = _search(script, argv, offers, profiles, threads=threads)
+    found = _search(script, argv, offers, profiles, threads=threads, tries_codecs=tries_codecs)
     problem = found.problem
     plans = found.plans
     if not plans:
@@ -127,6 +134,7 @@ def propose(
         exact = attempt(lambda: _search(script, argv, offers, profiles, threads=threads, only_exact=True).plans)
         ruled_out = exact_alternative(None if isinstance(exact, UserError) or not exact else exact[0], plans[0])
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
+    chosen += _kept_rate(found.settings, plans[0].proposal)
     remaining = without_overridden(without(found.argv, OF_OLD_LAYOUT), chosen)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
@@ -138,6 +146,7 @@ def propose(
         ruled_out,
         unmeasured_alternative(plans),
         left_out(problem, plans[0]),
+        note_on_global_batch(problem, plans),
         note_on_loss(plans[0].proposal),
         memory,
         f"layouts: {out}",
@@ -152,6 +161,7 @@ class _Found(NamedTuple):
     problem: Problem
     profiles: list[Profile]
     argv: Sequence[str]
+    settings: Settings
 
 
 def _search(
@@ -161,6 +171,7 @@ def _search(
     profiles: Sequence[Path],
     *,
     threads: bool,
+    tries_codecs: bool = False,
     only_exact: bool = False,
 ) -> _Found:
     """Find and rank the plans of a command; with `only_exact`, the exact ones, whatever the command has chosen."""
@@ -169,40 +180,88 @@ def _search(
         argv = without_overridden(argv, exact_flags)
     command = [*without(argv, ["--placement", "--partition"]), *exact_flags]
     settings = settings_of(script, command, profile=next(iter(profiles), None))
+    global_batch = _implied_global_batch(script, argv, settings)
+    if global_batch is not None:
+        settings = replace(settings, global_batch=global_batch, accumulate=1)
+        argv = [*without(argv, ["--accumulate"]), "--global-batch", str(global_batch)]
     if settings.batch_sizes:
         settings = settings.without_shares()
         argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
-    batch_size = on_pipelines(settings, len(offers)).batch_size  # a preset's may exceed --global-batch
-    if batch_size != settings.batch_size:
+    asked = settings
+    if settings.global_batch is not None:
+        batch_size = min(settings.batch_size, max(settings.global_batch, settings.microbatches or 1))
         settings = replace(settings, batch_size=batch_size)
-        argv = [*argv, "--batch-size", str(batch_size)]
 
     measured = _profiles(settings, profiles)
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     speed_between = partial(link_speed, settings, links)
     problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
+    if tries_codecs and settings.compressor is None:
+        problem = _with_codecs(settings, problem)
     strategies = _usable(problem.strategies, script, threads=threads)
     if only_exact:
-        strategies = tuple(filter(_is_exact, strategies))
+        strategies = tuple(filter(is_synchronous, strategies))
     problem = replace(problem, strategies=strategies)
 
-    proposals = _proposals(settings, problem, partial(_fits, settings, problem, speed_between))
+    fits = partial(_fits, settings, problem, speed_between)
+    proposals = proposals_for(problem, fits, batch_size=settings.batch_size)
+    best_exact = [proposal for proposal in proposals if efficiency(problem, proposal).is_exact][:1]
     fixed_flags = _fixed_flags(settings, argv)
-    if only_exact:
-        proposals = proposals[:1]
-    else:
-        completed = partial(_completed, settings, problem.devices)
-        proposals[1:1] = slow_link_proposals(settings, problem, fixed_flags, completed)
-    if not proposals:
-        return _Found([], problem, measured, argv)
-    plans = rank_proposals(
-        partial(simulate_proposal, settings, problem, speed_between),
-        proposals,
-        clock=perf_counter,
-        on_progress=_progress,
-        is_sync_chosen=has_chosen_sync(settings, fixed_flags),
-    )
-    return _Found(_shown(plans), problem, measured, argv)
+    chosen = _chosen_flags(settings, fixed_flags)
+
+    def rank(proposal: Proposal) -> tuple[bool, float]:
+        return _may_be_first(proposal, efficiency(problem, proposal), chosen), score(problem, proposal)
+
+    candidates = best_exact
+    if not only_exact:
+        streaming = slow_link_proposals(settings, problem, fixed_flags, partial(_completed, settings, problem.devices))
+        best_streaming = sorted(with_speeds(problem, streaming, fits), key=rank)[-1:]
+        ranked = sorted(proposals, key=rank, reverse=True)
+        candidates = list(dict.fromkeys([*best_exact, *best_streaming, *ranked[:1], *proposals[:1], *ranked]))
+    if not candidates:
+        return _Found([], problem, measured, argv, asked)
+    simulate = partial(simulate_proposal, settings, problem, speed_between)
+    plans = rank_proposals(simulate, candidates, clock=perf_counter, on_progress=_progress, chosen=chosen)
+    return _Found(_shown(plans), problem, measured, argv, asked)
+
+
+def _implied_global_batch(script: str | Path | TrainingScript, argv: Sequence[str], settings: Settings) -> int | None:
+    """Return the global batch of a command that gives a layout and no --global-batch; None if it has none.
+
+    That of a user's own script is unknown, since it may compute its accumulation.
+    """
+    layout = layer_of_words(argv).values.get("placement")
+    if layout in (None, "auto") or settings.global_batch or settings.macrobatch_size or settings.task == FIT:
+        return None
+    placement = attempt(lambda: load_placement(layout, directory=as_training_script(script).path.parent))
+    if isinstance(placement, UserError):  # the plan replaces it anyway
+        return None
+    return settings.global_batch_size(placement.num_pipelines) * settings.accumulate
+
+
+def _kept_rate(settings: Settings, proposal: Proposal) -> list[str]:
+    """Return the flag that keeps the scaled learning rate, if --scale-lr starts from a batch size that has changed."""
+    if settings.rate_batch or not proposal.batch_sizes:
+        return []
+    factor = SCALES[settings.scale_lr](max(proposal.batch_sizes) / settings.batch_size)
+    return [] if factor == 1 else ["--learning-rate", f"{factor * settings.learning_rate:.6g}"]
+
+
+def _with_codecs(settings: Settings, problem: Problem) -> Problem:
+    """Add all-reduce's codecs to the exact strategies, unless the links are too fast for one to earn its margin."""
+    hosts = sorted({device.host for device, _ in problem.devices})[:MAX_PACKED]
+    blocks = next(iter(problem.kinds[0].costs.values()))
+    ring_bytes = 2 * sum(block.trained_bytes for block in blocks)
+    exchange_s = max((problem.message_s(*pair, ring_bytes) for pair in permutations(hosts, 2)), default=0.0)
+    widest = searched_problem(problem, len(problem.devices))
+    update_s = widest.accumulate * min(kind.batch_s for kind in widest.kinds)
+    if exchange_s <= (CODEC_GAIN - 1) * update_s:
+        return problem
+    compressed = [
+        _completed(settings, problem.devices, replace(strategy, codec=codec))
+        for codec, strategy in product(CODECS, filter(is_synchronous, problem.strategies))
+    ]
+    return replace(problem, strategies=(*problem.strategies, *filter(None, compressed)))
 
 
 def _shown(plans: Sequence[SimulatedPlan]) -> list[SimulatedPlan]:
@@ -212,11 +271,6 @@ def _shown(plans: Sequence[SimulatedPlan]) -> list[SimulatedPlan]:
     needed.update(map(exactness.index, set(exactness)))
     places = sorted(range(len(plans)), key=lambda place: place not in needed)[:SHOWN]
     return [plans[place] for place in sorted(places)]
-
-
-def _is_exact(strategy: Strategy) -> bool:
-    """Whether a strategy is exact on any layout."""
-    return strategy.definition.flushes and strategy.synchroniser == "allreduce"
 
 
 def _profiles(settings: Settings, files: Sequence[Path]) -> list[Profile]:
@@ -253,110 +307,11 @@ def _usable(
     )
 
 
-def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
-    """Return the plans that are worth simulating: the best exact one, then the others by their scores."""
-
-    def predicted(layouts: Sequence[Proposal]) -> list[Proposal]:
-        fitting = filter(fits, _with_v_versions(problem, layouts, fits))
-        return [with_predicted_speed(_accumulating(settings, problem, proposal), proposal) for proposal in fitting]
-
-    rectangles = predicted(_rectangles(settings, problem, fits))
-    packed = predicted(_packed(settings, problem, rectangles))
-    ranked = sorted(dict.fromkeys(rectangles + packed), key=partial(_score, settings, problem), reverse=True)
-    first = next((proposal for proposal in ranked if predicted_efficiency(problem, proposal).is_exact), None)
-    return sorted(ranked, key=lambda proposal: proposal is not first)
-
-
-def _rectangles(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
-    """Return the search's plans, whose pipelines have one depth and partition, the most promising first."""
-    stages_per_worker = settings.num_stages_per_worker
-    if stages_per_worker > problem.num_blocks:
-        raise UserError(
-            f"--pipeline {settings.pipeline} with {stages_per_worker} stages per worker, but the model has only "
-            f"{problem.num_blocks} blocks; give a smaller --stages-per-worker"
-        )
-    strategies = tuple(strategy for strategy in problem.strategies if strategy.stages_per_worker == stages_per_worker)
-    searched = with_one_stage_per_worker(replace(problem, strategies=strategies), stages_per_worker)
-
-    @cache
-    def accumulate(pipelines: int) -> int:
-        return on_pipelines(settings, pipelines).accumulate
-
-    @cache
-    def worth(strategy: Strategy, stages: int, pipelines: int) -> float:
-        return estimate_efficiency(strategy, [stages] * pipelines, accumulate=accumulate(pipelines)).worth
-
-    proposals = search(searched, worth=worth)
-    exact = tuple(filter(_is_exact, searched.strategies))
-    if 0 < len(exact) < len(strategies):
-        known = {(proposal.strategy, proposal.num_stages) for proposal in proposals}
-        more = search(replace(searched, strategies=exact), most=SYNCHRONOUS)
-        proposals += [proposal for proposal in more if (proposal.strategy, proposal.num_stages) not in known]
-    if stages_per_worker == 1:
-        proposals = [_refined(_accumulating(settings, problem, proposal), proposal) for proposal in proposals]
-    if proposals and settings.partition_data == "random" and not _reads_in_order(settings):
-        proposals += proposals_with_batch_sizes(searched, settings.batch_size)
-    proposals.sort(key=lambda proposal: -proposal.batches_per_s)
-    return [interleaved(problem, proposal, stages_per_worker, fits) for proposal in proposals]
-
-
-def _accumulating(settings: Settings, problem: Problem, proposal: Proposal) -> Problem:
-    """Return the problem with the accumulation of a proposal's number of pipelines."""
-    return replace(problem, accumulate=on_pipelines(settings, proposal.num_pipelines).accumulate)
-
-
-def _score(settings: Settings, problem: Problem, proposal: Proposal) -> float:
-    return predicted_score(_accumulating(settings, problem, proposal), proposal)
-
-
-def _refined(problem: Problem, proposal: Proposal) -> Proposal:
-    """Return a proposal with the partition that training would choose, if its pipelines have equal devices."""
-    if any(len({problem.devices[number][1] for number in row}) > 1 for row in proposal.assignment):
-        return proposal
-    costs = LayoutCosts(replace(problem, strategies=(proposal.strategy,)), proposal.assignment)
-    return replace(proposal, counts=costs.balanced())
-
-
-def _packed(settings: Settings, problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
-    """Return the best plans of the packing that --replan uses, if they are unequal or beat the searched rectangles."""
-    if not 1 < len(problem.devices) <= MAX_PACKED:
-        return []
-    score = partial(_score, settings, problem)
-    best_score = max(map(score, rectangles), default=0.0)
-    exact_rectangles = [rival for rival in rectangles if predicted_efficiency(problem, rival).is_exact]
-    best_exact_score = max(map(score, exact_rectangles), default=0.0)
-    proposals = []
-    for strategy in problem.strategies:
-        may_differ = strategy.packs or (strategy.allows_shares and strategy.parts)
-        if not may_differ or strategy.stages_per_worker > 1:
-            continue
-        packed = packed_proposal(problem, strategy)
-        if packed is None:
-            continue
-        to_beat = best_exact_score if predicted_efficiency(problem, packed).is_exact else best_score
-        if packed.unequal or score(packed) > MIN_GAIN * to_beat:
-            proposals.append(packed)
-    return sorted(proposals, key=score, reverse=True)
-
-
-def _with_v_versions(
-    problem: Problem, proposals: Sequence[Proposal], fits: Callable[[Proposal], bool]
-) -> Iterator[Proposal]:
-    """Yield the proposals; after each strategy's first with several stages, also its layout in the V placement."""
-    left = {(usable.schedule, usable.microbatches, usable.synchroniser): usable for usable in problem.strategies}
-    for proposal in proposals:
-        yield proposal
-        strategy = proposal.strategy
-        key = V_VERSIONS.get(strategy.schedule, ""), strategy.microbatches, strategy.synchroniser
-        if key in left and not proposal.unequal and 1 < proposal.num_stages <= problem.num_blocks // 2:
-            yield interleaved(problem, replace(proposal, strategy=left.pop(key)), 2, fits)
-
-
 def _fits(settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal) -> bool:
     """Whether every worker fits into its device; the search has ensured that for one stage per worker."""
     if proposal.strategy.stages_per_worker == 1:
         return True
-    _, _, memories = _job_of(settings, problem, speed_between, proposal, updates=UPDATES)
+    _, _, memories = _job_of(settings, problem_of(problem, proposal), speed_between, proposal, updates=UPDATES)
     rows = zip(memories, proposal.assignment, strict=True)
     return all(memory.total <= problem.kind_of(number).memory_bytes for memory, row in rows for number in row)
 
@@ -383,9 +338,17 @@ def build_problem(
     ):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
     if settings.emulates_profile or settings.emulate_blocks:
-        tied = tied_size(model_to_emulate(settings, stages=1))
+        model = model_to_emulate(settings, stages=1)
     else:
-        tied = tied_size(check_model(settings, first))
+        model = check_model(settings, first)
+    if settings.num_stages_per_worker > len(first.costs):
+        raise UserError(
+            f"--pipeline {settings.pipeline} with {settings.num_stages_per_worker} stages per worker, but the model "
+            f"has only {len(first.costs)} blocks; give a smaller --stages-per-worker"
+        )
+    global_batch = None
+    if settings.global_batch is not None:
+        global_batch = GlobalBatch(settings.global_batch, settings.batch_size, bool(settings.microbatches))
     strategies = _strategies(settings, argv, {device_costs.conditions.batch for device_costs in measured})
     kinds, devices = kinds_of(
         offers, measured, batch=settings.batch_size, parts={strategy.microbatches for strategy in strategies}
@@ -402,19 +365,38 @@ def build_problem(
         strategies=compatible or strategies,  # if none is compatible, simulating one raises the reason
         moments=named_optimizer_state(settings),
         input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
-        tied=tied,
+        tied=tied_size(model),
         recompute=settings.recompute,
         accumulate=on_pipelines(settings, len(offers)).accumulate,  # for the search; each plan then gets its own
         message_s=message_s,
         activation_compression=settings.activation_compression,
         ordered=allows_nccl(settings) and any(device.kind == "gpu" for device, _ in devices),
         min_pipelines=settings.min_replicas,
+        global_batch=global_batch,
+        least_samples=BATCH_NORM_SAMPLES if has_batch_norm(model) else LEAST_SAMPLES,
     )
 
 
 def _fixed_flags(settings: Settings, argv: Sequence[str]) -> set[str]:
     """Return the flags that the command gives, itself or through its preset."""
     return given_flags(argv) | {option(field) for field in settings.from_preset}
+
+
+def _chosen_flags(settings: Settings, fixed_flags: Collection[str]) -> set[str]:
+    """Return those of --pipeline, --sync and --compressor that the command decides, by whichever flag."""
+    chosen = set()
+    if "--pipeline" in fixed_flags or _has_typed_need_of_schedule(settings):
+        chosen.add("--pipeline")
+    if has_chosen_sync(settings, fixed_flags):
+        chosen.add("--sync")
+    if settings.all_reduce_codec:
+        chosen.add("--compressor")
+    return chosen
+
+
+def _may_be_first(proposal: Proposal, estimate: Efficiency, chosen: Collection[str]) -> bool:
+    """Return whether a plan's sample efficiency is known, or the user has chosen all that makes it inexact."""
+    return estimate.is_measured or all(flag in chosen for flag in inexact_options(proposal))
 
 
 def _has_typed_need_of_schedule(settings: Settings) -> bool:
@@ -428,11 +410,11 @@ def _has_typed_need_of_schedule(settings: Settings) -> bool:
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> tuple[Strategy, ...]:
     """Return the strategies to search: those the command fixes, else synchronous and asynchronous ones."""
-    flags = _fixed_flags(settings, argv)
-    syncs = [settings.synchroniser] if has_chosen_sync(settings, flags) else ["allreduce", "preduce"]
-    has_schedule = "--pipeline" in flags or _has_typed_need_of_schedule(settings)
-    deep = [] if has_schedule else ["zb-h1", *V_VERSIONS.values()]  # on one worker, they are all 1F1B
-    schedules = ["pipedream", "1f1b", *deep] if deep else [settings.pipeline]
+    chosen = _chosen_flags(settings, _fixed_flags(settings, argv))
+    syncs = [settings.synchroniser] if "--sync" in chosen else ["allreduce", "preduce"]
+    # On one worker, PipeDream is data parallelism, and the others are 1F1B.
+    deep = [] if "--pipeline" in chosen else ["pipedream", "zb-h1", *V_VERSIONS.values()]
+    schedules = ["dp", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
         raise UserError(f"plan does not support teams; plan without --team {settings.team}")
     splits = {settings.batch_size // samples for samples in measured if samples < settings.batch_size}
@@ -473,6 +455,8 @@ def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
     """Return the settings of a run with this strategy."""
     options: dict[str, Any] = dict(strategy.options)
     options.update(pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser)
+    if strategy.codec:
+        options["compressor"] = strategy.codec
     return with_choice(settings, options)
 
 
@@ -482,22 +466,24 @@ def rank_proposals(
     *,
     clock: Callable[[], float],
     on_progress: Callable[[int, int], None],
-    is_sync_chosen: bool = False,
+    chosen: Collection[str] = (),
 ) -> list[SimulatedPlan]:
-    """Simulate proposals in order until the time budget is spent, at least one, and return them best first.
+    """Simulate proposals in order until the time budget is spent, and return them best first.
 
     They are ranked by `SimulatedPlan.score`. Those without a measured sample efficiency come last, unless the user has
-    chosen the synchroniser.
+    `chosen` the flags that make them inexact.
     """
     plans = list[SimulatedPlan]()
     end_s = clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
-        if plans and clock() > end_s:
+        if number >= LEAST_SIMULATED and clock() > end_s:
             break
         on_progress(number, len(proposals))
         plans.append(simulate(proposal))
     on_progress(len(proposals), len(proposals))
-    return sorted(plans, key=lambda plan: (is_sync_chosen or plan.efficiency.is_measured, plan.score), reverse=True)
+    return sorted(
+        plans, key=lambda plan: (_may_be_first(plan.proposal, plan.efficiency, chosen), plan.score), reverse=True
+    )
 
 
 def simulate_proposal(
@@ -507,8 +493,8 @@ def simulate_proposal(
 
     The rounds of Streaming DiLoCo are too rare for a short simulation, so their exposed time is the cost model's.
     """
-    problem = _accumulating(settings, problem, proposal)
-    enough = min(UPDATES, MICROBATCHES // proposal.strategy.microbatches)
+    problem = problem_of(problem, proposal)
+    enough = min(UPDATES, MICROBATCHES // max(plan.microbatches for plan in proposal.pipelines))
     if proposal.strategy.local_steps == 1:  # else the updates must span several rounds
         enough //= problem.accumulate
     updates = min(updates, max(LEAST_UPDATES, enough))
@@ -527,6 +513,7 @@ def simulate_proposal(
         proposal=proposal,
         samples_per_s=share * prediction.samples_per_s,
         efficiency=simulated_efficiency(proposal.strategy, placement, prediction, accumulate=problem.accumulate),
+        global_batch=job.accumulate * (sum(proposal.batch_sizes) or settings.batch_size * proposal.num_pipelines),
         busy=share * mean(worker.busy for worker in prediction.workers),
         memory_bytes=memory_bytes,
         memory="\n".join(tables) or memory_table(memories),
@@ -541,8 +528,11 @@ def _job_of(
     shares = tuple(plan.microbatches for plan in proposal.pipelines)
     settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
     changes: dict[str, Any] = {"microbatches": shares} if len(set(shares)) > 1 else {}
-    settings = replace(settings, batch_sizes=proposal.batch_sizes or None, **changes)
-    settings = on_pipelines(settings, proposal.num_pipelines)
+    if proposal.batch_sizes:
+        changes["batch_size"] = proposal.batch_sizes if len(set(proposal.batch_sizes)) > 1 else proposal.batch_sizes[0]
+    if problem.global_batch is not None:
+        changes |= {"accumulate": problem.accumulate, "global_batch": None}
+    settings = replace(settings, **changes)
     placement = problem.placement("plan", proposal.pipelines)
     kinds = {problem.host_of(number): problem.kind_of(number) for number in proposal.devices}
     costs = StageCosts(

@@ -52,7 +52,7 @@ from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import costs_by_rank, kinds_of, memory_of
 from pipeline.planning.links import link_between
 from pipeline.planning.problem import Strategy
-from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
+from pipeline.planning.sample_efficiency import Efficiency, Spread, estimate_efficiency
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
@@ -203,10 +203,12 @@ def simulated_efficiency(
 ) -> Efficiency:
     """Return the sample efficiency of a strategy, given the rounds and the speeds in its simulation."""
     batches = {worker.pipeline: worker.batches for worker in prediction.workers}
+    hosts = [[device.host for device in pipeline] for pipeline in placement.pipelines]
     return estimate_efficiency(
         strategy,
         placement.depths,
         accumulate=accumulate,
+        spread=Spread.of(hosts, is_unequal=prediction.is_unequal),
         round_updates=prediction.updates_per_round or 1.0,
         speeds=list(batches.values()),
     )

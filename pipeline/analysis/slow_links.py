@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from itertools import permutations
 
-from pipeline.planning.layout_time import LayoutTimes, predicted_score
+from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.settings import Settings
@@ -26,18 +26,18 @@ Options = tuple[tuple[str, float | str], ...]
 
 
 def has_chosen_sync(settings: Settings, typed_flags: Collection[str]) -> bool:
-    """Return whether the `given` flags fix the synchroniser; --pipeline hetpipe does too."""
-    flags = ("--sync", *STORE_OPTIONS)  # those that can name all-reduce
+    """Return whether the command's flags fix the synchroniser; --pipeline hetpipe does too."""
+    flags = ("--sync", "--compressor", *STORE_OPTIONS)  # those that can stand for all-reduce
     return settings.synchroniser != ALLREDUCE or any(flag in typed_flags for flag in flags)
 
 
 def slow_link_proposals(
     settings: Settings, problem: Problem, typed_flags: Collection[str], completed: Callable[[Strategy], Strategy | None]
 ) -> list[Proposal]:
-    """Return the best plan with options for slow links, or none if its replicas would be on one host anyway.
+    """Return each schedule's best layout with options for slow links, unless its replicas are on one host anyway.
 
     Args:
-        given: the command's flags, which are kept.
+        typed_flags: the command's flags, which are kept.
         completed: fills in a strategy from the settings, or returns None if they conflict.
     """
     hosts = {device.host for device, _ in problem.devices}
@@ -51,12 +51,12 @@ def slow_link_proposals(
     proposals = []
     for schedule in {(strategy.schedule, strategy.microbatches): strategy for strategy in problem.strategies}.values():
         if schedule.stages_per_worker == 1:
-            plain = replace(schedule, synchroniser="local_sgd")
+            plain = replace(schedule, synchroniser="local_sgd", codec="")
             steps = [step for options in ladder if options and (step := completed(replace(plain, options=options)))]
             best = packed_proposal(problem, steps[-1]) if steps else None
             if best is not None and len({problem.host_of(plan.devices[0]) for plan in best.pipelines}) > 1:
                 proposals.append(_first_hidden(problem, best, steps))
-    return sorted(proposals, key=lambda proposal: -predicted_score(problem, proposal))[:1]
+    return proposals
 
 
 def note_on_loss(proposal: Proposal) -> str:

@@ -15,7 +15,6 @@ from pipeline.planning.problem import Problem, Proposal
 from pipeline.planning.search import search
 
 KEPT = 4  # proposals
-LEAST_SAMPLES = 2  # of a micro-batch, as BatchNorm needs
 
 
 def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Proposal]:
@@ -26,7 +25,8 @@ def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Propos
     if not strategies or len(problem.kinds) == 1:
         return []
     proposals = search(replace(problem, strategies=strategies), most=KEPT)
-    return [sized for proposal in proposals if (sized := _with_batch_sizes(problem, proposal, batch_size)) is not None]
+    sized = (_with_batch_sizes(problem, proposal, batch_size) for proposal in proposals)
+    return list(filter(None, sized))
 
 
 def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> Proposal | None:
@@ -37,7 +37,7 @@ def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> 
         return None
     ideal = [round(batch_size * min(seconds) / batch_s, 6) for batch_s in seconds]
     sizes = [batch_size if samples == batch_size else int(samples // parts) * parts for samples in ideal]
-    used_pipelines = [pipeline for pipeline, size in enumerate(sizes) if size >= parts * LEAST_SAMPLES]
+    used_pipelines = [pipeline for pipeline, size in enumerate(sizes) if size >= parts * problem.least_samples]
     if len({sizes[pipeline] for pipeline in used_pipelines}) < 2 or len(used_pipelines) < problem.min_pipelines:
         return None
     return replace(

@@ -10,7 +10,8 @@ from pipeline.core.options.flags import option
 from pipeline.core.sections import format_partitions
 from pipeline.placement import depths_text
 from pipeline.planning.problem import Problem, Proposal
-from pipeline.planning.sample_efficiency import INEXACT_GAIN, Efficiency
+from pipeline.planning.sample_efficiency import Efficiency
+from pipeline.sync.registry import ALLREDUCE
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,6 +19,7 @@ class SimulatedPlan:
     """A proposal with its simulated results.
 
     Attributes:
+        global_batch: the samples of an update, over all pipelines.
         busy: the mean fraction of time in which the devices compute.
         memory_bytes: the estimate for each worker of a pipeline, or of all if they differ.
         memory: the same as a table, broken down by purpose.
@@ -26,6 +28,7 @@ class SimulatedPlan:
     proposal: Proposal
     samples_per_s: float
     efficiency: Efficiency
+    global_batch: int
     busy: float
     memory_bytes: tuple[int, ...]
     memory: str
@@ -46,15 +49,19 @@ def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     strategy = proposal.strategy
     argv = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
     argv += [word for name, value in strategy.options for word in (option(name), str(value))]
-    argv += ["--batch-size", ",".join(map(str, proposal.batch_sizes))] if proposal.batch_sizes else []
+    argv += ["--compressor", strategy.codec] if strategy.codec else []
+    argv += ["--batch-size", _one_or_each(proposal.batch_sizes)] if proposal.batch_sizes else []
     argv += ["--microbatches", _microbatches(proposal)] if strategy.parts else []
     is_split = any(len(pipeline.counts) > 1 for pipeline in proposal.pipelines)
     return argv + (["--partition", _partitions(proposal)] if is_split else [])
 
 
 def _microbatches(proposal: Proposal) -> str:
-    counts = [pipeline.microbatches for pipeline in proposal.pipelines]
-    return ",".join(map(str, counts if len(set(counts)) > 1 else counts[:1]))
+    return _one_or_each([pipeline.microbatches for pipeline in proposal.pipelines])
+
+
+def _one_or_each(values: Sequence[int]) -> str:
+    return ",".join(map(str, values if len(set(values)) > 1 else values[:1]))
 
 
 def _partitions(proposal: Proposal) -> str:
@@ -79,7 +86,7 @@ def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:
 def table(plans: Sequence[SimulatedPlan]) -> str:
     """Format the plans as a table, one per line."""
     lines = [
-        f"{'':>2} {'samples/s':>10} {'efficiency':>10} {'progress':>9} {'busy':>5} {'memory':>9}  "
+        f"{'':>2} {'samples/s':>10} {'efficiency':>10} {'progress':>9} {'busy':>5} {'memory':>9} {'global batch':>12}  "
         "stages x pipelines, blocks per stage, schedule, sync"
     ]
     for number, plan in enumerate(plans, 1):
@@ -92,8 +99,8 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
             progress = "?"
         memory = human_bytes(max(plan.memory_bytes), binary=True)
         lines.append(
-            f"{number:>2} {plan.samples_per_s:>10.4g} {efficiency:>10} {progress:>9} {plan.busy:>5.0%} {memory:>9}  "
-            f"{describe(plan.proposal)}"
+            f"{number:>2} {plan.samples_per_s:>10.4g} {efficiency:>10} {progress:>9} {plan.busy:>5.0%} {memory:>9} "
+            f"{plan.global_batch:>12}  {describe(plan.proposal)}"
         )
     if not all(plan.efficiency.is_exact for plan in plans):
         lines.append("progress is samples/s times the sample efficiency, which is an estimate from small models")
@@ -112,9 +119,40 @@ def describe(proposal: Proposal) -> str:
     sync = strategy.synchroniser
     if strategy.options:
         sync += f" with {dict(strategy.options).get('outer', 'fragments')}"
-    if proposal.batch_sizes:
-        sync += f", batch sizes {','.join(map(str, proposal.batch_sizes))}"
-    return f"{shape}, {_partitions(proposal)}, {schedule}, {sync}"
+    if strategy.codec:
+        sync += f" with {strategy.codec}"
+    if len(set(proposal.batch_sizes)) > 1:
+        sync += f", batch sizes {min(proposal.batch_sizes)} to {max(proposal.batch_sizes)}"
+    if proposal.num_stages > 1:
+        return f"{shape}, {_partitions(proposal)}, {schedule}, {sync}"
+    name = "data parallelism" if proposal.num_pipelines > 1 else "one device"
+    if strategy.definition.splits_batches:
+        name += f", {schedule}"
+    return f"{shape}, {name}, {sync}"
+
+
+def note_on_global_batch(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
+    """Say why the first plan's global batch is not the command's, or differs from the other plans'; else return ""."""
+    wanted = problem.global_batch
+    samples = plans[0].global_batch
+    if wanted is None and any(plan.global_batch != samples for plan in plans):
+        return "the global batch depends on the pipelines, which progress ignores; to keep one, give --global-batch"
+    if wanted is None or wanted.samples == samples:
+        return ""
+    return f"plan 1 cannot divide the global batch of {wanted.samples} into its batches, and rounds it to {samples}"
+
+
+def inexact_options(proposal: Proposal) -> dict[str, str]:
+    """Return flag -> value of the choices by which a plan departs from exact training."""
+    strategy = proposal.strategy
+    options = {}
+    if proposal.has_stale_gradients:
+        options["--pipeline"] = strategy.schedule
+    if strategy.synchroniser != ALLREDUCE:
+        options["--sync"] = strategy.synchroniser
+    if strategy.codec:
+        options["--compressor"] = strategy.codec
+    return options
 
 
 def exact_alternative(exact: SimulatedPlan | None, best: SimulatedPlan) -> str:
@@ -132,10 +170,11 @@ def unmeasured_alternative(plans: Sequence[SimulatedPlan]) -> str:
     best = max(plans, key=lambda plan: plan.score)
     if best is plans[0]:
         return ""
+    flags = " ".join(f"{flag} {value}" for flag, value in inexact_options(best.proposal).items())
     speed_up = best.samples_per_s / plans[0].samples_per_s
     return (
         f"plan {plans.index(best) + 1} has {speed_up:.1f} times the samples/s of plan 1, but no measured sample "
-        f"efficiency; to have it ranked first, give --sync {best.proposal.strategy.synchroniser}"
+        f"efficiency; to have it ranked first, give {flags}"
     )
 
 
@@ -152,8 +191,8 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     if ahead >= 0:
         return f"{both}; it makes {ahead:.1%} more progress"
     cost = "micro-batches of several sizes"
-    if plans[0].efficiency.is_exact and not plans[1].efficiency.is_exact:
-        cost = f"an inexact setting, which needs {INEXACT_GAIN - 1:.0%}"
+    if plans[0].efficiency.needed_gain < plans[1].efficiency.needed_gain:
+        cost = f"an inexact setting, which needs {plans[1].efficiency.needed_gain - 1:.0%} over an exact one"
     elif plans[1].proposal.strategy.options:
         cost = "options for a slow link"
     behind = plans[1].progress / plans[0].progress - 1

@@ -22,7 +22,7 @@ from pipeline.planning.cost_tables import CostTables, Link
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
-from pipeline.planning.sample_efficiency import Efficiency, estimate_efficiency
+from pipeline.planning.sample_efficiency import Efficiency, Spread, estimate_efficiency
 from pipeline.planning.shares import PipelineTime, fastest_shares
 from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
@@ -225,15 +225,16 @@ class LayoutTimes:
         """Return the estimate of the job's sample efficiency."""
         depths = [len(plan.devices) for plan in pipelines]
         accumulate = self.problem.accumulate
+        spread = spread_of(self.problem, pipelines)
         if self.strategy.shared or len(pipelines) == 1:
-            return estimate_efficiency(self.strategy, depths, accumulate=accumulate)
+            return estimate_efficiency(self.strategy, depths, accumulate=accumulate, spread=spread)
         batches_s = self._batches_s(pipelines)
         round_updates = 1.0
         if self.strategy.in_background:
             round_updates = self._round_s(pipelines) / (min(batches_s) * accumulate)
         speeds = [1 / batch_s for batch_s in batches_s]
         return estimate_efficiency(
-            self.strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds
+            self.strategy, depths, accumulate=accumulate, spread=spread, round_updates=round_updates, speeds=speeds
         )
 
     def _round_s(self, pipelines: Pipelines) -> float:
@@ -373,6 +374,12 @@ class LayoutTimes:
         for stage, (worker, _, i, j) in enumerate(self._stages(plan.devices, plan.counts)):
             worker_loads[worker] += float(needs[stage, i, j]) / limits[worker]
         return max(worker_loads)
+
+
+def spread_of(problem: Problem, pipelines: Pipelines) -> Spread:
+    """Return how these pipelines lie on the hosts."""
+    hosts = [list(map(problem.host_of, plan.devices)) for plan in pipelines]
+    return Spread.of(hosts, is_unequal=len({plan.counts for plan in pipelines}) > 1)
 
 
 def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:

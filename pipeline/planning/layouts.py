@@ -49,10 +49,22 @@ def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]
 
 
 def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[Assignment]:
-    """Yield the node, equal and hybrid layouts of the fastest devices."""
+    """Yield the node, equal and hybrid layouts of the fastest devices, and of those of the fewest hosts."""
     fastest = sorted(range(len(problem.devices)), key=lambda number: problem.kind_of(number).batch_s)
+    workers = stages * pipelines
+    yield from _arrangements(problem, fastest[:workers], stages, pipelines)
+
+    host_speeds = defaultdict[str, float](float)
+    for number in fastest:
+        host_speeds[problem.host_of(number)] += problem.speed_of(number)
+    by_host = sorted(fastest, key=lambda number: (-host_speeds[problem.host_of(number)], problem.host_of(number)))
+    if len(set(map(problem.host_of, by_host[:workers]))) < len(set(map(problem.host_of, fastest[:workers]))):
+        yield from _arrangements(problem, by_host[:workers], stages, pipelines)
+
+
+def _arrangements(problem: Problem, devices: Sequence[int], stages: int, pipelines: int) -> Iterator[Assignment]:
     by_host = defaultdict[str, list[int]](list)
-    for number in fastest[: stages * pipelines]:
+    for number in devices:
         by_host[problem.devices[number][0].host].append(number)
     hosts = sorted(by_host.values(), key=lambda there: sum(1 / problem.kind_of(device).batch_s for device in there))
     interleaved_order = [number for host in hosts[::-1] for number in host]

@@ -106,9 +106,9 @@ def _fits(times: LayoutTimes, proposal: Proposal) -> bool:
     return times.load(proposal.pipelines) <= 1
 
 
-def packed_proposal(problem: Problem, strategy: Strategy) -> Proposal | None:
-    """Return the best layout whose pipelines have the strategy's micro-batches on average; None if none fits."""
-    times = LayoutTimes(problem, replace(strategy, min_stages=1))
+def packed_proposal(problem: Problem, strategy: Strategy, *, total: int | None = None) -> Proposal | None:
+    """Return the best layout with `total` micro-batches, or the strategy's for each pipeline; None if none fits."""
+    times = LayoutTimes(problem, replace(strategy, min_stages=1), total=total)
     deep = (layout for layout in candidates(times) if max(len(plan.devices) for plan in layout) >= strategy.min_stages)
     best = best_layout(times, deep)
     return None if best is None else Proposal.of(strategy, best, times.speed(best) / strategy.microbatches)

@@ -20,6 +20,7 @@ MessageTime = Callable[[str, str, float], float]  # (from this host, to that one
 MIN_GAIN = 1.03  # a smaller predicted speed-up is within the error of the cost model
 OUTER_GAIN = 1.15  # that an outer optimiser must bring if the user has not chosen one, since it changes the loss
 CPU_REDUCE_BYTES_PER_S = 2e9  # unless a profile has measured it
+LEAST_SAMPLES = 2  # in a pass; a model that the planner cannot build may have a BatchNorm
 SHORTEST_S = 1e-9  # of a micro-batch; an emulated one may take no time
 
 
@@ -85,6 +86,9 @@ class Strategy:
         allows_unequal: pipelines may have different depths and partitions, as far as the synchroniser is concerned.
         is_variant: the synchroniser has options under which its sample efficiency was not measured.
         has_outer_optimiser: a second optimiser, such as DiLoCo's, applies the replicas' mean change.
+        has_linear_updates: an average of the weights after every update would equal one of the gradients.
+        zero_staleness: under HetPipe, no pipeline may be a wave ahead.
+        compresses_activations: between stages on different hosts.
         options: the settings for slow links that the planner has chosen, as (field, value).
     """
 
@@ -115,6 +119,9 @@ class Strategy:
     waits_for_transfers: bool = False
     is_variant: bool = False
     has_outer_optimiser: bool = False
+    has_linear_updates: bool = False
+    zero_staleness: bool = False
+    compresses_activations: bool = False
     codec: str = ""
 
     @cached_property
@@ -180,6 +187,26 @@ class Strategy:
         return min(available, self.microbatches) if self.definition.delayed else available
 
 
+class GlobalBatch(NamedTuple):
+    """The samples per update that every plan must keep.
+
+    Attributes:
+        batch_size: the command's, for one pipeline; the devices' costs are those of its micro-batches.
+        keeps_microbatches: the command gives their number.
+    """
+
+    samples: int
+    batch_size: int
+    keeps_microbatches: bool = False
+
+    def accumulate(self, total: int) -> int:
+        """Return the batches per update that a job takes if one batch of all its pipelines has `total` samples."""
+        return max(1, round(self.samples / total))
+
+    def microbatch_size(self, strategy: Strategy) -> int:
+        return max(1, self.batch_size // strategy.microbatches)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Problem:
     """The input of the search.
@@ -198,6 +225,8 @@ class Problem:
             of their use.
         max_workers: the most workers that a pipeline may have; by default the number of blocks.
         min_pipelines: the fewest pipelines that a plan may have.
+        global_batch: None if every pipeline keeps its batch size and accumulation, however many there are.
+        least_samples: no plan's batch sizes leave fewer in a pass, unless the command's own does.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -217,6 +246,8 @@ class Problem:
     ordered: bool = False
     max_workers: int | None = None
     min_pipelines: int = 1
+    global_batch: GlobalBatch | None = None
+    least_samples: int = LEAST_SAMPLES
 
     @property
     def num_blocks(self) -> int:
@@ -255,7 +286,7 @@ class Proposal:
     """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput.
 
     Attributes:
-        batch_sizes: one per pipeline, if they differ; `batches_per_s` then counts batches of the largest.
+        batch_sizes: one per pipeline, in place of the command's size, in which `batches_per_s` still counts.
         unequal: the pipelines, if they differ in depth, partition or micro-batches. They replace `assignment` and
             `counts`, which are then empty.
     """
@@ -301,10 +332,16 @@ class Proposal:
         return len(self.pipelines)
 
     @property
+    def has_stale_gradients(self) -> bool:
+        schedule = self.strategy.definition
+        return schedule.delayed or (self.num_stages > 1 and not schedule.flushes)
+
+    @property
     def needed_gain(self) -> float:
         """The gain that makes up for its options for slow links, and for micro-batches of several sizes."""
         options = dict(self.strategy.options)
-        gain = MIN_GAIN if self.batch_sizes else 1.0
+        sizes = {size / plan.microbatches for size, plan in zip(self.batch_sizes, self.pipelines, strict=False)}
+        gain = MIN_GAIN if len(sizes) > 1 else 1.0
         if "outer" in options:
             return gain * OUTER_GAIN
         return gain * MIN_GAIN if options else gain

@@ -8,8 +8,9 @@ job's efficiency is the product of two factors, each interpolated between the ro
     the schedule's        by the mean delay of its gradients, in updates
     the synchroniser's    by the replicas, the updates that a round spans, and how unequal the replicas' speeds are
 
-The estimate is the lower of the two models' products, and at most 1. `simulate`, `plan`, --replan and the warning at
-start-up all use it.
+The estimate is the lower of the two models' products, and at most 1. It counts as measured only if the job lies between
+rows of its own algorithm, or between them and an exact setting. Any other is a guess, which may order layouts but is
+never shown. `simulate`, `plan`, --replan and the warning at start-up all use this module.
 """
 
 from __future__ import annotations
@@ -17,23 +18,29 @@ from __future__ import annotations
 import csv
 from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
-from math import exp, log, log1p
+from itertools import chain
+from math import exp, inf, log, log1p
 from statistics import fmean
 from typing import NamedTuple
 
+from pipeline.core.all_reduce_codecs import CODECS, INT8
 from pipeline.core.io.package_data import package_text
 from pipeline.planning.problem import Strategy
-from pipeline.schedules.orders import pipedream_window
+from pipeline.schedules.orders import SCHEDULES, pipedream_window
 
 EXACT_SYNCHRONISERS = ("allreduce", "dist_sync")
-LINEAR_SYNCHRONISERS = ("powersgd",)  # they compress the mean gradient, whatever the number of replicas
+# PowerSGD's efficiency depends on how much it compresses, and not on the replicas. Its rows are of about 7-fold
+# compression, real models get far more, and a profile has no shapes from which to tell.
+POWERSGD = "powersgd"
 INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact one, since the measurements are noisy
+CODEC_GAIN = 1.05  # the same for a codec of all-reduce that is nearly exact
+NEARLY_EXACT = 0.97
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
 MEASURED_EXTRA_IN_FLIGHT = 2
+ROUNDING = 0.5  # the rows' rounds and slowdowns are whole numbers, which stand for all that round to them
 # Outer optimisers are made for rare averages, so they are estimated as local SGD with at most this many local steps.
 STEPS_OF_OUTER_OPTIMISERS = 4
-LONGEST_ROUND = 2  # times the longest measured one; the efficiency of longer rounds counts as unmeasured
 
 
 class Efficiency(NamedTuple):
@@ -41,20 +48,46 @@ class Efficiency(NamedTuple):
 
     Attributes:
         is_exact: the job computes the updates of one process, so `value` is 1.
-        is_measured: the table covers the job. If not, `value` is that of the nearest setting, and probably too high.
+        is_measured: the table covers the job. If not, `value` is only a guess from the nearest rows.
+        needed_gain: the factor in progress by which the job must beat an exact one.
     """
 
     value: float
     is_exact: bool = False
     is_measured: bool = True
+    needed_gain: float = INEXACT_GAIN
 
     @property
     def worth(self) -> float:
         """The factor by which a speed is multiplied to rank it."""
-        return self.value if self.is_exact else self.value / INEXACT_GAIN
+        return self.value / self.needed_gain
 
 
-EXACT = Efficiency(1.0, is_exact=True)
+EXACT = Efficiency(1.0, is_exact=True, needed_gain=1.0)
+
+
+class Spread(NamedTuple):
+    """How a job lies on its hosts, which decides what its codecs compress.
+
+    Attributes:
+        replica_hosts: the most hosts that hold replicas of one section.
+        splits_pipelines: whether a pipeline has stages on several hosts.
+    """
+
+    replica_hosts: int = 1
+    splits_pipelines: bool = False
+
+    @staticmethod
+    def of(hosts: Sequence[Sequence[str]], *, is_unequal: bool) -> Spread:
+        """Return the spread of workers on these hosts, [pipeline][worker]; a bound if the partitions are unequal."""
+        if is_unequal:
+            replica_hosts = min(len(hosts), len(set(chain(*hosts))))
+        else:
+            replica_hosts = max(len(set(replicas)) for replicas in zip(*hosts, strict=True))
+        return Spread(replica_hosts, any(len(set(pipeline)) > 1 for pipeline in hosts))
+
+
+ONE_HOST = Spread()
 
 
 class Setting(NamedTuple):
@@ -62,18 +95,41 @@ class Setting(NamedTuple):
 
     Attributes:
         delay: the updates between a batch's forward and its own update, on average over batches and stages.
+        stages: of the deepest pipeline, if their delays differ; else 1.
         double_buffered: the schedule is 2BW.
+        synchroniser: its name, or that of all-reduce's codec.
+        replicas: under int8 the hosts, since the replicas of a host add exactly.
         round_updates: the updates from one exchange to the next; 0 if a blocking one follows each update.
         lag: the share of their speed by which the replicas are behind the fastest, on average.
+        slowdown: of the slowest replica, if the others do not wait for it.
+        zero_staleness, has_linear_updates: as in `Strategy`.
     """
 
     delay: float = 0.0
+    stages: int = 1
     double_buffered: bool = False
     predicts_weights: bool = False
     synchroniser: str = "allreduce"
     replicas: int = 1
     round_updates: float = 0.0
     lag: float = 0.0
+    slowdown: float = 1.0
+    zero_staleness: bool = False
+    has_linear_updates: bool = False
+
+    def has_schedule_of(self, other: Setting) -> bool:
+        return (self.double_buffered, self.predicts_weights) == (other.double_buffered, other.predicts_weights)
+
+    def has_synchroniser_of(self, other: Setting) -> bool:
+        return (self.synchroniser, self.zero_staleness) == (other.synchroniser, other.zero_staleness)
+
+    def is_within(self, other: Setting) -> bool:
+        """Return whether this is the same algorithm as `other`, with no more delay, stages or replicas."""
+        if not self.has_synchroniser_of(other) or (self.delay and not self.has_schedule_of(other)):
+            return False
+        return (
+            round(self.delay - other.delay, 9) <= 0 and self.stages <= other.stages and self.replicas <= other.replicas
+        )
 
 
 Measurements = Mapping[Setting, float]  # of one model
@@ -84,6 +140,7 @@ def estimate_efficiency(
     depths: Sequence[int],
     *,
     accumulate: int,
+    spread: Spread,
     round_updates: float = 1.0,
     speeds: Sequence[float] = (),
 ) -> Efficiency:
@@ -94,12 +151,20 @@ def estimate_efficiency(
         round_updates: the updates that a round spans, if rounds run in the background.
         speeds: of the pipelines, if they are known.
     """
-    setting = setting_of(strategy, depths, accumulate=accumulate, round_updates=round_updates, speeds=speeds)
-    if not strategy.is_variant or len(depths) == 1:
-        return _estimate(setting)
-    if strategy.has_outer_optimiser and strategy.local_steps > STEPS_OF_OUTER_OPTIMISERS:
+    setting = setting_of(
+        strategy, depths, accumulate=accumulate, spread=spread, round_updates=round_updates, speeds=speeds
+    )
+    if strategy.has_outer_optimiser and setting.round_updates > STEPS_OF_OUTER_OPTIMISERS:
         setting = setting._replace(round_updates=STEPS_OF_OUTER_OPTIMISERS)
-    return _estimate(setting)._replace(is_exact=False, is_measured=False)
+    estimate = _estimate(setting)
+
+    runs_variant = strategy.is_variant and (setting.replicas > 1 or strategy.uses_servers)
+    has_unknown_delay = setting.delay > 0 and strategy.schedule not in SCHEDULES
+    if runs_variant or has_unknown_delay:
+        return Efficiency(estimate.value, is_measured=False)
+    if strategy.compresses_activations and spread.splits_pipelines:  # only a user turns that on, so it needs no gain
+        return estimate._replace(is_exact=False, is_measured=False)
+    return estimate
 
 
 def setting_of(
@@ -107,6 +172,7 @@ def setting_of(
     depths: Sequence[int],
     *,
     accumulate: int,
+    spread: Spread = ONE_HOST,
     round_updates: float = 1.0,
     speeds: Sequence[float] = (),
 ) -> Setting:
@@ -117,7 +183,14 @@ def setting_of(
         double_buffered=strategy.definition.delayed,
         predicts_weights=strategy.predicts_weights,
     )
-    if len(depths) == 1 or strategy.synchroniser in EXACT_SYNCHRONISERS:
+    if setting.delay and not setting.double_buffered:
+        setting = setting._replace(stages=max(depths))
+
+    replicas = spread.replica_hosts if strategy.codec == INT8 else len(depths)
+    if strategy.codec and replicas > 1:
+        return setting._replace(synchroniser=strategy.codec, replicas=replicas)
+    averages_gradients = strategy.has_linear_updates and strategy.local_steps == 1 and not setting.delay
+    if replicas == 1 or strategy.synchroniser in EXACT_SYNCHRONISERS or averages_gradients:
         return setting
 
     if strategy.in_background:
@@ -129,12 +202,17 @@ def setting_of(
     else:
         round_updates = 0.0
 
-    # A slow replica can raise the efficiency. That must not make the planner build pipelines of unequal depth.
-    lag = 0.0
-    if any(speeds) and not strategy.shared and len(delays) == 1:
-        lag = 1 - fmean(speeds) / max(speeds)
+    if any(speeds) and not strategy.shared:
+        setting = setting._replace(slowdown=max(speeds) / min(speeds) if all(speeds) else inf)
+        # A slow replica can raise the efficiency. That must not make the planner build pipelines of unequal depth.
+        if len(delays) == 1:
+            setting = setting._replace(lag=1 - fmean(speeds) / max(speeds))
     return setting._replace(
-        synchroniser=strategy.synchroniser, replicas=len(depths), round_updates=round_updates, lag=lag
+        synchroniser=strategy.synchroniser,
+        replicas=replicas,
+        round_updates=round_updates,
+        zero_staleness=strategy.zero_staleness,
+        has_linear_updates=strategy.has_linear_updates,
     )
 
 
@@ -156,12 +234,42 @@ def _estimate(setting: Setting) -> Efficiency:
 
 def efficiency_from(by_model: Mapping[str, Measurements], setting: Setting) -> Efficiency:
     """Return the estimate for an inexact setting from these measurements."""
-    products = [_schedule_factor(rows, setting) * _synchroniser_factor(rows, setting) for rows in by_model.values()]
-    rounds = [
-        row.round_updates for rows in by_model.values() for row in rows if row.synchroniser == setting.synchroniser
-    ]
-    is_measured = bool(rounds) and setting.round_updates <= LONGEST_ROUND * max(rounds)
-    return Efficiency(min(1.0, *products), is_measured=is_measured)
+    tables = list(by_model.values())
+    if setting.has_linear_updates:
+        tables = [_with_exact_rounds(rows, setting.synchroniser) for rows in tables]
+    products = [_schedule_factor(rows, setting) * _synchroniser_factor(rows, setting) for rows in tables]
+    value = min(1.0, *products)
+    if not all(_covers(rows, setting) for rows in tables):
+        return Efficiency(value, is_measured=False)
+    if setting.synchroniser in CODECS and value >= NEARLY_EXACT:
+        return Efficiency(value, needed_gain=CODEC_GAIN)
+    return Efficiency(value)
+
+
+def efficiency_of_milder(setting: Setting) -> float:
+    """Return the lowest figure of the setting's algorithm with no more delay, replicas or updates per round; else 1."""
+    lowest = 1.0
+    for rows in measurements().values():
+        for row, efficiency in rows.items():
+            if row.is_within(setting) and row.round_updates <= setting.round_updates:
+                lowest = min(lowest, efficiency)
+    return lowest
+
+
+def _with_exact_rounds(rows: Measurements, synchroniser: str) -> Measurements:
+    """Add the rows of an average after every update, which is exact if the updates are linear."""
+    undelayed = [row for row in rows if row.synchroniser == synchroniser and not row.delay]
+    return {**rows, **{row._replace(round_updates=0.0): 1.0 for row in undelayed}}
+
+
+def _covers(rows: Measurements, setting: Setting) -> bool:
+    """Return whether a setting lies between the rows, or between them and one synchronous replica."""
+    enclosing = [row for row in rows if setting.is_within(row)]
+    if not enclosing or setting.synchroniser == POWERSGD:
+        return False
+    rounds = [row.round_updates for row in enclosing]
+    has_known_rounds = min(rounds) <= setting.round_updates < max(rounds) + ROUNDING
+    return has_known_rounds and setting.slowdown < max(row.slowdown for row in enclosing) + ROUNDING
 
 
 def _schedule_factor(rows: Measurements, setting: Setting) -> float:
@@ -182,11 +290,11 @@ def _synchroniser_factor(rows: Measurements, setting: Setting) -> float:
     undelayed = {}
     delayed = {}
     for row, efficiency in rows.items():
-        if row.synchroniser == setting.synchroniser and row.delay:
+        if row.has_synchroniser_of(setting) and row.delay:
             delayed[row] = efficiency / _schedule_factor(rows, row)
-        elif row.synchroniser == setting.synchroniser:
+        elif row.has_synchroniser_of(setting):
             undelayed[row] = efficiency
-    if setting.synchroniser in LINEAR_SYNCHRONISERS:
+    if setting.synchroniser == POWERSGD:
         return min(undelayed.values(), default=1.0)
     if not (setting.delay and delayed and undelayed):
         return _factor_among(undelayed or delayed, setting)
@@ -258,6 +366,7 @@ def parse_measurements(text: str) -> dict[str, Measurements]:
             shared=False,
             extra_in_flight=MEASURED_EXTRA_IN_FLIGHT,
             predicts_weights=row["predict_weights"] == "1",
+            zero_staleness=row["staleness"] == "0",
         )
         replicas = int(row["replicas"])
         speeds = [1.0] * (replicas - 1) + [1 / float(row["slowdown"])]

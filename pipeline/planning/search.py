@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +24,7 @@ from numpy.typing import NDArray
 
 from pipeline.planning.cost_tables import CostTables, Floats, Indices, relative_speeds, remaining_seconds, speeds_of
 from pipeline.planning.dp_partition import Options, StageChain, balanced_partition, best_chain
+from pipeline.planning.global_batch import can_divide, searched_problem, searched_share
 from pipeline.planning.layouts import groups_of, multisets, regular_layouts
 from pipeline.planning.problem import Assignment, Problem, Proposal, Strategy
 
@@ -86,7 +88,11 @@ def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0)
 
     The list is empty if the model does not fit into the devices' memory.
     """
-    best = _Best(most, worth)
+
+    def worth_of_batch(strategy: Strategy, stages: int, pipelines: int) -> float:
+        return worth(strategy, stages, pipelines) * searched_share(problem, pipelines)
+
+    best = _Best(most, worth_of_batch)
     promising = list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
         if task.limit > best.to_beat(task):
@@ -97,7 +103,7 @@ def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0)
             for proposal in proposals:
                 best.take(proposal)
             speed = max((proposal.batches_per_s for proposal in proposals if proposal), default=0.0)
-            promising.append((speed * worth(*task.group, task.pipelines), task))
+            promising.append((speed * worth_of_batch(*task.group, task.pipelines), task))
     promising.sort(key=lambda pair: (-pair[0], -pair[1].limit))
     few = len(problem.devices) <= FEW
     if not few:
@@ -112,19 +118,27 @@ def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0)
 def _tasks(problem: Problem) -> list[_LayoutSize]:
     """Return all layout sizes, the highest bounds and the fewest stages first."""
     number = len(problem.devices)
+    kinds = [kind for _, kind in problem.devices]
     tasks = []
     alone = {
         (strategy.schedule, strategy.microbatches): strategy for strategy in reversed(problem.strategies)
     }.values()  # with one pipeline, synchronisers do not differ
+    on_pipelines = cache(partial(searched_problem, problem))
     for strategy in problem.strategies:
-        tables = CostTables(problem, strategy)
-        factors = sorted(relative_speeds(tables)[[kind for _, kind in problem.devices]], reverse=True)
-        whole_s = float(remaining_seconds(tables)[0])
+        known_tables: dict[tuple[float, int], CostTables] = {}  # by the size of a batch, and the accumulation
         most = strategy.most_stages(min(number, problem.max_workers or problem.num_blocks))
-        for stages in range(strategy.min_stages, most + 1):
-            fewest = max(problem.min_pipelines, 1 if strategy in alone else 2)
-            for pipelines in range(number // stages, fewest - 1, -1):
-                limit = float(sum(factors[: stages * pipelines])) / (tables.steps(stages) * whole_s)
+        fewest = max(problem.min_pipelines, 1 if strategy in alone else 2)
+        for pipelines in range(number // strategy.min_stages, fewest - 1, -1):
+            if not can_divide(problem, strategy, pipelines):
+                continue
+            key = searched_share(problem, pipelines), on_pipelines(pipelines).accumulate
+            if key not in known_tables:
+                known_tables[key] = CostTables(on_pipelines(pipelines), strategy)
+            tables = known_tables[key]
+            factors = np.sort(relative_speeds(tables)[kinds])[::-1]
+            whole_s = float(remaining_seconds(tables)[0])
+            for stages in range(strategy.min_stages, min(most, number // pipelines) + 1):
+                limit = float(factors[: stages * pipelines].sum()) / (tables.steps(stages) * whole_s)
                 tasks.append(_LayoutSize(limit, tables, stages, pipelines))
     return sorted(tasks, key=lambda task: (-task.limit, task.stages))
 

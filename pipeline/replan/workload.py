@@ -232,6 +232,8 @@ def _read_strategy(raw: Any) -> Strategy:
         waits_for_transfers="waits_for_transfers" in strategy and strategy["waits_for_transfers"] is True,
         is_variant="is_variant" in strategy and strategy["is_variant"] is True,
         has_outer_optimiser="has_outer_optimiser" in strategy and strategy["has_outer_optimiser"] is True,
+        has_linear_updates="has_linear_updates" in strategy and strategy["has_linear_updates"] is True,
+        compresses_activations="compresses_activations" in strategy and strategy["compresses_activations"] is True,
         fragments=_count(strategy, "fragments"),
         gathered=strategy.number("gathered", most=LARGEST_COUNT),
         allows_shares=strategy["allows_shares"] is True,

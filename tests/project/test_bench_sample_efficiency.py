@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from bench.efficiency_run import Setting, StackedModel, final_loss
+from bench.efficiency_run import Int8Mean, Setting, StackedModel, final_loss
 from bench.efficiency_tasks import TASKS, Samples
 from bench.sample_efficiency import PRESETS, sample_efficiency, tuned_rate
 
@@ -49,6 +49,24 @@ def test_passes_that_are_differentiated_together_train_as_single_ones_do(name, m
 
     monkeypatch.setattr(StackedModel, "differentiate", one_by_one)
     assert loss_after_four_updates(name, setting) == pytest.approx(together, abs=1e-5)
+
+
+@pytest.mark.parametrize("hosts", [2, 4])
+def test_int8_rounds_each_matrix_by_its_own_scale_and_no_vector(hosts):
+    torch.manual_seed(0)
+    shapes = {"large": torch.Size((10, 10)), "small": torch.Size((10, 10)), "bias": torch.Size((100,))}
+    scales = torch.tensor([[1000.0], [1.0], [1.0]])
+    gradients = scales * torch.rand(hosts, 3, 100)
+    mean = Int8Mean(shapes)(list(gradients.flatten(1))).view(3, 100)
+    large, small, bias = ((mean - gradients.mean(0)) / scales).abs().amax(1).tolist()
+    assert 1e-3 < min(large, small) <= max(large, small) < 1 / 127
+    assert bias < 1e-6
+
+
+@pytest.mark.parametrize("codec", ["int8", "bf16"])
+def test_a_codec_changes_the_loss_a_little(codec):
+    compressed = loss_after_four_updates("resnet", Setting(sync=codec, replicas=2))
+    assert 1e-6 < abs(compressed - loss_after_four_updates("resnet", Setting())) < 1e-2
 
 
 def test_replicas_that_average_after_every_step_of_sgd_have_the_synchronous_loss():

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pipeline.planning.sample_efficiency import LOW_EFFICIENCY, Efficiency, estimate_efficiency
+from pipeline.planning.sample_efficiency import (
+    LOW_EFFICIENCY,
+    ONE_HOST,
+    Efficiency,
+    efficiency_of_milder,
+    estimate_efficiency,
+    setting_of,
+)
 from pipeline.schedules.config import STALE_SCHEDULES
 from pipeline.schedules.staleness import staleness_warning, tolerates_old_gradients
 from pipeline.settings import Settings
@@ -12,8 +19,19 @@ from pipeline.train.choices.layout_costs import strategy_of
 
 
 def efficiency_at_start(settings: Settings, depths: Sequence[int]) -> Efficiency:
-    """Return the estimate for pipelines of these depths. No round has been timed, so each is taken to be short."""
-    return estimate_efficiency(strategy_of(settings), depths, accumulate=settings.accumulate)
+    """Return the estimate for pipelines of these depths, as on one host, where rounds are short."""
+    return estimate_efficiency(strategy_of(settings), depths, accumulate=settings.accumulate, spread=ONE_HOST)
+
+
+def _known_bound(settings: Settings, depths: Sequence[int]) -> float:
+    """Return the efficiency if it is measured, else that of a milder setting that is; 1 if nothing is known."""
+    efficiency = efficiency_at_start(settings, depths)
+    if efficiency.is_measured:
+        return efficiency.value
+    strategy = strategy_of(settings)
+    if strategy.is_variant:
+        return 1.0
+    return efficiency_of_milder(setting_of(strategy, depths, accumulate=settings.accumulate))
 
 
 def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> str:
@@ -24,12 +42,12 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> st
     # The table's optimisers have more momentum, and suffer more from PipeDream's delay.
     is_tolerant = settings.pipeline in STALE_SCHEDULES and tolerates_old_gradients(settings) and settings.preset is None
     depth = 1 if is_tolerant else stages
-    efficiency = efficiency_at_start(settings, [depth] * pipelines).value
+    of_schedule = _known_bound(settings, [depth])
+    efficiency = min(of_schedule, _known_bound(settings, [depth] * pipelines))
     # 2BW is above the limit only at the lower learning rate that the table gives it.
     if efficiency >= LOW_EFFICIENCY and settings.pipeline != "2bw":
         return ""
 
-    of_schedule = efficiency_at_start(settings, [depth]).value
     causes = []
     remedies = []
     if of_schedule < 1:
@@ -40,7 +58,12 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> st
     if efficiency < of_schedule:
         causes.append(f"--sync {settings.synchroniser} on {pipelines} pipelines")
         remedies.append("--sync allreduce")
+        if settings.synchroniser == "hetpipe" and settings.staleness != 0:
+            remedies.insert(0, "--staleness 0")
+    finding = f"a sample teaches about {efficiency:.2f} times as much as in synchronous training"
+    if not efficiency_at_start(settings, [depth] * pipelines).is_measured:
+        finding = f"the sample efficiency is not measured, but that of a milder setting is only {efficiency:.2f}"
     return (
-        f"warning: under {' and '.join(causes)}, a sample teaches about {efficiency:.2f} times as much as in "
-        f"synchronous training (an estimate from small models); give {', or '.join(remedies)}"
+        f"warning: under {' and '.join(causes)}, {finding} (an estimate from small models); "
+        f"give {', or '.join(remedies)}"
     )

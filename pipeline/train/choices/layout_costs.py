@@ -30,11 +30,9 @@ from pipeline.sync.registry import (
     resolve_local_steps,
 )
 from pipeline.train.checks.unequal import allows_unequal
+from pipeline.train.choices.measured_options import has_linear_updates, is_variant
 
 VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor; any other is taken to be like int8
-MEASURED_COMPRESSORS = {
-    "ef_sgd": "int8"
-}  # by synchroniser, in the table of sample efficiency; others have their default
 
 
 def strategy_of(settings: Settings) -> Strategy:
@@ -51,7 +49,7 @@ def strategy_of(settings: Settings) -> Strategy:
         name,
         shared=name not in ASYNCHRONOUS,
         local_steps=local_steps,
-        compressed=has_compressor and not settings.all_reduce_codec,
+        compressed=has_compressor and name != "allreduce",
         codec=settings.all_reduce_codec or "",
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
@@ -67,7 +65,10 @@ def strategy_of(settings: Settings) -> Strategy:
         shares_counts=shares_counts(settings),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
-        is_variant=_is_variant(settings),
+        is_variant=is_variant(settings),
+        has_linear_updates=has_linear_updates(settings),
+        zero_staleness=settings.staleness == 0,
+        compresses_activations=settings.activation_compression is not None,
         has_outer_optimiser=settings.outer != "none",
     )
     if registered is None or not registered.streams:
@@ -76,18 +77,6 @@ def strategy_of(settings: Settings) -> Strategy:
     overlap = settings.overlap_steps or 0
     fragments = settings.fragments or 1
     return replace(strategy, compressed=False, overlap=overlap, fragments=fragments, gathered=streamed)
-
-
-def _is_variant(settings: Settings) -> bool:
-    """Return whether the synchroniser has options that change what it learns, and that `bench/` has not measured."""
-    compressor = settings.compressor
-    if settings.synchroniser == "powersgd" and compressor in ("low-rank", "low-rank:4"):
-        compressor = None
-    if compressor != MEASURED_COMPRESSORS.get(settings.synchroniser):
-        return True
-    changes_rounds = settings.team > 1 or settings.host_steps is not None or settings.wave is not None
-    changes_updates = settings.outer != "none" or settings.sync_momentum != "keep" or settings.async_rule != "plain"
-    return changes_rounds or changes_updates or settings.gc_type != "none"
 
 
 def shares_counts(settings: Settings) -> bool:

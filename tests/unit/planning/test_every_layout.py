@@ -138,7 +138,7 @@ def test_replan_finds_a_layout_that_is_no_slower_than_the_running_one(schedule, 
 @thorough(except_cases=["interleaved-3"])
 @pytest.mark.parametrize(("schedule", "workers"), LAYOUTS)
 def test_plan_proposes_the_given_schedule_with_recomputation(tmp_path, monkeypatch, schedule, workers):
-    monkeypatch.setattr("pipeline.analysis.plan.SIMULATE_S", 0.0)  # one proposal is simulated
+    monkeypatch.setattr("pipeline.analysis.plan.SIMULATE_S", 0.0)  # only the first proposals are simulated
     save_profile(tmp_path / "gpu.json", PROFILE)
     offers = [AvailableDevice(worker.device) for worker in across_hosts(workers, 1).workers()]
     argv = arguments(schedule, f"--recompute --emulate {tmp_path / 'gpu.json'}")

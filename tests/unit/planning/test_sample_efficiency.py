@@ -15,10 +15,11 @@ from pipeline.analysis.plan import propose
 from pipeline.analysis.simulate import on_pipelines, settings_of, simulate
 from pipeline.models.profile_file import save_profile
 from pipeline.placement import AvailableDevice, grid, rgpu
-from pipeline.planning.sample_efficiency import Setting, efficiency_from
+from pipeline.planning.sample_efficiency import EXACT, Efficiency, Setting, Spread, efficiency_from, estimate_efficiency
 from pipeline.replan.planner import predict, replan
 from pipeline.replan.workload import Layout
 from pipeline.train.checks.efficiency import efficiency_at_start, efficiency_warning
+from pipeline.train.choices.layout_costs import strategy_of
 from tests.conftest import ROOT, thorough
 from tests.unit.planning.test_replan import PREDUCE, offers, workload
 
@@ -49,30 +50,38 @@ MADE_UP = {
     averaging(4): 0.9,
     averaging(4, 3): 0.81,
     averaging(16): 0.4,
-    averaging(4, lag=0.2): 0.72,
+    averaging(4, lag=0.2, slowdown=3): 0.72,
     Setting(delay=0.25): 0.8,
     averaging(4, delay=0.25): 0.6,
 }
 
 
 @pytest.mark.parametrize(
-    ("setting", "expected"),
+    ("setting", "expected", "is_measured"),
     [
-        (averaging(4, 3), 0.81),
-        (averaging(2), 0.9**0.5),
-        (averaging(8), (0.9 * 0.4) ** 0.5),
-        (averaging(64), 0.4 * 0.4 / 0.9),
-        (averaging(4, 0), 0.9),
-        (averaging(16, lag=0.1), 0.4 * 0.8**0.5),
-        (averaging(4, lag=0.7), 0.72),
-        (averaging(4, delay=0.25), 0.6),
-        (averaging(4, 3, delay=0.25), 0.6 * 0.9),
-        (averaging(16, delay=0.25), 0.6 * 0.4 / 0.9),
-        (Setting(delay=1.25**2 - 1), 0.8**2),
+        (averaging(4, 3), 0.81, True),
+        (averaging(2), 0.9**0.5, True),
+        (averaging(8), (0.9 * 0.4) ** 0.5, True),
+        (averaging(64), 0.4 * 0.4 / 0.9, False),
+        (averaging(4, 0), 0.9, False),
+        (averaging(4, 7), 0.81 * 0.9, False),
+        (averaging(4, lag=0.1, slowdown=2), 0.9 * 0.8**0.5, True),
+        (averaging(16, lag=0.1, slowdown=2), 0.4 * 0.8**0.5, False),
+        (averaging(4, lag=0.7, slowdown=9), 0.72, False),
+        (averaging(4, delay=0.25), 0.6, True),
+        (averaging(4, 3, delay=0.25), 0.6 * 0.9, False),
+        (averaging(16, delay=0.25), 0.6 * 0.4 / 0.9, False),
+        (Setting(delay=1.25**2 - 1), 0.8**2, False),
     ],
 )
-def test_settings_between_and_beyond_the_rows_follow_their_trend(setting, expected):
-    assert efficiency_from({"m": MADE_UP}, setting) == (pytest.approx(expected), False, True)
+def test_settings_follow_the_rows_trend_and_are_measured_only_between_them(setting, expected, is_measured):
+    assert efficiency_from({"m": MADE_UP}, setting) == Efficiency(pytest.approx(expected), is_measured=is_measured)
+
+
+@pytest.mark.parametrize(("name", "value", "gain"), [("int8", 0.97, 1.05), ("int8", 0.96, 1.15), ("ef_sgd", 1, 1.15)])
+def test_only_a_nearly_exact_codec_needs_no_more_than_five_percent(name, value, gain):
+    setting = Setting(synchroniser=name, replicas=2)
+    assert efficiency_from({"m": {setting: value}}, setting).worth == pytest.approx(value / gain)
 
 
 def test_the_lower_of_two_models_counts_and_at_most_one():
@@ -88,15 +97,15 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         (f"{PRESET} --adpsgd", [4] * 4, {"schedule": "pipedream", "sync": "adpsgd"}),
         (f"{PRESET} --local-sgd", [4] * 4, {"schedule": "pipedream", "sync": "local_sgd", "updates_per_round": 4}),
         ("--pipeline dp --local-sgd --local-steps 16", [1] * 16, {"replicas": 16, "updates_per_round": 16}),
-        (f"{PRESET} --pipeline hetpipe", [4] * 4, {"schedule": "hetpipe"}),
-        ("--pipeline dp --sync powersgd", [1] * 2, {"sync": "powersgd"}),
+        (f"{PRESET} --pipeline hetpipe", [4] * 4, {"staleness": 1}),
+        (f"{PRESET} --pipeline hetpipe --staleness 0", [4] * 4, {"staleness": 0}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
         ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
     ],
 )
 def test_a_measured_setting_gets_its_row(flags, depths, row):
     efficiency = efficiency_at_start(settings_with(flags, len(depths)), depths)
-    assert efficiency == (pytest.approx(measured(**row)), False, True)
+    assert efficiency == Efficiency(pytest.approx(measured(**row)))
 
 
 @pytest.mark.parametrize(
@@ -107,10 +116,12 @@ def test_a_measured_setting_gets_its_row(flags, depths, row):
         ("--pipeline pipedream", [1, 1]),
         ("--pipeline gpipe --preduce", [4]),
         ("--pipeline dp --sync dist_sync", [1, 1]),
+        ("--pipeline dp --local-sgd --local-steps 1", [1] * 64),
+        ("--pipeline dp --compressor none", [1, 1]),
     ],
 )
 def test_synchronous_training_is_exact(flags, depths):
-    assert efficiency_at_start(settings_with(flags), depths) == (1, True, True)
+    assert efficiency_at_start(settings_with(flags), depths) == EXACT
 
 
 @pytest.mark.parametrize(
@@ -121,6 +132,16 @@ def test_synchronous_training_is_exact(flags, depths):
         "--local-sgd --local-steps 500",
         "--sync ef_sgd --compressor sign",
         "--sync dist_sync --compressor 2bit",
+        "--sync powersgd",
+        "--local-sgd --local-steps 17",
+        "--local-sgd --local-steps 1 --optimizer adamw",
+        "--local-sgd --local-steps 2 --clip-grad-norm 1",
+        "--local-sgd --initial-steps 10",
+        "--local-sgd --partition-data sorted",
+        "--preduce --max-group 2",
+        "--preduce --wait reference",
+        "--adpsgd --adpsgd-matching sync",
+        "--sync ef_sgd --compressor int8 --compress-together 1000",
     ],
 )
 def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
@@ -128,14 +149,57 @@ def test_what_the_table_lacks_is_neither_measured_nor_exact(flags):
     assert not efficiency.is_measured and not efficiency.is_exact
 
 
+@pytest.mark.parametrize(
+    ("flags", "depths"),
+    [
+        ("--pipeline hetpipe --staleness inf", [4] * 4),
+        ("--pipeline hetpipe --push-scale sum", [4] * 4),
+        ("--pipeline hetpipe --accumulate 8", [4] * 8),
+        ("--pipeline dp --preduce", [1] * 256),
+        ("--pipeline dp --sync dist_sync --compressor 2bit", [1]),
+        ("--accumulate 512", [32]),
+    ],
+)
+def test_nor_are_other_options_of_servers_or_larger_layouts(flags, depths):
+    assert not efficiency_at_start(settings_with(f"{PRESET} {flags}", len(depths)), depths).is_measured
+
+
+def test_two_local_steps_of_sgd_lie_between_exact_training_and_four():
+    efficiency = efficiency_at_start(settings_with("--pipeline dp --local-sgd --local-steps 2"), [1] * 16)
+    assert efficiency.is_measured
+    assert measured(sync="local_sgd", replicas=16, updates_per_round=4) + 0.05 < efficiency.value < 0.95
+
+
+def on_hosts(flags, pipelines):
+    """Return the efficiency of pipelines whose workers are on the hosts that these letters name."""
+    hosts = pipelines.split()
+    strategy = strategy_of(settings_with(f"--pipeline 1f1b {flags}"))
+    return estimate_efficiency(strategy, list(map(len, hosts)), accumulate=1, spread=Spread.of(hosts, is_unequal=False))
+
+
+def test_compression_between_hosts_counts_only_where_something_crosses():
+    assert on_hosts("--compressor int8", "ab ab") == on_hosts("--activation-compression int8", "aa bb") == EXACT
+    two_hosts = on_hosts("--compressor int8", "a b " * 32)
+    assert two_hosts[:3] == (pytest.approx(measured(sync="int8", replicas=2)), False, True)
+    assert not on_hosts("--compressor int8", "a b c d e").is_measured
+    assert on_hosts("--activation-compression int8", "ab")[1:3] == (False, False)
+
+
 # --- start-up
 
 
-@pytest.mark.parametrize("variant", ["", "--sync-momentum average"])
-def test_rare_averages_warn_under_local_sgd_but_not_under_diloco(variant):
-    flags = f"--pipeline dp --local-sgd --local-steps 32 {variant}"
-    assert "--sync local_sgd on 16 pipelines" in efficiency_warning(settings_with(flags), stages=1, pipelines=16)
-    assert not efficiency_warning(settings_with(f"{flags} --outer diloco"), stages=1, pipelines=16)
+def test_rarer_averages_than_were_measured_warn_with_the_measured_figure():
+    settings = settings_with("--pipeline dp --local-sgd --local-steps 32")
+    warning = efficiency_warning(settings, stages=1, pipelines=64)
+    figure = measured(replicas=16, updates_per_round=16)
+    assert f"not measured, but that of a milder setting is only {figure:.2f}" in warning
+    assert warning.endswith("give --sync allreduce")
+    assert not efficiency_warning(settings, stages=1, pipelines=4)
+
+
+@pytest.mark.parametrize("flags", ["--local-steps 1", "--local-steps 500 --outer diloco"])
+def test_a_guess_is_no_reason_for_a_warning(flags):
+    assert not efficiency_warning(settings_with(f"--pipeline dp --local-sgd {flags}"), stages=1, pipelines=64)
 
 
 def test_start_up_warns_of_2bw_with_its_figure():
@@ -143,13 +207,12 @@ def test_start_up_warns_of_2bw_with_its_figure():
     assert f"about {measured(schedule='2bw'):.2f} times" in warning and warning.endswith("give --pipeline 1f1b")
 
 
-def test_start_up_warns_of_very_many_replicas_that_average_weights():
-    settings = settings_with("--pipeline dp --local-sgd")
-    assert efficiency_warning(settings, stages=1, pipelines=4) == ""
-    assert efficiency_warning(settings, stages=1, pipelines=1024).endswith("give --sync allreduce")
+def test_start_up_names_the_staleness_at_which_hetpipe_learns_more():
+    warning = efficiency_warning(settings_with(f"{PRESET} --pipeline hetpipe", 4), stages=4, pipelines=4)
+    assert f"about {measured(staleness=1):.2f} times" in warning and "give --staleness 0" in warning
 
 
-@pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe"])
+@pytest.mark.parametrize("flags", ["", "--preduce", "--adpsgd", "--local-sgd", "--pipeline hetpipe --staleness 0"])
 def test_the_readmes_settings_get_no_warning(flags):
     assert efficiency_warning(settings_with(f"{PRESET} {flags}", 4), stages=4, pipelines=4) == ""
 

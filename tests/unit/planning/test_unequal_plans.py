@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from heturun.__main__ import main
-from pipeline.analysis.plan import _proposals, propose
+from pipeline.analysis.plan import propose
 from pipeline.analysis.simulate import settings_of
 from pipeline.errors import UserError
 from pipeline.models.profile_file import (
@@ -33,6 +33,7 @@ from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.packing import DEVICE_COST
 from pipeline.planning.problem import MIN_GAIN, PipelinePlan, Strategy
+from pipeline.planning.proposals import proposals_for
 from pipeline.planning.search import best_partition
 from pipeline.planning.step_time import StepTimes
 from pipeline.train.checks.unequal import check_unequal
@@ -138,7 +139,7 @@ def test_a_tied_weight_costs_the_same_in_a_layout_and_in_its_programs(frozen, se
 def test_plan_ranks_a_searched_rectangle_by_the_time_of_its_whole_layout():
     """Four micro-batches take 1.5 s each in the slow stage, and the bubble is the fast stage's 0.5 s."""
     asked = problem([2.0, 6.0], [1.0, 1.0], [SHARED])
-    proposals = _proposals(settings_of("train_resnet.py", []), asked, lambda proposal: True)
+    proposals = proposals_for(asked, lambda proposal: True, batch_size=128)
     (two_stages,) = (proposal for proposal in proposals if proposal.num_stages == 2)
     assert 1 / two_stages.batches_per_s == pytest.approx(6.5)
 
@@ -154,7 +155,7 @@ def test_a_costly_tie_does_not_rule_out_the_layout_whose_v_placement_avoids_it()
         tied=(TiedSize("b0", "b7", 10**10),),
         message_s=lambda source, to, size: 0.0 if source == to else size / 1e9,
     )
-    best = _proposals(settings_of("train_resnet.py", []), asked, lambda proposal: True)[0]
+    best = proposals_for(asked, lambda proposal: True, batch_size=128)[0]
     assert best.strategy == v_shaped
     assert len(best.devices) == 4
 

@@ -53,7 +53,7 @@ def ranked(speeds, efficiencies, **options):
     def simulate(proposal: Proposal) -> SimulatedPlan:
         index = proposals.index(proposal)
         figures = {"samples_per_s": speeds[index], "efficiency": efficiencies[index]}
-        return SimulatedPlan(proposal=proposal, busy=1.0, memory_bytes=(), memory="", **figures)
+        return SimulatedPlan(proposal=proposal, global_batch=8, busy=1.0, memory_bytes=(), memory="", **figures)
 
     plans = rank_proposals(simulate, proposals[::-1], clock=lambda: 0.0, on_progress=lambda done, of: None, **options)
     return plans, proposals.index(plans[0].proposal)
@@ -66,12 +66,14 @@ def test_plans_are_ranked_by_progress_and_an_inexact_one_needs_fifteen_percent_m
     assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
 
 
-def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_its_synchroniser() -> None:
+def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_what_makes_it_inexact() -> None:
     efficiencies = [EXACT, Efficiency(0.8), Efficiency(1.0, is_measured=False)]
     plans, first = ranked((100, 100, 900), efficiencies)
     assert first == 0
     assert unmeasured_alternative(plans).startswith("plan 3 has 9.0 times the samples/s of plan 1")
-    assert ranked((100, 100, 900), efficiencies, is_sync_chosen=True)[1] == 2
+    assert ranked((100, 100, 900), efficiencies, chosen={"--sync"})[1] == 0
+    assert unmeasured_alternative(plans).endswith("give --pipeline pipedream --sync preduce")
+    assert ranked((100, 100, 900), efficiencies, chosen={"--pipeline", "--sync"})[1] == 2
 
 
 def test_plan_tries_zero_bubble_and_v_schedules_by_default(folder, capsys) -> None:  # noqa: F811

@@ -153,10 +153,11 @@ def test_simulate_accumulates_to_the_presets_global_batch(tmp_path, flags, batch
     assert [worker["batches"] for worker in report["workers"]] == [batches * report["updates"]] * 2
 
 
-def test_plan_compares_schedules_and_synchronisers_under_a_preset(tmp_path):
+def test_plan_compares_schedules_and_synchronisers_under_a_preset(tmp_path, monkeypatch):
+    monkeypatch.setattr("pipeline.analysis.plan.SIMULATE_S", float("inf"))
     save_profile(tmp_path / "gpu.json", resnet50())
     argv = f"--preset resnet50-imagenet --global-batch 64 --emulate {tmp_path / 'gpu.json'}".split()
     offers = [AvailableDevice(rgpu("w0", index)) for index in range(2)]
     report, options = propose("train_resnet.py", argv, offers, profiles=(), out=tmp_path / "plans.py")
-    assert all(name in report for name in ("allreduce", "preduce", "pipedream", "1f1b")), report
+    assert all(name in report for name in ("allreduce", "preduce", "data parallelism", "zb-h1")), report
     assert settings_of("train_resnet.py", options).batch_size == 32
