@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 
+from bench import netns
 from bench.split import comparisons_share
 from tests.conftest import thorough
 
@@ -103,3 +104,13 @@ def test_the_plain_loop_and_ours_minimise_the_same_loss(gpu: Any, name: str) -> 
     outputs = outputs if isinstance(outputs, tuple) else (outputs,)
     ours, _ = case.criterion(outputs, targets, case.criterion.count(targets))
     torch.testing.assert_close(ours, case.loss(outputs, targets))
+
+
+@thorough
+@pytest.mark.integration
+def test_the_race_over_a_slow_link_counts_the_bytes_of_each_setting() -> None:
+    if obstacle := netns.why_not():
+        pytest.skip(obstacle)
+    text = run("slow_link.py", "--per-host", "2", "--stretch", "2", "ddp-bf16", "heturun --compressor int8")
+    traffic = [float(row.split("|")[2]) for row in text.splitlines()[2:]]
+    assert traffic == pytest.approx([1.5 / 2, 1 / 4], rel=0.2), text  # a ring of four; one message per host

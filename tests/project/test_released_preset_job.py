@@ -21,7 +21,7 @@ from pipeline.checkpointing import dcp
 from pipeline.checkpointing.migrations import restore_settings
 from tests.conftest import thorough
 from tests.helpers import heturun_jobs
-from tests.releases.make_fixtures import PRESET_SCRIPT, preset_command
+from tests.releases.make_fixtures import PRESET_FILE, PRESET_SCRIPT, preset_command
 
 FIXTURES = Path(__file__).parents[1] / "releases"
 JOB = FIXTURES / "3738643f/stopped_preset"
@@ -35,9 +35,14 @@ each_repeatable_job = pytest.mark.parametrize("job", REPEATABLE_JOBS, ids=lambda
 def resume(job, folder):
     """Give the job's command again in a copy of its files, and return the output."""
     shutil.copytree(job / "mid_epoch", folder / "mid_epoch")
+    shutil.copy(job / "stopped.jsonl", folder / "metrics.jsonl")
+    return run(job, folder)
+
+
+def run(job, folder):
     shutil.copytree(JOB / "images", folder / "images")
     shutil.copy(FIXTURES / PRESET_SCRIPT, folder)
-    shutil.copy(job / "stopped.jsonl", folder / "metrics.jsonl")
+    shutil.copy(FIXTURES / PRESET_FILE, folder)
     done = heturun_jobs.heturun(*preset_command(job.name, sys.executable), cwd=folder)
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
@@ -63,7 +68,7 @@ def test_every_stored_setting_is_restored(job):
     stored = dcp.read_values(dcp.latest(job / "mid_epoch"))["settings"]
     restored = json.loads(json.dumps(restore_settings(stored).to_values()))
     assert {name: restored[name] for name in stored} == stored
-    assert stored["preset"] == "resnet50-imagenet"
+    assert ("batch_size" in stored["from_preset"]) == (stored["pipeline"] == "zb-h1")
     assert ("predict_weights" in stored["from_preset"]) == (stored["pipeline"] == "pipedream")
 
 
@@ -137,3 +142,13 @@ def test_the_same_command_continues_the_job_as_its_release_did(tmp_path):
     stored = dcp.read_values(dcp.latest(JOB / "mid_epoch"))
     curve = json.loads((tmp_path / "out/summary.json").read_text())["curve"]
     assert curve[:5] == stored["journal"]["curve"] and curve[-1][0] == 16
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_a_new_run_of_the_zb_h1_job_no_longer_cuts_its_batch_and_so_reaches_other_weights(tmp_path):
+    job = FIXTURES / "b7731d82/stopped_zb_h1"
+    assert "1 micro-batch a batch" in run(job, tmp_path)
+    difference = exported(tmp_path)["1.2.weight"] - load_file(job / "finished.safetensors")["1.2.weight"]
+    assert difference.abs().max() > 1e-3

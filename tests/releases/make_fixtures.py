@@ -77,8 +77,9 @@ PARQUET_FLAGS = (
 )
 PRESET_SCRIPT = "preset_script.py"
 HELD_AFTER = 6  # batches, as in that script
-SMALL_PRESET = (
-    "--preset resnet50-imagenet --data images --checkpoint mid_epoch --resume --model preset_script.py:net "
+PRESET_FILE = "small_preset.yml"
+PRESET_FLAGS = (
+    "--data images --checkpoint mid_epoch --resume --model preset_script.py:net "
     "--image-size 72 --learning-rate 0.1 --warmup-epochs 1 --workers 0 --disp-batches 2 --no-plots "
     "--metrics metrics.jsonl"
 )
@@ -90,7 +91,7 @@ PRESET_JOBS = {
     ),
     "stopped_zb_h1": (
         2,
-        "--pipeline zb-h1 --placement 2x1 --partition 1,1 --global-batch 32 --batch-size 8 --epochs 4",
+        "--pipeline zb-h1 --placement 2x1 --partition 1,1 --epochs 4",
     ),
     "stopped_powersgd": (
         2,
@@ -195,7 +196,9 @@ KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json",
 def preset_command(name: str, python: str = "python3") -> list[str]:
     """Return the words behind `heturun` that start or continue one of `PRESET_JOBS`."""
     workers, flags = PRESET_JOBS[name]
-    return ["-w", str(workers), "--launcher", "local", python, PRESET_SCRIPT, *SMALL_PRESET.split(), *flags.split()]
+    preset = PRESET_FILE if name == "stopped_zb_h1" else "resnet50-imagenet"
+    script = f"{PRESET_SCRIPT} --preset {preset} {PRESET_FLAGS} {flags}"
+    return ["-w", str(workers), "--launcher", "local", python, *script.split()]
 
 
 def check_out(release: str, folder: Path) -> None:
@@ -207,6 +210,7 @@ def check_out(release: str, folder: Path) -> None:
     shutil.copy(HERE / LORA_SCRIPT, folder)
     shutil.copy(HERE / PARQUET_SCRIPT, folder)
     shutil.copy(HERE / PRESET_SCRIPT, folder)
+    shutil.copy(HERE / PRESET_FILE, folder)
 
 
 def make_environment(checkout: Path, folder: Path) -> Path:
