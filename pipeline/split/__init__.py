@@ -13,6 +13,7 @@ their shares, and they serve: they compute their layers, and what the program do
     sender.py       hands a model to a `receiver.py`, over `lines.py`, as `pickling.py` writes it
     bindings.py     compares what its code reaches on both sides, and `comparison.py` what it computes
     stage_trial.py  the trial call for that, and `graph_trial.py` its look at the backward
+    guide.py        gives each layer of such a trial the same inputs on both sides
     rechecks.py     repeats the comparison during training, in a `running_probe.py`
     muting.py       hides the output of trials, and of code that several stages run
     serving_process.py   a stage until it has its model; a repeated start, behind `private_files.py`

@@ -1,4 +1,8 @@
-"""Decide whether a stage computes what the program's own model does, and at which calls that is checked."""
+"""Decide whether a stage computes what the program's own model does, and at which calls that is checked.
+
+Usually it is enough to compare what leaves the stage. But between unlike kernels, rounding grows from layer to layer.
+So if that differs, each layer is compared on equal inputs (`guide.py`), allowing for how much it amplifies rounding.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,15 @@ import torch
 
 from pipeline.models.replay.check import HALF_TOLERANCE, NOISE, relative_error
 from pipeline.split.graph_trial import Sums
+from pipeline.split.guide import Follower, Guide, LayerResults, Recorder
 from pipeline.split.stage_trial import Results, StageTrial
 
 LONGEST_INTERVAL = 256  # calls between two comparisons
+ROUNDINGS_PER_TOLERANCE = 16  # in bfloat16, a sixteenth of the tolerance is about one rounding
+DOUBTFUL_SHARE = 0.3  # of the error that ends a job
+
+TryHere = Callable[[Guide], StageTrial]
+TryThere = Callable[[LayerResults], Results]  # it follows these results
 
 
 class Tolerances(NamedTuple):
@@ -24,15 +34,17 @@ class Tolerances(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The outcome of a comparison; both are empty if the two sides are equal.
+    """The outcome of a comparison; all are empty if the two sides are equal.
 
     Attributes:
         difference: what differs, such as "the result of layers.3".
         obstacle: why some or all of it cannot be compared. It completes "because".
+        doubt: what differs by so little, or in so few elements, that rounding may be the cause.
     """
 
     difference: str = ""
     obstacle: str = ""
+    doubt: str = ""
 
 
 def is_due(count: int) -> bool:
@@ -40,24 +52,62 @@ def is_due(count: int) -> bool:
     return count.bit_count() == 1 or count % LONGEST_INTERVAL == 0
 
 
-def compare(ours: Results, theirs: Results, tolerances: Tolerances, run_again: Callable[[], StageTrial]) -> Verdict:
-    """Compare the program's results with a stage's. `run_again` repeats the program's trial, to measure its noise."""
-    tolerance = tolerances.alike if ours.arithmetic == theirs.arithmetic else tolerances.unlike
+def compare(ours: Results, theirs: Results, tolerances: Tolerances, here: TryHere, there: TryThere) -> Verdict:
+    """Compare the program's results with a stage's. `here` and `there` repeat their trials."""
+    is_exact = ours.arithmetic == theirs.arithmetic and tolerances.alike < tolerances.unlike
+    tolerance = tolerances.alike if is_exact else tolerances.unlike
+    if not is_exact and ours.has_16_bits and theirs.has_16_bits:
+        tolerance = HALF_TOLERANCE
     has_other_gpu = ours.arithmetic[0] != theirs.arithmetic[0]
     error = _error(ours, theirs)
     if error > tolerance:
         if has_other_gpu and (ours.has_drawn_on_gpu or theirs.has_drawn_on_gpu):
             return Verdict(obstacle="unlike GPUs draw other random numbers, as for dropout")
-        noise = _error(ours, run_again().results)
-        if error > NOISE * noise:
+        recorder = Recorder()
+        again = here(Guide() if is_exact else recorder).results
+        noise = _error(ours, again)
+        if error <= NOISE * noise:
+            if error > HALF_TOLERANCE:
+                return Verdict(obstacle="the model gives other results each time it runs with the same seed")
+        elif is_exact:
             return Verdict(difference=_first_difference(ours, theirs, max(tolerance, NOISE * noise)))
-        if error > HALF_TOLERANCE:
-            return Verdict(obstacle="the model gives other results each time it runs with the same seed")
+        else:
+            theirs = there(recorder.layers)
+            rounded = here(Follower(recorder.layers, rounding=tolerance / ROUNDINGS_PER_TOLERANCE)).results
+            verdict = _compare_layers(again, theirs, rounded, tolerance)
+            if any(verdict):
+                return verdict
     if ours.leaves != theirs.leaves:
         return Verdict(difference="the set of tensors that get gradients")
     for name, failure in ours.failed_backwards.items():
         return Verdict(obstacle=f"the backward of {name} fails in a trial ({failure})")
     return Verdict()
+
+
+def _compare_layers(ours: Results, theirs: Results, rounded: Results, tolerance: float) -> Verdict:
+    """Judge a stage that has followed `ours`. In `rounded`, the program has done so too, with added rounding errors."""
+    errors_of_rounding = {(name, place): bulk for name, place, _, bulk in _guided_errors(ours, rounded)}
+    doubt = ""
+    for name, place, error, bulk_error in _guided_errors(ours, theirs):
+        limit = max(tolerance, NOISE * errors_of_rounding.get((name, place), 0.0))
+        if bulk_error > limit:
+            return Verdict(difference=name)
+        if error > min(tolerance, DOUBTFUL_SHARE * limit):
+            doubt = doubt or name
+    return Verdict(doubt=doubt)
+
+
+def _guided_errors(ours: Results, guided: Results) -> Iterator[tuple[str, object, float, float]]:
+    """Yield the name and the place of each result, its error, and that without the elements that differ most."""
+    layers = zip_longest(ours.layers, guided.layers, fillvalue=("", []))
+    for number, ((path, _), (other_path, _)) in enumerate(layers):
+        error, bulk_error = guided.deviations[number] if path == other_path else (inf, inf)
+        yield f"the result of {path or other_path}", number, error, bulk_error
+    for name, error in _errors_of_backwards(ours, guided):
+        yield name, None, error, error
+    for output in ours.outputs.keys() & guided.outputs.keys():
+        error = _largest_error(ours.outputs[output], guided.outputs[output])
+        yield _name_of_outputs(ours), output, error, error
 
 
 def _error(ours: Results, theirs: Results) -> float:
@@ -77,7 +127,11 @@ def _first_difference(ours: Results, theirs: Results, tolerance: float) -> str:
     for name, error in (*_errors_of_layers(ours, theirs), *_errors_of_backwards(ours, theirs)):
         if error > tolerance:
             return name
-    return f"the result of the code after {ours.layers[-1][0]}" if ours.layers else "the result"
+    return _name_of_outputs(ours)
+
+
+def _name_of_outputs(results: Results) -> str:
+    return f"the result of the code after {results.layers[-1][0]}" if results.layers else "the result"
 
 
 def _errors_of_layers(ours: Results, theirs: Results) -> Iterator[tuple[str, float]]:

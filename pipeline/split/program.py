@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
@@ -54,6 +55,11 @@ from pipeline.torch_internals import tree_map_only
 from pipeline.unchanged.mapped_loading import moves
 
 logger = get_logger(__name__)
+
+_OWN_OPTIMIZERS = {
+    "fastai": "in fastai, give the Learner opt_func=partial(OptimWrapper, opt=torch.optim.AdamW)",
+    "keras": "Keras's fit has only its own optimisers, and so cannot run under --split",
+}
 
 Leave = Callable[[Link], NoReturn]  # ends a serving stage's run
 
@@ -356,10 +362,10 @@ class Program:
             engine = partial(driver.backward, engine)
         raise_failure()
         if not self._has_optimizer:
+            hints = "".join(f" ({hint})" for library, hint in _OWN_OPTIMIZERS.items() if library in sys.modules)
             raise refusal(
                 "the program runs a backward, but has made no optimiser that is a torch.optim.Optimizer, by which "
-                "heturun finds the model; make one before the model's first call (in fastai, give the Learner "
-                "opt_func=partial(OptimWrapper, opt=torch.optim.AdamW))"
+                f"heturun finds the model; make one before the model's first call{hints}"
             )
         if self.model is None:
             raise refusal(

@@ -26,6 +26,7 @@ from pipeline.split.balance import describe_device
 from pipeline.split.bindings import MISSING, Address, digest
 from pipeline.split.division import Division, Traced, cut_for_call, fingerprint, live_objects, named_tensors, traced_of
 from pipeline.split.forward import Call
+from pipeline.split.guide import unpack_guide
 from pipeline.split.lines import Line
 from pipeline.split.link import CPU, Parcel, not_sendable
 from pipeline.split.modes import Modes, set_starting_switches
@@ -150,9 +151,11 @@ class Receiver(ModelSource):
                     tensor = self._tensors[index]
                     tensor.data = memory.as_strided(tensor.shape, stride, offset)
 
-    def try_call(self, counts: list[int], stage: int, nodes: list[Node], training: bool) -> Node:
-        inputs = unpack_inputs(nodes, Parcel(self.device, self._blobs))
-        return try_first_call(Division(self._traced, counts, stage), stage, inputs, training).results
+    def try_call(self, counts: list[int], stage: int, nodes: list[Node], training: bool, layers: Node) -> Node:
+        parcel = Parcel(self.device, self._blobs)
+        inputs = unpack_inputs(nodes, parcel)
+        guide = unpack_guide(layers, parcel)
+        return try_first_call(Division(self._traced, counts, stage), stage, inputs, training, guide).results
 
 
 class OwnModel(ModelSource):

@@ -16,6 +16,7 @@ from pipeline.models.replay.intercept import checkpoint_region
 from pipeline.split.attributes import Attributes
 from pipeline.split.comparison import Tolerances, Verdict, compare, is_due
 from pipeline.split.division import Division
+from pipeline.split.guide import Guide, LayerResults, pack_guide
 from pipeline.split.link import Parcel
 from pipeline.split.modes import Modes
 from pipeline.split.muting import Outputs
@@ -52,6 +53,7 @@ class Rechecks:
         self._last_equal = 0 if first is None else 1
         self._failure = ""  # of the present call's trial
         self._has_told = False
+        self._has_doubted = False
         if first is not None and first.obstacle:
             self._tell(first.obstacle)
 
@@ -75,10 +77,11 @@ class Rechecks:
             parcel = Parcel(servers.link.device)
             nodes = pack_inputs(inputs, parcel)
             try_here = partial(self._try_here, attributes, stage, unpack_inputs(nodes, parcel), modes, sends_all)
+            try_there = partial(self._try_there, stage, inputs, modes, sends_all)
             try:
-                theirs = self._try_there(stage, inputs, modes, sends_all)
-                inputs, ours = try_here()
-                verdict = compare(ours, theirs, self._tolerances, try_here)
+                theirs = try_there(None)
+                inputs, ours = try_here(Guide())
+                verdict = compare(ours, theirs, self._tolerances, try_here, try_there)
             except _NoTrial as reason:
                 self._failure = str(reason)
                 return
@@ -88,6 +91,8 @@ class Rechecks:
                 raise self._refusal(stage, verdict.difference)
             elif verdict.obstacle:
                 self._tell(verdict.obstacle)
+            elif verdict.doubt:
+                self._doubt(stage, verdict.doubt)
         self._last_equal = self._counts.total()
 
     def after_call(self) -> None:
@@ -95,21 +100,26 @@ class Rechecks:
         if self._failure:
             self._tell(self._failure)
 
-    def _try_there(self, stage: int, inputs: Tensors, modes: Modes, sends_all: bool) -> Results:
+    def _try_there(
+        self, stage: int, inputs: Tensors, modes: Modes, sends_all: bool, layers: LayerResults | None
+    ) -> Results:
         servers = self._operations.servers
         with servers.link.lock:
             nodes = pack_inputs(inputs, servers.parcels[stage])
-            answer, _ = servers.ask(stage, "of_model", self._division.number, "try_call", nodes, modes, sends_all)
+            guide = pack_guide(layers, servers.parcels[stage])
+            answer, _ = servers.ask(
+                stage, "of_model", self._division.number, "try_call", nodes, modes, sends_all, guide
+            )
         if isinstance(answer, str):
             raise _NoTrial(f"a trial fails on stage {stage} ({answer})")
         return Results(*answer)
 
     def _try_here(
-        self, attributes: Attributes, stage: int, inputs: Tensors, modes: Modes, sends_all: bool
+        self, attributes: Attributes, stage: int, inputs: Tensors, modes: Modes, sends_all: bool, guide: Guide
     ) -> StageTrial:
         try:
             with tentatively(), self._outputs.silenced(), self._operations.unwatched():
-                return try_later_call(self._division, attributes, stage, inputs, modes, sends_all)
+                return try_later_call(self._division, attributes, stage, inputs, modes, sends_all, guide)
         except PeerLost:
             raise
         except Exception as error:
@@ -123,6 +133,15 @@ class Rechecks:
                 f"warning: --split: the stages cannot always be compared with the program's own "
                 f"{type(self._division.model).__name__}, because {obstacle}; a setting that does not reach them may "
                 "go unnoticed"
+            )
+
+    def _doubt(self, stage: int, what: str) -> None:
+        if not self._has_doubted:
+            self._has_doubted = True
+            logger.warning(
+                f"warning: --split: {what} on stage {stage} differs from that of the program's own model at call "
+                f"{self._counts.total()}; training goes on, since the devices' rounding may explain that, but so "
+                "would a setting that has not reached the stage"
             )
 
     def _refusal(self, stage: int, difference: str) -> UserError:

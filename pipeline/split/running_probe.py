@@ -30,7 +30,7 @@ def running_trial(division: Division, stage: int, conditions: Conditions) -> Ite
 
 class _TrialInPresentModes(Trial):
     @override
-    def _set_mode(self, training: bool) -> None:
+    def set_mode(self, training: bool) -> None:
         """Leave the modes as the program has set them."""
 
 

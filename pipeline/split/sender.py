@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from pipeline.core.program_code import is_users_file, program_packages
 from pipeline.errors import first_line
+from pipeline.models.boundary import Tensors
 from pipeline.models.nested import SCALARS, Node
 from pipeline.models.python_state import HolderKey, Variable, contents_of
 from pipeline.models.replay.batch import BatchFormat
@@ -30,6 +31,7 @@ from pipeline.split.code_search import function_of
 from pipeline.split.comparison import Tolerances, Verdict, compare
 from pipeline.split.division import Division, Traced, span_of
 from pipeline.split.forward import Call
+from pipeline.split.guide import Guide, LayerResults, pack_guide
 from pipeline.split.lines import Line
 from pipeline.split.link import Parcel, class_name, not_sendable
 from pipeline.split.modes import starting_switches
@@ -208,18 +210,26 @@ class Sender:
         for training in (True, False) if evaluates else (True,):
             inputs = tuple(example)
             for stage in range(len(self.lines)):
-                parcel = Parcel(self._device)
-                nodes = pack_inputs(inputs, parcel)
-                blobs = [blob.numpy() for blob in parcel.blobs]
-                theirs = Results(*self.ask(stage, "try_call", counts, stage, nodes, training, blobs=blobs))
+                try_there = partial(self._try_there, counts, stage, inputs, training)
                 try_here = partial(try_first_call, division, stage, inputs, training)
-                inputs, ours = try_here()
-                verdict = compare(ours, theirs, tolerances, try_here)
-                if verdict.difference:
+                theirs = try_there(None)
+                inputs, ours = try_here(Guide())
+                verdict = compare(ours, theirs, tolerances, try_here, try_there)
+                difference = verdict.difference or verdict.doubt  # a repeated start may remove either
+                if difference:
                     mode = "training" if training else "evaluation"
-                    raise NotSent(f"{verdict.difference} differs on stage {stage} in {mode} mode")
+                    raise NotSent(f"{difference} differs on stage {stage} in {mode} mode")
                 obstacle = obstacle or verdict.obstacle
         return Verdict(obstacle=obstacle)
+
+    def _try_there(
+        self, counts: Sequence[int], stage: int, inputs: Tensors, training: bool, layers: LayerResults | None
+    ) -> Results:
+        parcel = Parcel(self._device)
+        nodes = pack_inputs(inputs, parcel)
+        guide = pack_guide(layers, parcel)
+        blobs = [blob.numpy() for blob in parcel.blobs]
+        return Results(*self.ask(stage, "try_call", counts, stage, nodes, training, guide, blobs=blobs))
 
     def finish(self) -> None:
         """Let the stages go on to serve."""

@@ -30,6 +30,7 @@ from pipeline.split.attributes import LARGE_BYTES, Attributes, Changes, is_hook_
 from pipeline.split.division import Division
 from pipeline.split.failures import Undo, describe_error
 from pipeline.split.forward import Call, StageForward
+from pipeline.split.guide import unpack_guide
 from pipeline.split.link import CPU, EFFECTS, Link, Parcel, has_own_class
 from pipeline.split.modes import Modes, generator_state, pack_generators, set_generators
 from pipeline.split.muting import muted
@@ -171,13 +172,16 @@ class ServedModel:
         except UserError as error:
             return {"refusal": list(Refusal.of(error).args), "effects": message["effects"]}
 
-    def try_call(self, nodes: list[Node], modes: list[Any], sends_all: bool) -> Node:
+    def try_call(self, nodes: list[Node], modes: list[Any], sends_all: bool, layers: Node) -> Node:
         """Return the `Results` of a trial of this stage's part of a call, or why it has failed."""
         division = self._division
         inputs = unpack_inputs(nodes, self._kept.received)
+        guide = unpack_guide(layers, self._kept.received)
         try:
             with tentatively(), muted(), kept_generators(self._device), _drawing_only_with_torch():
-                trial = try_later_call(division, self._attributes, division.stage, inputs, Modes(*modes), sends_all)
+                trial = try_later_call(
+                    division, self._attributes, division.stage, inputs, Modes(*modes), sends_all, guide
+                )
         except Exception as error:  # the call itself shows whether that is the model's fault
             return describe_failure(error)
         return trial.results
@@ -260,7 +264,16 @@ class ServedModel:
         """Context of a backward. Unless the program waits for its `effects_of_backward`, it must have none."""
         generators = generator_state(self._device), _other_generators()
         stamps = self._stamps(by_value=is_awaited)
-        yield
+        try:
+            yield
+        except RuntimeError as error:
+            if "through the graph a second time" not in str(error):
+                raise
+            raise refusal(
+                f"a layer on stage {self._link.stage} keeps a state with gradients from one call of the model to the "
+                "next, but each call has a backward of its own there; pass the state as an argument and a result of "
+                "the model, or detach it"
+            ) from error
         if (generator_state(self._device), _other_generators()) != generators:
             raise refusal(
                 f"a backward draws random numbers on stage {self._link.stage}, which would not be those of one "

@@ -205,3 +205,85 @@ def a_hook_removes_itself(folder):
     model = Net()
     model.layers[0] = Initialising()
     return train(model)
+
+
+class Collecting(Net):
+    def forward(self, tokens, features):
+        torch.full((3, *features.shape), float(os.getpid()))  # what the next allocation may find
+        states = torch.empty(3, *features.shape)
+        x = self.embedding(tokens) + features
+        for number, layer in enumerate(self.layers):
+            x = layer(x)
+            states[number] = x
+        return self.head(states.mean(0))
+
+
+@habit()
+def results_are_collected_in_an_uninitialised_tensor(folder):
+    return train(Collecting(), steps=16)
+
+
+class Leaky(Layer):
+    """Keeps its potential from call to call, as a spiking neuron does."""
+
+    potential = 0.0
+    detaches = False
+
+    def forward(self, x):
+        potential = super().forward(x) + 0.5 * self.potential
+        self.potential = potential.detach() if self.detaches else potential
+        return potential.tanh()
+
+
+def train_over_time(*, detaches):
+    model = Net()
+    model.layers[0] = Leaky()
+    model.layers[0].detaches = detaches
+
+    def loss_of(model):
+        model.layers[0].potential = 0.0
+        return sum(plain_loss(model) for _ in range(3))
+
+    return train(model, loss_of)
+
+
+@habit(refusal="keeps a state with gradients from one call of the model to the next")
+def a_layer_carries_a_state_with_gradients(folder):
+    train_over_time(detaches=False)
+
+
+@habit()
+def a_layer_carries_a_detached_state(folder):
+    return train_over_time(detaches=True)
+
+
+class Contrasting(nn.Module):
+    """Has a momentum encoder, as MoCo does."""
+
+    def __init__(self, *, updates_itself):
+        super().__init__()
+        self.query = Net()
+        self.key = Net().requires_grad_(False)
+        self.updates_itself = updates_itself
+
+    @torch.no_grad()
+    def update_key(self):
+        for query, key in zip(self.query.parameters(), self.key.parameters(), strict=True):
+            key.data = 0.9 * key.data + 0.1 * query.data
+
+    def forward(self, tokens, features):
+        queries = self.query(tokens, features)
+        if self.updates_itself:
+            self.update_key()
+        return queries * self.key(tokens, features)
+
+
+@habit(refusal="as the update of a momentum encoder does")
+def the_forward_updates_a_momentum_encoder(folder):
+    train(Contrasting(updates_itself=True))
+
+
+@habit("2,8")
+def the_loop_updates_a_momentum_encoder(folder):
+    model = Contrasting(updates_itself=False)
+    return train(model, between=model.update_key)

@@ -23,6 +23,8 @@ REMEDIES = {
     "a_repeated_start_builds_another_model": "a_layer_uses_what_cannot_be_pickled",
     "a_repeated_start_builds_another_layer": "a_layer_uses_what_cannot_be_pickled",
     "a_layer_draws_from_the_system": "a_layer_draws_with_torch",
+    "a_layer_carries_a_state_with_gradients": "a_layer_carries_a_detached_state",
+    "the_forward_updates_a_momentum_encoder": "the_loop_updates_a_momentum_encoder",
     "a_fork_saves": "threads_save_while_training_goes_on",
     "a_fork_evaluates": "validation_takes_another_path_midway",
     "only_later_backwards_record_a_norm": "every_backward_records_a_norm",

@@ -41,6 +41,7 @@ from tests.simulated_gpu import Machine, counters
 
 TIMEOUT_S = int(os.environ.get("SPLIT_TIMEOUT", "300"))
 BATCH = 20  # programs
+OLDER_KERNELS = {"ATEN_CPU_CAPABILITY": "avx2", "ONEDNN_MAX_CPU_ISA": "AVX2", "MKL_ENABLE_INSTRUCTIONS": "AVX2"}
 KEY = os.urandom(32)
 AT_ONCE = len(os.sched_getaffinity(0)) + 1  # batches; the stages of one mostly take turns
 
@@ -151,6 +152,8 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
 
     if stage < stages - 1:
         os.environ["SERVING"] = "1"
+        if "SPLIT_OLDER_KERNELS" in os.environ:
+            os.environ.update(OLDER_KERNELS)
         address = peers.store.get("program").decode()
         if not address:
             raise _Served
@@ -182,6 +185,7 @@ def _run_stage(stage: int, stages: int, program, folder: Path):
     assert peers.has_repeated == program.repeats, f"repeated start: {peers.has_repeated}: {output}"
     assert ("runs in the program" in output) == program.calls_locally, output
     assert output.count("cannot always be compared") == bool(program.says), output
+    assert "rounding may explain" not in output, output
     assert program.says in output, output
     return torch.load(folder / "result.pt", weights_only=False)
 

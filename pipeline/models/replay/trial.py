@@ -63,14 +63,14 @@ class Trial:
         self.model = probe.model
         self.conditions = conditions
         self.redirect = GpuRedirect(conditions.device)
-        self._set_mode(True)
+        self.set_mode(True)
 
     def reset(self, *, training: bool = True) -> None:
         """Give the model its original state again."""
         self.probe.reset()
-        self._set_mode(training)
+        self.set_mode(training)
 
-    def _set_mode(self, training: bool) -> None:
+    def set_mode(self, training: bool) -> None:
         with self.probe:  # a module's own `train` may use its weights
             if training:
                 enter_training_mode(self.model)

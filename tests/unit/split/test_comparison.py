@@ -1,8 +1,10 @@
 """When a stage is compared with the program's own model, and what counts as a difference."""
 
 import pytest
+import torch
 
 from pipeline.split.comparison import Tolerances, Verdict, compare, is_due
+from pipeline.split.guide import Follower
 from pipeline.split.stage_trial import Results, StageTrial
 
 TOLERANCES = Tolerances(alike=1e-5, unlike=1e-2)
@@ -19,12 +21,22 @@ def results(second=2.0, *, device="A100", **fields):
         "hooks": 0,
         "has_drawn_on_gpu": False,
         "arithmetic": [device, "host", 1],
+        "has_16_bits": False,
+        "deviations": [],
     }
     return Results(**values | fields)
 
 
-def verdict(ours, theirs, again=None):
-    return compare(ours, theirs, TOLERANCES, lambda: StageTrial((), again or ours))
+def verdict(ours, theirs, again=None, *, on_equal_inputs=(1.0, 1.0), by_rounding=0.0):
+    """The last two are the second layer's errors when the stage follows the program, and when that adds rounding."""
+
+    def here(guide):
+        return StageTrial((), (again or ours)._replace(deviations=[[0.0, 0.0], [by_rounding] * 2]))
+
+    def there(layers):
+        return theirs._replace(outputs=ours.outputs, deviations=[[0.0, 0.0], on_equal_inputs])
+
+    return compare(ours, theirs, TOLERANCES, here, there)
 
 
 def test_comparisons_become_rarer_down_to_one_in_a_few_hundred_calls():
@@ -60,3 +72,36 @@ def test_a_backward_that_fails_on_one_side_differs(order):
 def test_a_backward_that_fails_on_both_sides_does_not_count_as_equal():
     failed = results(failed_backwards={"Scaling": "KeyError"})
     assert verdict(failed, failed) == Verdict(obstacle="the backward of Scaling fails in a trial (KeyError)")
+
+
+@pytest.mark.parametrize(
+    ("on_equal_inputs", "by_rounding", "expected"),
+    [
+        ((0.001, 0.001), 0.0, Verdict()),
+        ((0.02, 0.02), 0.0, Verdict(difference="the result of second")),
+        ((0.005, 0.005), 0.0, Verdict(doubt="the result of second")),
+        ((0.3, 0.001), 0.0, Verdict(doubt="the result of second")),
+        ((0.05, 0.05), 0.01, Verdict(doubt="the result of second")),
+    ],
+    ids=["rounding has built up", "far beyond rounding", "close to it", "a few elements", "a sensitive layer"],
+)
+def test_unlike_devices_are_judged_by_each_layer_on_equal_inputs(on_equal_inputs, by_rounding, expected):
+    theirs = results(3.0, device="T4")
+    assert verdict(results(), theirs, on_equal_inputs=on_equal_inputs, by_rounding=by_rounding) == expected
+
+
+def test_an_autocast_inside_the_forward_gets_the_tolerance_of_16_bits_on_unlike_devices_only():
+    ours = results(has_16_bits=True)
+    assert verdict(ours, results(2.04, device="T4", has_16_bits=True)) == Verdict()
+    assert verdict(ours, results(2.04, has_16_bits=True)).difference
+
+
+def test_a_follower_measures_and_overwrites_a_result_and_restores_one_that_outlives_the_trial():
+    table = torch.ones(100)
+    table[7] = 6.0
+    follower = Follower([[torch.ones(1, 100)]])
+    with follower.undo:
+        follower.after_layer([table.expand(3, 100)])
+        assert table[7] == 1
+    assert table[7] == 6
+    assert follower.deviations == [[0.5, 0.0]]
