@@ -305,6 +305,11 @@ TRAINING_LOG = Patch(
     "Trainer.log Trainer._maybe_log_save_evaluate",
     "What a subclass records or logs in compute_loss is of a part of the batch, and only on the last stage.",
 )
+ADAFACTOR_RATES = Patch(
+    "transformers",
+    "AdafactorSchedule._last_lr",
+    "It reads a gradient and a state that only one stage has had, and would log a rate of 0.",
+)
 CALLBACK_WEIGHTS = Patch(
     "transformers",
     "CallbackHandler.call_event",
@@ -386,7 +391,7 @@ SCRIPT_BARRIER = Patch(
 )
 MODEL_METHODS = Patch(
     "transformers",
-    "PreTrainedModel.forward PreTrainedModel.generate PreTrainedModel.save_pretrained",
+    "PreTrainedModel.forward PreTrainedModel.generate PreTrainedModel.save_pretrained PreTrainedModel.to",
     "Trainer and scripts call them on a model whose weights lie in several stages.",
 )
 

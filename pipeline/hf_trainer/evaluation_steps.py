@@ -328,7 +328,7 @@ class EvaluationSteps:
         kind = self._job.loss_kind
         if self._has_trl_batches:
             return True
-        return kind.has_rows and kind.mean not in (Mean.NONE, Mean.ROUTER)
+        return kind.has_rows and not kind.mean.needs_whole_batches
 
     def _check_fits(self, batch: Mapping[str, Any]) -> None:
         """Raise `NotInStages` if it is clear without a try that the pipeline cannot run this batch."""

@@ -216,16 +216,24 @@ class TrainerJob:
                 )
             may_keep_records = self._may_keep_records(test, batch)
             data = self._data_of(batch, test.labels, count_items)
+            data = replace(data, keeps_batches_whole=test.couples_samples)
             if for_training:
                 data = replace(data, own_accumulate=self._accumulate)
             self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             self._loop.connect_for_forwards()
             self.state.connect()
             self.peers.form_batch_group()
-            mean_name, self.loss.keeps_records = self.peers.of_main([mean.name, may_keep_records])
+            found_here = [mean.name, test.couples_samples, may_keep_records]
+            mean_name, couples_samples, self.loss.keeps_records = self.peers.of_main(found_here)
             mean = Mean[mean_name]
             self._warn_of_whole_last_stage()
-            self.loss_kind = LossKind(mean=mean, count=test.count_of(mean), labels=test.labels, has_rows=batch.has_rows)
+            self.loss_kind = LossKind(
+                mean=mean,
+                count=test.count_of(mean),
+                labels=test.labels,
+                has_rows=batch.has_rows,
+                couples_samples=couples_samples,
+            )
             self._updates = Updates(
                 self._loop,
                 self.loss,

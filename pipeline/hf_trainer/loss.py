@@ -150,6 +150,12 @@ class TrainerLoss:
         is_known = module.startswith("transformers.") or module == getattr(trl_class(self._trainer), "__module__", None)
         return self._trainer.compute_loss_func is not None or not is_known
 
+    def is_chosen_by(self, inputs: Mapping[str, Any]) -> bool:
+        """Whether a batch names one of several losses in a dict of the trainer's, such as that of its data set."""
+        names = [value for value in inputs.values() if isinstance(value, str)]
+        tables = [value for value in self._attributes_of_subclass().values() if isinstance(value, dict)]
+        return any(len(table) > 1 and callable(table.get(name)) for table in tables for name in names)
+
     @property
     def has_own_log(self) -> bool:
         """Whether a subclass overrides `log`, and so may log what its loss has stored."""
@@ -232,7 +238,7 @@ class TrainerLoss:
     ) -> Iterator[None]:
         """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
         with DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
-            reached = Reachable(None, attributes, functions=False)
+            reached = Reachable(None, attributes, functions=False, skip=[self._trainer.model])
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
                 for name, tensor in reached.tensors.values()

@@ -6,6 +6,9 @@ comparison is set up so that a wrong candidate shows:
 - the trained weights are perturbed copies, since a term such as the divergence from a reference model starts at zero;
 - the parts are the samples with the fewest and with the most labels;
 - it computes in float32 without TF32 where the model allows that, and else tolerates the coarser rounding.
+
+That is done in evaluation mode. A further trial in training mode shows whether layers such as BatchNorm couple the
+samples there.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, Trial
 from pipeline.models.tensor_access import function_name, tensors_in
 from pipeline.replan.findings import reuse
-from pipeline.torch_internals import tree_map_only
+from pipeline.torch_internals import BatchNormBase, tree_map_only
 
 logger = get_logger(__name__)
 
@@ -58,6 +61,7 @@ TIE_FACTOR = 3  # a candidate within this factor of the closest may differ from 
 
 _HALF_TYPES = (torch.float16, torch.bfloat16)
 _LAYER_FUNCTIONS = ("linear", "addmm", "embedding", "conv1d", "conv2d", "layer_norm", "rms_norm", "group_norm")
+_RANDOM_PREFIXES = ("rand", "bernoulli", "uniform", "multinomial", "gumbel")
 _INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
 
 
@@ -71,7 +75,12 @@ class Mean(Enum):
     UNTESTED = "taken for a mean over the labels, which could not be tested"
     EVEN_BATCHES = "a mean only while all samples have equally many labels"
     ROUTER = "not a mean over its labels or samples, since it has a router's auxiliary loss"
+    CHOSEN = "chosen by a name in it, and may be no mean for other names"
     NONE = "not a mean over its labels or samples"
+
+    @property
+    def needs_whole_batches(self) -> bool:
+        return self in (Mean.ROUTER, Mean.CHOSEN, Mean.NONE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,12 +91,14 @@ class LossKind:
         count: what weights the parts of a batch; None for their samples.
         labels: counts the labels of a batch; None if it has none to count.
         has_rows: whether a batch has one row per sample, unlike pairs of answers and packed sequences.
+        couples_samples: whether it is such a mean only in evaluation mode, as with BatchNorm.
     """
 
     mean: Mean
     count: Count | None
     labels: Count | None
     has_rows: bool
+    couples_samples: bool
 
 
 _STATED = {"labels": Mean.LABELS, "samples": Mean.SAMPLES, "none": Mean.NONE}
@@ -99,6 +110,7 @@ class _Setting:
 
     Attributes:
         in_float32: whether 16-bit weights are converted.
+        is_training: whether all layers are in training mode, though without dropout.
         is_late: whether the loss is told that training is at its last step.
         padding: the ignored label, if the batch was padded with it for the comparison.
         runs: how often it is computed, each time with what the earlier ones have stored in the trainer.
@@ -106,6 +118,7 @@ class _Setting:
 
     perturbation: float = PERTURBATION
     in_float32: bool = False
+    is_training: bool = False
     is_late: bool = False
     padding: int | None = None
     seed: int = 0
@@ -120,17 +133,20 @@ class MeanTest:
 
     Attributes:
         labels: counts the labels of a batch, after `run`; None if it has none to count.
+        couples_samples: as in `LossKind`, after `run`.
     """
 
     def __init__(
         self, model: nn.Module, loss: TrainerLoss, count_items: Callable[[Any], Any], device: torch.device
     ) -> None:
         self.labels: Count | None = None
+        self.couples_samples = False
         self._model = model
         self._loss = loss
         self._count_items = count_items
         self._conditions = Conditions(device)
         self._watch = _Watch()
+        self._has_training_batch_norm = False
         self._has_router_loss = loss.adds_router_loss
 
     def count_of(self, mean: Mean) -> Count | None:
@@ -186,10 +202,11 @@ class MeanTest:
         if self._watch.class_weights is not None:
             raise ValueError("the weights of the classes are read during the test")
         labels = asdict(self.labels) if isinstance(self.labels, LabelCount) else None
-        return {"mean": mean.name, "labels": labels}
+        return {"mean": mean.name, "labels": labels, "couples_samples": self.couples_samples}
 
     def _adopt(self, values: Any) -> Mean:
         self.labels = None if values["labels"] is None else LabelCount(**values["labels"])
+        self.couples_samples = values.get("couples_samples", _has_batch_norm(self._model))
         return Mean[values["mean"]]
 
     def _find(self, batch: GlobalBatch, example: Mapping[str, Any], stated: Mean | None) -> Mean:
@@ -199,10 +216,32 @@ class MeanTest:
                 f"loss_is_mean_over is 'labels', but a batch of {', '.join(example)} has no class numbers to count; "
                 "give 'samples', or a function from a batch to what its loss is a mean of"
             )
-        if stated is not None:
+        if stated is not None and not _has_batch_norm(self._model):
             return stated
+        if stated is None and self._loss.is_chosen_by(example):
+            return Mean.CHOSEN
         with _without_tf32(), kept_generators(self._conditions.device):  # a collator may draw
-            return self._test(batch.subset(self._unequal_rows(batch)))
+            compared = batch.subset(self._unequal_rows(batch))
+            whole_losses = self._whole_losses(compared) if stated is None else {}
+            mean = stated or self._test(compared, whole_losses)
+            if not mean.needs_whole_batches:
+                self.couples_samples = self._couples_in_training(compared, whole_losses)
+            return mean
+
+    def _couples_in_training(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> bool:
+        """Return whether training mode couples samples. Where the loss is random there, only BatchNorm is found."""
+        in_evaluation = next(iter(whole_losses), _Setting())
+        training = replace(in_evaluation, is_training=True)
+        whole = self._whole_loss(batch, training)
+        if self._watch.has_normalised_batch:
+            return True
+        if not math.isfinite(whole) or self._watch.has_drawn:  # stochastic depth may have skipped a BatchNorm
+            return self._has_training_batch_norm
+        if not whole_losses or batch.size == 1 or _difference(whole, whole_losses[in_evaluation]) <= EXACT:
+            return False
+        if _difference(self._whole_loss(batch, replace(training, seed=1)), whole) > EXACT:
+            return False
+        return self._closest(batch, {training: whole}) is Mean.NONE
 
     def _stated(self) -> Mean | None:
         stated = self._loss.stated_mean
@@ -237,8 +276,7 @@ class MeanTest:
             del rows[first_third : first_third - COMPARED_SAMPLES]
         return rows
 
-    def _test(self, batch: GlobalBatch) -> Mean:
-        whole_losses = self._whole_losses(batch)
+    def _test(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> Mean:
         if self._has_router_loss:
             return Mean.ROUTER
         if not whole_losses or batch.size == 1:
@@ -354,6 +392,7 @@ class MeanTest:
         probe.change_trained = partial(_perturb, strength=setting.perturbation)
         self._watch.padding = setting.padding
         self._watch.in_float32 = setting.in_float32
+        self._watch.is_training = setting.is_training
 
         def watched_loss(model: nn.Module, batch: Any) -> Any:
             with self._watch, model.register_forward_hook(self._note_router_loss):
@@ -366,6 +405,9 @@ class MeanTest:
                     stack.enter_context(self._loss.at_last_step())
                 for _ in range(setting.runs):
                     trial.reset(training=False)
+                    if setting.is_training:
+                        trial.set_mode(True)  # of all parts, as in Trainer's loop
+                        self._has_training_batch_norm = _has_batch_norm(self._model, in_training=True)
                     trial.reseed(setting.seed)
                     if setting.is_late:
                         self._model.training = True  # but not its layers
@@ -408,6 +450,9 @@ class _Watch(TorchFunctionMode):
         divides_by_class_weights: whether it is a mean, which divides by their sum over the labels.
         padding: a label that must not be used as an index; on a GPU, that would end the process.
         in_float32: whether to convert the 16-bit weights of further models, such as a teacher, as they are used.
+        is_training: whether to switch dropout off, and to note the next two.
+        has_normalised_batch: whether a BatchNorm has used the statistics of its input.
+        has_drawn: whether anything but dropout has drawn random numbers.
     """
 
     tolerance = FLOAT32_TOLERANCE
@@ -416,11 +461,18 @@ class _Watch(TorchFunctionMode):
     divides_by_class_weights = False
     padding: int | None = None
     in_float32 = False
+    is_training = False
+    has_normalised_batch = False
+    has_drawn = False
 
     @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = function_name(func)
+        if self.is_training:
+            self.has_normalised_batch |= func is F.batch_norm and kwargs.get("training", False)
+            self.has_drawn |= name.startswith(_RANDOM_PREFIXES)
+            kwargs = _without_dropout(name, kwargs)
         is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
         if is_cross_entropy and kwargs.get("weight") is not None:
             self.class_weights = kwargs["weight"].detach().cpu().clone()
@@ -443,6 +495,19 @@ class _Watch(TorchFunctionMode):
         for tensor in tensors_in(arguments):
             if tensor.dtype is torch.int64 and self.padding in tensor:
                 raise IndexError(f"the loss takes the label {self.padding} for an index")
+
+
+def _without_dropout(function: str, kwargs: dict[str, Any]) -> dict[str, Any]:
+    if "training" in kwargs and ("dropout" in function or function == "multi_head_attention_forward"):
+        return kwargs | {"training": False}
+    if "dropout_p" in kwargs:
+        return kwargs | {"dropout_p": 0.0}
+    return kwargs
+
+
+def _has_batch_norm(model: nn.Module, *, in_training: bool = False) -> bool:
+    norms = (part for part in model.modules() if isinstance(part, BatchNormBase))
+    return any(norm.training or not in_training for norm in norms)
 
 
 def _in_float32(value: Any) -> Any:

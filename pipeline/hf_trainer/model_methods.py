@@ -1,4 +1,4 @@
-"""The methods of a Trainer's model once it has been cut into stages: forward, generate and save_pretrained.
+"""The methods of a Trainer's model once it has been cut into stages: forward, generate, save_pretrained and to.
 
                    all stages make the same call     otherwise
 a split model      through the stages                the caller fetches the others' weights, and runs it alone
@@ -29,7 +29,7 @@ from pipeline.models.modes import saved_modes
 from pipeline.models.tensor_access import tensors_in
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
-from pipeline.torch_internals import tree_map_only
+from pipeline.torch_internals import parse_to, tree_map_only
 from pipeline.train.plan import AMP
 from pipeline.unchanged.script_barriers import before_each_barrier, before_each_group_barrier
 from pipeline.unchanged.trainer_program import is_trainer_program
@@ -82,6 +82,7 @@ class ModelMethods:
                     "forward": partial(self._run, "forward"),
                     "generate": partial(self._run, "generate"),
                     "save_pretrained": self._save_pretrained,
+                    "to": self._to,
                 }
                 self._methods.enter_context(_with_methods(self._loop.model, methods))
 
@@ -139,6 +140,8 @@ class ModelMethods:
     def _run_whole(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
         model = self._loop.model
         state = self._state
+        if self._saving.is_writing:  # a model card may show results
+            return self._alone(method, args, kwargs)
         may_train = name == "forward" and (torch.is_grad_enabled() or model.training)
         if may_train and is_trainer_program():
             self.notify(f"rank {self._world.rank} runs the whole model, since the stages run it only for inference")
@@ -185,6 +188,15 @@ class ModelMethods:
             return method(*args, **kwargs)
         args, kwargs = tree_map_only(Tensor, lambda tensor: tensor.to(device), (args, kwargs))
         return tree_map_only(Tensor, lambda tensor: tensor.to(inputs[0].device), method(*args, **kwargs))
+
+    def _to(self, move: Method, /, *args: Any, **kwargs: Any) -> Any:
+        """Leave a split model as it is if it is moved to its own device, as an evaluator does before each use."""
+        device, dtype, _, memory_format = parse_to(*args, **kwargs)
+        own = self._world.device
+        is_there = device is not None and device.type == own.type and device.index in (None, own.index)
+        if is_there and dtype is None and memory_format is None and not self._state.is_whole:
+            return self._loop.model
+        return move(*args, **kwargs)
 
     # --- saving
 

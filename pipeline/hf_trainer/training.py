@@ -27,6 +27,7 @@ from pipeline.errors import UserError
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks, gradients, records
+from pipeline.hf_trainer.adafactor_rate import correct_adafactor_rates
 from pipeline.hf_trainer.batches import GlobalBatch, Step
 from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.differing_data import TrainingData
@@ -353,6 +354,7 @@ class Training:
             return
         control = trainer.control
         vote = self._agree()
+        correct_adafactor_rates(trainer.lr_scheduler, self._jobs.running.peers)
         if self._jobs.running.data_differ:  # the loop has counted this rank's own batches
             counted = [trainer.current_flos, trainer.state.num_input_tokens_seen]
             trainer.current_flos, trainer.state.num_input_tokens_seen = self._jobs.running.peers.of_main(counted)

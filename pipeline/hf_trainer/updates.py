@@ -72,6 +72,7 @@ class Updates:
         self._peers = loop.peers
         self._passes = passes
         self._mean = kind.mean
+        self._couples_samples = kind.couples_samples
         self._labels = kind.labels
         self._division = Division(kind.count, min_samples=loop.least_samples)
         self._accumulate = accumulate
@@ -81,7 +82,7 @@ class Updates:
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
         loop.allow_accumulation(accumulate)
-        if self._divides_batches and loss.has_labels and kind.mean not in (Mean.NONE, Mean.ROUTER):
+        if self._divides_batches and loss.has_labels and not kind.mean.needs_whole_batches:
             logger.info(f"the loss of a batch is {kind.mean.value}; if not, set trainer.loss_is_mean_over")
 
     @property
@@ -131,13 +132,28 @@ class Updates:
 
     def _may_split(self, step: Step) -> bool:
         """Whether a pipeline's share of this step's batches runs in several micro-batches; warns if it is no mean."""
-        is_mean = self._mean not in (Mean.NONE, Mean.ROUTER)
+        is_mean = not self._mean.needs_whole_batches
         if self._mean is Mean.EVEN_BATCHES:
             is_mean = all(map(self._division.is_even, step.batches))
         if not is_mean and self._divides_batches:
             is_split = self._must_split and self._loop.batch.max_microbatches > 1
             self._peers.warn_once(_not_a_mean(self._mean, self._world, is_split=is_split))
+        if is_mean and self._couples_samples:
+            self._warn_if_divided()
         return is_mean or self._must_split
+
+    def _warn_if_divided(self) -> None:
+        """Warn if a flag, memory or a checkpoint has divided batches whose samples are coupled."""
+        planned = self._loop.batch
+        batches = zip(planned.sizes, planned.microbatches, strict=True)
+        parts = [size // count for size, count in batches if count > 1]
+        whole = self._loop.settings.nominal_batch_size  # a relaunch may give a pipeline several of these
+        if parts and min(parts) < whole:
+            samples = max(min(parts), self._loop.least_samples)
+            self._peers.warn_once(
+                f"training couples the samples of a batch, as BatchNorm does, but a micro-batch has only {samples} of "
+                f"{whole}, so the result differs from the stock class's; give --microbatches 1 if memory allows"
+            )
 
     def _parts_of(self, pipeline: int, step: Step, *, splits: bool) -> list[Part]:
         planned = self._loop.batch

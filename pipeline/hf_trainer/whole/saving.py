@@ -57,6 +57,7 @@ class Saving:
 
     Attributes:
         has_saved: whether a model has been saved since the last training, as far as this rank knows.
+        is_writing: whether this rank is inside a save or an upload, which the others may be waiting for.
     """
 
     def __init__(self, world: World, settings: Settings) -> None:
@@ -65,7 +66,7 @@ class Saving:
         self._calls = MainRankCalls(Board.of_job(world))
         self._whole_since = 0.0  # the time of the first period
         self._write_timeout_s = world.timeout_s if settings.elastic else WRITE_TIMEOUT_S
-        self._is_writing = False
+        self.is_writing = False
         self.has_saved = False
 
     def begin_period(self, job_token: str, *, is_main: bool) -> None:
@@ -130,7 +131,7 @@ class Saving:
         """Stand in for `stock`, which is a model's `save_pretrained`."""
         options = named_arguments(stock, args, kwargs)
         directory = Path(options.pop("save_directory"))
-        if self._is_writing or directory.is_file():  # the libraries have their own answers to a file
+        if self.is_writing or directory.is_file():  # the libraries have their own answers to a file
             with saving_on_this_rank(model), _separate_storages(model):
                 stock(*args, **kwargs)
             return
@@ -161,7 +162,7 @@ class Saving:
                 return CommitInfo(**fields)
         self._calls.begin(call)
         try:
-            with replaced(self, _is_writing=True):
+            with replaced(self, is_writing=True):
                 commit = stock(repo_id, *args, **kwargs)
             if isinstance(commit, CommitInfo):
                 names = inspect.signature(commit.__init__).parameters  # type: ignore[misc]
@@ -173,11 +174,11 @@ class Saving:
     # --- who writes
 
     def _save(self, directory: Path, what: str, write: Callable[[], None], *, on_every_host: bool) -> None:
-        if self._is_writing:  # into the private directory of an upload
+        if self.is_writing:  # into the private directory of an upload
             write()
             return
         call = self._calls.next_call(f"{what} {os.path.normpath(directory)}")
-        with replaced(self, _is_writing=True):
+        with replaced(self, is_writing=True):
             if self._calls.is_main:
                 self._write_as_main(call, directory, write)
             else:

@@ -47,6 +47,14 @@ class AttributeWatch:
         self._names = {(id(modules[path]), key): name for name, (path, _, key) in homes.items() if path in modules}
         self.accesses = defaultdict[str, list[Access]](list)
         self.values: dict[str, Any] = {}  # the last that were assigned
+        self._at_start = {
+            name: vars(modules[path]).get(key) for name, (path, _, key) in homes.items() if path in modules
+        }
+
+    def is_put_back(self, name: str) -> bool:
+        """Whether the forward has only wrapped a method for a while, and so leaves the next one nothing in it."""
+        method = self._at_start.get(name)
+        return callable(method) and self.values.get(name) is method
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -84,7 +92,7 @@ class AttributeWatch:
         self.values[name] = value
 
 
-def dependencies(name: str, accesses: list[Access]) -> tuple[list[Span], bool]:
+def dependencies(name: str, accesses: list[Access], *, is_put_back: bool = False) -> tuple[list[Span], bool]:
     """Return the spans that an attribute joins, and whether it carries a value between forwards outside one unit."""
     spans = []
     is_carried = False
@@ -100,7 +108,7 @@ def dependencies(name: str, accesses: list[Access]) -> tuple[list[Span], bool]:
                 if not write.is_repeated:
                     stop = END if access.unit is None else last
                     spans.append(Span(first, stop, f"a layer assigns {name}, and other code reads it"))
-                elif from_before:
+                elif from_before and not is_put_back:
                     spans.append(Span(first, last, f"the forward keeps {name} for the next forward"))
                     is_carried = True
     return spans, is_carried

@@ -107,7 +107,8 @@ class Tracer(Run):
     def follow_attributes(self) -> None:
         """Keep together what the watched attributes connect, and send the tensors that they carry to every stage."""
         for name, accesses in self._watch.accesses.items():
-            spans, is_carried = dependencies(name, [] if name in self._tree.homes else accesses)
+            followed = [] if name in self._tree.homes else accesses
+            spans, is_carried = dependencies(name, followed, is_put_back=self._watch.is_put_back(name))
             self.spans.update(spans)
             writes = [write.position for write in accesses if write.is_write and write.unit is None]
             if writes and name not in self._tree.homes:
