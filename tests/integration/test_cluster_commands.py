@@ -27,9 +27,8 @@ SAVING = r" --checkpoint \S+ --resume"
 
 def readme_command(script, data, folder, *, saves):
     """Return the command as it is printed, but for this machine, and with its files in `folder`."""
-    (command,) = [
-        line for line in code_lines((ROOT / "README.md").read_text()).splitlines() if f"{script} --preset" in line
-    ]
+    lines = code_lines((ROOT / "README.md").read_text()).splitlines()
+    (command,) = [line for line in lines if f"{script} --preset" in line and "--preduce" in line]
     command = re.sub(SAVING, f" --checkpoint {folder}/saved --resume" if saves else "", command)
     replacements = {"config/w0_w1.yml": "config/local.yml", "python3": sys.executable, "DIR": str(data)}
     words = [replacements.get(word, word) for word in shlex.split(command)[1:]]
