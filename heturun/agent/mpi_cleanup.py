@@ -33,6 +33,7 @@ BACKING_VARIABLES = (  # segment directories of Open MPI 5, Open MPI 4 and one-s
 )
 DAEMONS = ("prted", "orted")
 REMOVE_S = 2.0
+SAVING_S = 600.0  # for a suspended daemon's other agents, which end after the grace period
 DISMISS = b"."
 
 
@@ -62,6 +63,9 @@ class Leftovers(NamedTuple):
 
     def clean_up(self) -> None:
         """Remove everything, after an abnormal end of the agent."""
+        deadline = time.monotonic() + SAVING_S
+        while _has_saving_agents(self.starter) and time.monotonic() < deadline:
+            time.sleep(0.1)
         end_daemon(self.starter)
         self.remove_segments()
         if self.folder is not None and (self.launcher is None or not _is_running(self.launcher)):
@@ -88,6 +92,17 @@ def _parent(process: int) -> int:
 def _is_running(process: int) -> bool:
     with contextlib.suppress(OSError):
         return _status(process)[0] != "Z"
+    return False
+
+
+def _has_saving_agents(starter: int) -> bool:
+    """Return whether a daemon is suspended, and one of its agents still runs."""
+    with contextlib.suppress(OSError):
+        if _status(starter)[0] != "T":
+            return False
+        for children in Path(f"/proc/{starter}/task").glob("*/children"):
+            if any(_is_running(int(child)) for child in children.read_text().split()):
+                return True
     return False
 
 

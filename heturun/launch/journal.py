@@ -219,19 +219,27 @@ def check_no_twin(file: JournalFile, checkpoints: Path, command: str) -> None:
     """
     path = checkpoints / NAME
     deadline = time.monotonic() + TWIN_S
+    ending_at = _touched_at(checkpoints / ENDING)
     while not file.take_over() and is_written_on_this_host(path):
         entries = filter(None, map(Entry.from_line, path.read_text(encoding="utf-8", errors="replace").splitlines()))
         commands = [entry.text for entry in entries if entry.topic is Topic.COMMAND]
         if commands[-1:] != [_one_line(command)]:  # such as an evaluation
             return
         if time.monotonic() > deadline:
-            if (checkpoints / ENDING).exists():  # the workers wait for its last checkpoint
+            if _touched_at(checkpoints / ENDING) != ending_at:  # the workers wait for its last checkpoint
                 return
             raise UserError(
                 f"--checkpoint {checkpoints}: another job writes there (heturun runs the same command on this host); "
                 "give another directory, or end that job first"
             )
         time.sleep(0.2)
+
+
+def _touched_at(path: Path) -> float | None:
+    try:
+        return path.stat().st_mtime
+    except OSError:
+        return None
 
 
 def _one_line(text: str) -> str:

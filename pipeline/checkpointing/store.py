@@ -45,6 +45,7 @@ SHARED = "shared"
 REPLICA = "replica"
 
 EXIT_S = 2.0  # of the grace period, which the per-replica state leaves for the job to end in order
+QUOTA_SAVES = 20  # make room after a write has exceeded a quota; the next finds out whether that was raised
 AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
 
 
@@ -74,7 +75,8 @@ class CheckpointStore:
         self._saves_alone = False
         self._has_warned_of_grace = False
         self.save_s = 0.0
-        self._is_over_quota = False  # a quota shows only when a write fails
+        self._quota_saves_left = 0  # a quota shows only when a write fails
+        self._has_deleted_in_vain = False  # for that quota, since the last save
         self.failure = ""
 
     @contextmanager
@@ -244,6 +246,8 @@ class CheckpointStore:
 
     def _saved(self, checkpoint: Path, step: int) -> None:
         self.failure = ""
+        self._quota_saves_left = max(0, self._quota_saves_left - 1)
+        self._has_deleted_in_vain = False
         world = self._collectives.world
         if world.stage == 0:
             report_save(world, Save(str(checkpoint), step, self.run))
@@ -317,10 +321,14 @@ class CheckpointStore:
         try:
             return request.save()
         except UserError as error:  # the same on all stages
-            if OVER_QUOTA not in str(error):
+            if kind != SHARED or OVER_QUOTA not in str(error):
                 raise
-        self._is_over_quota = True
+        self._note_quota_failure()
         return request.save()
+
+    def _note_quota_failure(self) -> None:
+        self._has_deleted_in_vain = self._quota_saves_left > 0
+        self._quota_saves_left = QUOTA_SAVES
 
     def wait_for_writes(self, *, background: bool) -> None:
         """Wait for the background writes before another save. If they take too long, saves fail until they end."""
@@ -373,8 +381,8 @@ class CheckpointStore:
 
     def _failed(self, kind: str, error: UserError) -> None:
         reason = one_line(error)
-        if OVER_QUOTA in reason:
-            self._is_over_quota = True
+        if kind == SHARED and OVER_QUOTA in reason:
+            self._note_quota_failure()
         is_first_stage = self._collectives.world.stage == 0
         if kind == REPLICA:
             if is_first_stage:
@@ -418,7 +426,7 @@ class CheckpointStore:
             generations,
             pipelines=world.num_pipelines,
             resumed="" if self._resume is None else Path(self._resume.folder).name,
-            is_over_quota=self._is_over_quota,
+            is_over_quota=self._quota_saves_left > 0 and not self._has_deleted_in_vain,
         )
 
     def raise_if_failed(self, *other_failures: str, note: str = "") -> None:

@@ -492,7 +492,7 @@ class Job:
         if isinstance(action, NotifyHelpers):
             notice = {"type": "lost", "pipeline": number, "incarnation": action.incarnation, "message": action.message}
             self.monitor.remember(notice)
-            self.console.journal.known_losses[action.pipeline] = action.message
+            self.console.journal.known_losses[number] = action.message
             for helper in self.plan.helpers:
                 self.control.push(helper.rank, notice)
         elif isinstance(action, AbandonPipeline):

@@ -230,7 +230,8 @@ class Recovery:
             return "the loss has diverged"
         if kind is Kind.JOB and fault.cause is Cause.HOST_DIFFERS:
             return "its program is no longer the one that it started with"
-        if kind is Kind.JOB and fault.cause is Cause.USAGE_ERROR and not self.has_progressed:
+        is_mistake = fault.cause is Cause.USAGE_ERROR and not (fault.is_bad_sample and self.has_trained)
+        if kind is Kind.JOB and is_mistake and not self.has_progressed:
             return ""
         if self.bad_samples.count((part, fault.error)) >= SAME_ERRORS:
             return f"one sample has failed {SAME_ERRORS} times, and must be replaced or removed"

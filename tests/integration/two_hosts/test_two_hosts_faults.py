@@ -122,7 +122,7 @@ def test_every_sample_is_trained_through_all_faults(setting, tmp_path, monkeypat
         net.switch_on("w0")  # at once, so that it resets the connections of mpirun's daemons
         assert net.wait_until_empty(within_s=LIMIT_S) == {}
         after_loss = saved_step()
-        assert after_loss > before_loss if is_elastic else after_loss == before_loss > 0
+        assert after_loss > before_loss if is_elastic else after_loss >= before_loss > 0
 
         resumed = rf"launcher was lost.* resume +ck/step-{after_loss:08d}.* training "
         if "replan" in setting:  # the other host is not up yet

@@ -189,13 +189,17 @@ def test_per_replica_state_never_takes_the_room_of_the_shared_checkpoint(small_d
 
 def test_quota_that_the_free_space_does_not_show_gets_every_checkpoint(tmp_path, monkeypatch):
     def fsync(descriptor):
-        if len(list(tmp_path.rglob("*.distcp"))) > 2:
+        if len(list(tmp_path.rglob("*.distcp"))) > quota:
             raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
     monkeypatch.setattr(os, "fsync", fsync)
     store = make_store(tmp_path)
     with store.open():
+        quota = 3
         assert all(save(store, step) for step in range(1, 6))
+        assert steps_in(tmp_path / "ck") == [3, 4, 5]
+        quota = 0  # others have filled it
+        assert not any(save(store, step) for step in (6, 7))
     assert steps_in(tmp_path / "ck") == [4, 5]
 
 
