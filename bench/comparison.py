@@ -54,6 +54,7 @@ PIPELINE_SETTINGS = (
     "--pipeline zb-h1",
     "--pipeline zb-h1 --replan",
     "--pipeline pipedream",
+    "--pipeline pipedream --replan",
     PARTIAL_REDUCE,
     "--pipeline pipedream --adpsgd",
     "--pipeline pipedream --local-sgd",
@@ -94,7 +95,7 @@ class Situation:
             return {schedule: self.on_pipelines(f"--pipeline {schedule}") for schedule in ("1f1b", "zb-h1", "zb-v")}
         plain = {"DDP": DATA_PARALLEL}
         if self.without_slow:
-            plain["DDP without the slow"] = f"--placement {self.without_slow} --pipeline dp"
+            plain["DDP on the fast GPUs"] = f"--placement {self.without_slow} --pipeline dp"
         return plain | {f"{name}, bf16": f"{flags} --compressor bf16" for name, flags in plain.items()}
 
     @property
