@@ -59,6 +59,7 @@ int cublasLtMatmulAlgoGetHeuristic(Handle, Handle, Handle, Handle, Handle, Handl
 
 int cudnnCreate(LibraryHandle** handle) { return answer(handle, new LibraryHandle); }
 int cudnnSetStream(LibraryHandle* handle, Handle stream) { return answer(&handle->stream, stream); }
+int cudnnGetStream(LibraryHandle* handle, Handle* stream) { return answer(stream, handle->stream); }
 int cudnnBackendCreateDescriptor(int, Handle* descriptor) { return answer<Handle>(descriptor, &opaque); }
 int cudnnBackendExecute() { return count(LIBRARY_CALLS); }
 

@@ -24,7 +24,7 @@ STOPPED = 128 + signal.SIGUSR1
 # The script's own layout, which is that of the first attempt; the model has 6 blocks.
 OWN_LAYOUT = {"placement": "2x2", "partition": "2,4", "microbatches": [3, 1]}
 THREE_BY_ONE = "3x1", {"depths": (3,), "partitions": ((2, 2, 2),), "microbatches": (4,)}
-UNEQUAL = "1+3", {"depths": (1, 3), "partitions": ((6,), (1, 3, 2)), "microbatches": (2, 1)}
+UNEQUAL = "1+3", {"depths": (1, 3), "partitions": ((6,), (1, 3, 2)), "microbatches": (2, 1), "batch_sizes": (13, 3)}
 TWO_BY_TWO = "2x2", {"depths": (2, 2), "partitions": ((3, 3),) * 2, "microbatches": (2, 5)}
 
 
@@ -53,7 +53,8 @@ def assert_equals_plain_loop(folder, batches):
 def test_fit_on_changing_layouts_equals_a_plain_loop(tmp_path):
     for placement, layout in [("2x2", None), THREE_BY_ONE, UNEQUAL]:
         command = (script.__file__, "fit", 1)
-        launch(tmp_path, command, placement, layout, status=STOPPED, KEYWORDS=json.dumps(OWN_LAYOUT))
+        output = launch(tmp_path, command, placement, layout, status=STOPPED, KEYWORDS=json.dumps(OWN_LAYOUT))
+    assert "2,1 micro-batches in batches of 13,3" in output
     output = launch(tmp_path, (script.__file__, "fit", 0), *TWO_BY_TWO, KEYWORDS=json.dumps(OWN_LAYOUT))
     assert "blocks per stage 3,3; 2,5 micro-batches in batches of 5,11" in output
     assert_equals_plain_loop(tmp_path, torch.tensor(script.ORDER).split(script.GLOBAL_BATCH) * script.EPOCHS)

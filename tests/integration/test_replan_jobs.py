@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from safetensors.torch import load_file
 from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated
 from tests.conftest import quick, thorough
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
-from tests.helpers.heturun_jobs import HETURUN, clean_environment
+from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun
 from tests.helpers.netns import two_hosts
 from tests.helpers.replayed_jobs import largest_difference
 from tests.helpers.scripts import replan_script
@@ -113,6 +114,42 @@ def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: 
         before, after = (job.numbers(r"blocks per stage \d+,(\d+),", attempt)[0] for attempt in (0, 1))
         assert after < before  # by how many depends on measured times
         assert job.numbers(BATCH, 1)[0] == job.numbers(BATCH, 0)[-1] + 1
+
+
+def replicas(batch_size: int, hetero: str, *flags: str) -> list[str]:
+    """Return the command of emulated replicas, each with one pass of 0.12 s per update."""
+    options = f"--emulate 40,80,0.01 --epochs 1 --max-steps 100000 --disp-batches 1 --batch-size {batch_size}"
+    return [str(ROOT / "train_resnet.py"), *options.split(), "--hetero", hetero, *flags]
+
+
+@thorough
+def test_a_slow_replica_with_one_micro_batch_gets_fewer_samples(tmp_path: Path) -> None:
+    command = replicas(100, "slow:pipeline=1,factor=9", "--pipeline", "1f1b", "--microbatches", "1")
+    with ReplanJob(tmp_path, command, [[HERE] * 2], more=["--replan-after", "4"]) as job:
+        job.wait_for_training(1, 5)
+    fast, slow = map(int, re.search(r"batch sizes (\d+),(\d+)", job.relaunches()[0]).groups())
+    assert fast + slow == 200 and fast > 4 * slow
+    assert f"{fast},{slow}" in job.text().partition(job.relaunches()[0])[2]
+
+
+@thorough
+def test_a_replica_that_was_left_out_as_slow_is_taken_back(tmp_path: Path) -> None:
+    command = replicas(2, "window:pipeline=1,factor=12,start=0,stop=15", "--pipeline", "dp")
+    with ReplanJob(tmp_path, command, [[HERE] * 2], more=["--replan-after", "2"]) as job:
+        job.wait_until(lambda: len(job.relaunches()) == 2, within_s=3 * LIMIT_S)  # about four pauses after the first
+        job.wait_for_training(2)
+    left_out, taken_back = job.relaunches()
+    assert "times slower" in left_out and "layout 1x1" in left_out
+    assert "may no longer be slow; layout 1x2" in taken_back
+
+
+@thorough
+def test_without_replan_the_job_names_the_replica_that_it_waits_for(tmp_path: Path) -> None:
+    command = replicas(8, "slow:pipeline=1,factor=3", "--pipeline", "dp", "--placement", "1x2", "--max-steps", "130")
+    done = heturun("-w", "2", sys.executable, *command, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    (line,) = [line for line in done.stderr.splitlines() if "--replan" in line]
+    assert re.search(r"waits for its all-reduce \d+% of the time; a slow replica is the cause: rank 1 ", line)
 
 
 @thorough
