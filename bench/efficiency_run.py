@@ -165,7 +165,7 @@ def bf16_mean(gradients: Sequence[Tensor]) -> Tensor:
 
 
 class Int8Mean:
-    """The mean of the hosts' gradients, by the product's own encoder. Among more than two, it is quantised again."""
+    """The mean of the hosts' gradients, by the product's own encoder. Their sum is quantised again."""
 
     def __init__(self, shapes: dict[str, torch.Size]) -> None:
         # The quantised parameters come first in a gradient. Each begins a new block.
@@ -187,9 +187,8 @@ class Int8Mean:
             blocks.view(-1).index_copy_(0, self._places, gradient[:quantised])
             int8_rows.encode(blocks, message, scratch, divisor=hosts)
         int8_rows.decode_sum(messages, blocks, scratch)
-        if hosts > 2:
-            int8_rows.encode(blocks, messages[0], scratch)
-            blocks = int8_rows.decode(messages[0], scratch)
+        int8_rows.encode(blocks, messages[0], scratch)
+        blocks = int8_rows.decode(messages[0], scratch)
         vectors = torch.stack([gradient[quantised:] for gradient in gradients])
         return torch.cat([blocks.view(-1).index_select(0, self._places), vectors.mean(0)])
 

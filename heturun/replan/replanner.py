@@ -41,6 +41,7 @@ class Launch:
     samples_per_s: float | None = field(default=None, compare=False)
     only_measures: bool = False  # see `Attempt`
     efficiency: float = field(default=1.0, compare=False)  # the estimate of its sample efficiency
+    is_measured: bool = field(default=True, compare=False)  # else that is a guess, which is not shown
 
     @property
     def progress(self) -> float:
@@ -76,7 +77,9 @@ class Launch:
                 unit = "batch sizes" if self.layout.batch_sizes else "micro-batches"
                 text += f", {unit} {','.join(map(str, shares))}"
         speed = "not yet known" if self.samples_per_s is None else f"{self.samples_per_s:.1f} samples/s"
-        if self.efficiency < 1:
+        if not self.is_measured:
+            speed += ", at an unmeasured sample efficiency"
+        elif self.efficiency < 1:
             speed += f", at an estimated sample efficiency of {self.efficiency:.2f}"
         return f"{text}; predicted speed {speed}"
 
@@ -163,6 +166,7 @@ class Replanner:
                 schedule=self._forecast.schedule,
                 samples_per_s=self._forecast.samples_per_s,
                 efficiency=self._forecast.efficiency,
+                is_measured=self._forecast.is_measured,
             )
         return self._forecast
 
@@ -383,7 +387,9 @@ def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -
     layout = layout._replace(partitions=partitions, microbatches=shares)
     if layout.batch_sizes:
         layout = layout._replace(batch_sizes=tuple(layout.batch_sizes[pipeline] for pipeline in order))
-    return Launch(placement, layout, best.schedule, best.samples_per_s, efficiency=best.efficiency)
+    return Launch(
+        placement, layout, best.schedule, best.samples_per_s, efficiency=best.efficiency, is_measured=best.is_measured
+    )
 
 
 def _guess(last: Launch, offers: Sequence[Offer]) -> Launch | None:

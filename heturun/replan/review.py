@@ -51,9 +51,12 @@ class _Change(NamedTuple):
 def _compared(speed: float, launch: Launch, other_speed: float, other: Launch) -> str:
     """Return two layouts' speeds in words, with their sample efficiencies if these differ."""
     text = f"{speed:.1f} samples/s in place of {other_speed:.1f}"
-    if round(launch.efficiency, 2) != round(other.efficiency, 2):
-        text += f" (sample efficiency {launch.efficiency:.2f} in place of {other.efficiency:.2f})"
-    return text
+    if round(launch.efficiency, 2) == round(other.efficiency, 2):
+        return text
+    if launch.is_measured and other.is_measured:
+        return f"{text} (sample efficiency {launch.efficiency:.2f} in place of {other.efficiency:.2f})"
+    direction = "higher" if launch.efficiency > other.efficiency else "lower"
+    return f"{text} (probably at a {direction} sample efficiency)"
 
 
 class Review:

@@ -57,7 +57,7 @@ from pipeline.planning.global_batch import problem_of, searched_problem
 from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.links import CPU
 from pipeline.planning.packing import MAX_PACKED
-from pipeline.planning.problem import LEAST_SAMPLES, GlobalBatch, Problem, Proposal, Strategy
+from pipeline.planning.problem import LEAST_SAMPLES, MIN_GAIN, GlobalBatch, Problem, Proposal, Strategy
 from pipeline.planning.proposals import efficiency, is_synchronous, proposals_for, score, with_speeds
 from pipeline.planning.sample_efficiency import CODEC_GAIN, Efficiency
 from pipeline.planning.shares import BATCH_NORM_SAMPLES
@@ -83,11 +83,13 @@ from pipeline.zoo.registry import find_model
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
-LEAST_SIMULATED = 4  # however long that takes, so that a busy machine still compares the favourites
+LEAST_SIMULATED = 3  # however long that takes
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
 MICROBATCHES = 1280  # batches of many micro-batches are simulated for fewer updates
 LEAST_UPDATES = 12
+LEAST_SYNCHRONOUS_UPDATES = 2  # these all take equally long
 LinkModel = Callable[[str, str], LinkSpeed]
+Rank = tuple[bool, float]  # whether a plan may be the first, and its score
 EXACT_FLAGS = ["--sync", "allreduce", "--pipeline", "1f1b"]
 OF_OLD_LAYOUT = ("--partition", "--microbatches", "--profile")  # obsolete even if a plan gives none of them
 
@@ -209,8 +211,9 @@ def _search(
     fixed_flags = _fixed_flags(settings, argv)
     chosen = _chosen_flags(settings, fixed_flags)
 
-    def rank(proposal: Proposal) -> tuple[bool, float]:
-        return _may_be_first(proposal, efficiency(problem, proposal), chosen), score(problem, proposal)
+    def rank(proposal: Proposal) -> Rank:
+        may_be_first = _may_be_first(proposal, efficiency(problem, proposal), chosen)
+        return may_be_first, settings.batch_size * score(problem, proposal)
 
     candidates = best_exact
     if not only_exact:
@@ -221,7 +224,9 @@ def _search(
     if not candidates:
         return _Found([], problem, measured, argv, asked)
     simulate = partial(simulate_proposal, settings, problem, speed_between)
-    plans = rank_proposals(simulate, candidates, clock=perf_counter, on_progress=_progress, chosen=chosen)
+    plans = rank_proposals(
+        simulate, candidates, clock=perf_counter, on_progress=_progress, chosen=chosen, predicted=rank
+    )
     return _Found(_shown(plans), problem, measured, argv, asked)
 
 
@@ -467,23 +472,29 @@ def rank_proposals(
     clock: Callable[[], float],
     on_progress: Callable[[int, int], None],
     chosen: Collection[str] = (),
+    predicted: Callable[[Proposal], Rank] = lambda proposal: (False, 0.0),
 ) -> list[SimulatedPlan]:
     """Simulate proposals in order until the time budget is spent, and return them best first.
 
     They are ranked by `SimulatedPlan.score`. Those without a measured sample efficiency come last, unless the user has
-    `chosen` the flags that make them inexact.
+    `chosen` the flags that make them inexact. One that is `predicted` to win is simulated even after the budget, so
+    that a busy machine finds the winner too.
     """
+
+    def rank(plan: SimulatedPlan) -> Rank:
+        return _may_be_first(plan.proposal, plan.efficiency, chosen), plan.score
+
     plans = list[SimulatedPlan]()
     end_s = clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if number >= LEAST_SIMULATED and clock() > end_s:
-            break
+            may_be_first, best_score = max(map(rank, plans))
+            if predicted(proposal) <= (may_be_first, MIN_GAIN * best_score):
+                continue
         on_progress(number, len(proposals))
         plans.append(simulate(proposal))
     on_progress(len(proposals), len(proposals))
-    return sorted(
-        plans, key=lambda plan: (_may_be_first(plan.proposal, plan.efficiency, chosen), plan.score), reverse=True
-    )
+    return sorted(plans, key=rank, reverse=True)
 
 
 def simulate_proposal(
@@ -497,7 +508,11 @@ def simulate_proposal(
     enough = min(UPDATES, MICROBATCHES // max(plan.microbatches for plan in proposal.pipelines))
     if proposal.strategy.local_steps == 1:  # else the updates must span several rounds
         enough //= problem.accumulate
-    updates = min(updates, max(LEAST_UPDATES, enough))
+    least = LEAST_UPDATES
+    if is_synchronous(proposal.strategy):
+        least = LEAST_SYNCHRONOUS_UPDATES
+        enough //= proposal.num_stages  # each worker's launch order takes a simulation of all
+    updates = min(updates, max(least, enough))
     job, placement, memories = _job_of(settings, problem, speed_between, proposal, updates=updates)
     memory_bytes = tuple(memory.total for memory in memories)
     share = 1.0

@@ -114,7 +114,7 @@ def describe(proposal: Proposal) -> str:
     if len(set(proposal.depths)) == 1:
         shape += f" x {proposal.num_pipelines}"
     schedule = strategy.schedule
-    if strategy.microbatches > 1:
+    if any(pipeline.microbatches > 1 for pipeline in proposal.pipelines):
         schedule += f" of {_microbatches(proposal)} micro-batches"
     sync = strategy.synchroniser
     if strategy.options:

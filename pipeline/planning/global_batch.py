@@ -88,7 +88,8 @@ def with_batches(problem: Problem, layout: Proposal) -> Proposal | None:
         divisions.append(_by_microbatches(problem, wanted, layout))
         divisions.append(_by_samples(problem, wanted, layout, _times_per_sample(problem, wanted, layout)))
     timed = [_with_speed(problem, wanted, divided) for divided in dict.fromkeys(divisions) if divided is not None]
-    return max(timed, key=lambda proposal: proposal.batches_per_s / proposal.needed_gain, default=None)
+    exact = [proposal for proposal in timed if wanted.samples % sum(proposal.batch_sizes) == 0]
+    return max(exact or timed, key=lambda proposal: proposal.batches_per_s / proposal.needed_gain, default=None)
 
 
 def _totals(

@@ -25,7 +25,6 @@ from pipeline.schedules.orders import V_VERSIONS
 from pipeline.sync.registry import ALLREDUCE
 
 PER_FAMILY = 4  # layouts from the search, if it has several families of strategies
-PACKED_PER_FAMILY = 2  # strategies, on more than a few devices, where each takes seconds
 Fits = Callable[[Proposal], bool]  # whether a plan with several stages per worker fits into memory
 
 
@@ -51,27 +50,29 @@ def proposals_for(problem: Problem, fits: Fits, *, batch_size: int) -> list[Prop
     proposals = []
     for strategies in families:
         family = replace(problem, strategies=strategies)
+        if _is_alternative(problem, strategies[0]):
+            family = replace(family, min_pipelines=max(2, problem.min_pipelines))
         rectangles = plans_of(_rectangles(family, fits, most=most, batch_size=batch_size))
         proposals += rectangles
         to_beat = MIN_GAIN * score(problem, rectangles[0]) if rectangles else 0.0
         for packed in plans_of(_packed(family, rectangles)):
             if packed.unequal or score(problem, packed) > to_beat:
                 proposals.append(packed)
-    useful = [proposal for proposal in dict.fromkeys(proposals) if not _is_redundant(problem, proposal)]
+    useful = [proposal for proposal in dict.fromkeys(proposals) if not _has_idle_codec(problem, proposal)]
     return sorted(_preferring_dp(useful), key=partial(score, problem), reverse=True)
 
 
 def _families(problem: Problem) -> list[tuple[Strategy, ...]]:
-    """Divide the strategies into exact, compressed and other ones, so that the search keeps the best of each.
+    """Divide the strategies by staleness, synchroniser and codec, so that the search keeps the best of each.
 
     Those that take over the layouts of another are left out: the V placements, and bf16 beside int8.
     """
     stages_per_worker = min((strategy.stages_per_worker for strategy in problem.strategies), default=1)
     has_int8 = any(strategy.codec == INT8 for strategy in problem.strategies)
-    families = defaultdict[tuple[bool, str], list[Strategy]](list)
+    families = defaultdict[tuple[bool, str, str], list[Strategy]](list)
     for strategy in problem.strategies:
         if strategy.stages_per_worker == stages_per_worker and not (has_int8 and strategy.codec == BF16):
-            families[is_synchronous(strategy), strategy.codec].append(strategy)
+            families[is_synchronous(strategy), strategy.synchroniser, strategy.codec].append(strategy)
     return list(map(tuple, families.values()))
 
 
@@ -91,14 +92,16 @@ def efficiency(problem: Problem, proposal: Proposal) -> Efficiency:
     return predicted_efficiency(problem_of(problem, proposal), proposal)
 
 
-def _is_redundant(problem: Problem, proposal: Proposal) -> bool:
-    """Return whether a plan's codec or synchroniser has nothing to do, and plain all-reduce is tried too."""
-    strategy = proposal.strategy
-    if not any(other.synchroniser == ALLREDUCE and not other.codec for other in problem.strategies):
-        return False
-    if strategy.codec:
-        return spread_of(problem, proposal.pipelines).replica_hosts == 1
-    return strategy.synchroniser != ALLREDUCE and proposal.num_pipelines == 1
+def _is_alternative(problem: Problem, strategy: Strategy) -> bool:
+    """Return whether a strategy competes with plain all-reduce, by a codec or another synchroniser."""
+    plain = [other for other in problem.strategies if other.synchroniser == ALLREDUCE and not other.codec]
+    return bool(plain) and strategy not in plain
+
+
+def _has_idle_codec(problem: Problem, proposal: Proposal) -> bool:
+    """Return whether the planner has added a codec to replicas that share a host."""
+    is_added = bool(proposal.strategy.codec) and _is_alternative(problem, proposal.strategy)
+    return is_added and spread_of(problem, proposal.pipelines).replica_hosts == 1
 
 
 def _preferring_dp(proposals: Sequence[Proposal]) -> Iterator[Proposal]:
@@ -154,9 +157,9 @@ def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
         may_differ = strategy.packs or (strategy.allows_shares and strategy.parts)
         if may_differ and strategy.stages_per_worker == 1:
             strategies.append(strategy)
-    if len(problem.devices) > FEW:
+    if len(problem.devices) > FEW:  # each strategy then takes seconds
         promising = [plan.strategy for plan in rectangles if plan.num_stages > 1 and plan.strategy in strategies]
-        strategies = list(dict.fromkeys([*promising, *strategies]))[:PACKED_PER_FAMILY]
+        strategies = (promising or strategies)[:1]
 
     layouts = []
     for strategy in strategies:

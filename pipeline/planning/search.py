@@ -15,7 +15,7 @@ leave out tied weights, which cost nothing if a candidate is later given the V p
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -46,36 +46,40 @@ class _LayoutSize(NamedTuple):
     stages: int
     pipelines: int
 
-    @property
-    def group(self) -> tuple[Strategy, int]:
-        """The key under which one proposal is kept."""
-        return self.tables.strategy, self.stages
-
 
 class _Best:
-    """The best proposal for each strategy and number of stages. A proposal's score is its speed times its worth."""
+    """The best proposal of each group of layouts. A proposal's score is its speed times its worth."""
 
-    def __init__(self, most: int, worth: Worth) -> None:
-        self._found: dict[tuple[Strategy, int], Proposal] = {}
-        self._scores: dict[tuple[Strategy, int], float] = {}
+    def __init__(self, most: int, worth: Worth, *, devices: int) -> None:
+        self._found: dict[Hashable, Proposal] = {}
+        self._scores: dict[Hashable, float] = {}
         self._most = most
         self._worth = worth
+        self._devices = devices
+
+    def _group(self, strategy: Strategy, stages: int) -> Hashable:
+        """Return the key under which one proposal is kept. On many devices, similar ones would crowd out all others."""
+        if self._devices <= FEW or stages == 1:
+            return strategy, stages
+        most_pipelines = self._devices // stages
+        return strategy.synchroniser, strategy.definition.flushes, most_pipelines
 
     def take(self, proposal: Proposal | None) -> None:
         if proposal is None:
             return
-        group = proposal.strategy, proposal.num_stages
-        score = proposal.batches_per_s * self._worth(*group, proposal.num_pipelines)
+        group = self._group(proposal.strategy, proposal.num_stages)
+        score = proposal.batches_per_s * self._worth(proposal.strategy, proposal.num_stages, proposal.num_pipelines)
         if score > self._scores.get(group, 0.0):
             self._found[group] = proposal
             self._scores[group] = score
 
     def to_beat(self, task: _LayoutSize) -> float:
         """Return the speed that a proposal must exceed to be kept."""
-        score = self._scores.get(task.group, 0.0)
+        strategy = task.tables.strategy
+        score = self._scores.get(self._group(strategy, task.stages), 0.0)
         if len(self._scores) >= self._most:
             score = max(score, sorted(self._scores.values())[-self._most])
-        return score / self._worth(*task.group, task.pipelines)
+        return score / self._worth(strategy, task.stages, task.pipelines)
 
     def sorted(self) -> list[Proposal]:
         """Return the kept proposals, the best first; ties go to fewer stages."""
@@ -92,7 +96,7 @@ def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0)
     def worth_of_batch(strategy: Strategy, stages: int, pipelines: int) -> float:
         return worth(strategy, stages, pipelines) * searched_share(problem, pipelines)
 
-    best = _Best(most, worth_of_batch)
+    best = _Best(most, worth_of_batch, devices=len(problem.devices))
     promising = list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
         if task.limit > best.to_beat(task):
@@ -103,7 +107,7 @@ def search(problem: Problem, *, most: int = KEPT, worth: Worth = lambda *_: 1.0)
             for proposal in proposals:
                 best.take(proposal)
             speed = max((proposal.batches_per_s for proposal in proposals if proposal), default=0.0)
-            promising.append((speed * worth_of_batch(*task.group, task.pipelines), task))
+            promising.append((speed * worth_of_batch(task.tables.strategy, task.stages, task.pipelines), task))
     promising.sort(key=lambda pair: (-pair[0], -pair[1].limit))
     few = len(problem.devices) <= FEW
     if not few:

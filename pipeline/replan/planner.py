@@ -69,7 +69,7 @@ class Forecast:
         busy_s: the seconds for which each worker computes in an update.
         slowdowns: those that `busy_s` includes.
         schedule: what replaces --pipeline; None if the user has chosen that.
-        efficiency: the estimate of its sample efficiency.
+        efficiency: the estimate of its sample efficiency; only a guess, unless it `is_measured`.
         merit: what ranks it among other layouts; see `packing.merit`.
         speed_range: the speed of its fastest device over that of its slowest.
     """
@@ -82,6 +82,7 @@ class Forecast:
     slowdowns: tuple[float, ...]
     schedule: str | None = None
     efficiency: float = 1.0
+    is_measured: bool = True
     merit: float = 0.0
     speed_range: float = 1.0
 
@@ -597,6 +598,7 @@ class _CostModel:
 
         offers = _devices_of(pipelines)
         speeds = [self._speeds[offer] for offer in offers]
+        efficiency = self.times.efficiency(pipelines)
         return Forecast(
             layout=layout,
             placement=self.times.problem.placement(name, pipelines),
@@ -605,7 +607,8 @@ class _CostModel:
             busy_s=tuple(busy_s),
             slowdowns=tuple(self._slowdowns[offer] for offer in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
-            efficiency=self.times.efficiency(pipelines).value,
+            efficiency=efficiency.value,
+            is_measured=efficiency.is_measured,
             merit=merit(self.times, pipelines) * self.microbatch_size,
             speed_range=max(speeds) / min(speeds),
         )

@@ -115,11 +115,11 @@ def with_exchanges(programs: Sequence[Program], worker: int, spec: PipelineSpec)
     return (action for number, action in launch_order(programs, spec) if number == worker)
 
 
-def most_received_ahead(programs: Sequence[Program], worker: int, spec: PipelineSpec) -> Counter[Partner]:
-    """Return the peak number of launched but unused messages at `worker`, per peer and channel."""
+def most_received_ahead(programs: Sequence[Program], spec: PipelineSpec) -> list[Counter[Partner]]:
+    """Return the peak number of launched but unused messages at each worker, per peer and channel."""
     pipeline = VirtualPipeline(programs, spec)
     deque(pipeline.events(), maxlen=0)
-    return pipeline.workers[worker].peak_arrived
+    return [worker.peak_arrived for worker in pipeline.workers]
 
 
 class VirtualPipeline:

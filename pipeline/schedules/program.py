@@ -82,7 +82,12 @@ def programs(schedule: Schedule, spec: PipelineSpec, feed: Sequence[int]) -> lis
 
 def receive_buffers(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
     """Return the peak number of received but unused messages in an ordered program, per peer and channel."""
-    return most_received_ahead(_all_unordered(schedule, spec, feed), worker, spec)
+    return _receive_buffers(schedule, spec, tuple(feed))[worker]
+
+
+@lru_cache(maxsize=256)  # a search asks for every worker of many partitions
+def _receive_buffers(schedule: Schedule, spec: PipelineSpec, feed: tuple[int, ...]) -> Sequence[Mapping[Partner, int]]:
+    return most_received_ahead(_all_unordered(schedule, spec, feed), spec)
 
 
 def _is_one_step(spec: PipelineSpec, feed: range) -> bool:

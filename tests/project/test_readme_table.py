@@ -9,8 +9,10 @@ import pytest
 
 from bench import comparison, gpu_profiles
 from bench.comparison import SITUATIONS, readme_rows
+from heturun.__main__ import main
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.models.profile_file import read_profile_file
+from pipeline.planning.problem import MIN_GAIN
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
 
@@ -49,6 +51,22 @@ def test_a_rows_flags_give_its_figures(row, monkeypatch):
     assert ours.fits and partial_reduce.fits
     assert (round(ours.progress), round(stock)) == (row.progress, row.stock)
     assert partial_reduce.progress_text == row.partial_reduce
+
+
+@thorough
+@pytest.mark.parametrize(
+    "row", [row for row in ROWS if not SITUATIONS[row.situation].hetero], ids=lambda row: row.situation
+)
+def test_plans_first_choice_is_as_good_as_the_row(row, tmp_path, monkeypatch, capsys):
+    """Its printed command is simulated. It has no time to spare, as on a very busy machine."""
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("pipeline.analysis.plan.SIMULATE_S", 0.0)
+    situation = SITUATIONS[row.situation]
+    assert main(["plan", "--out", str(tmp_path / "plan.py"), *situation.arguments("")]) == 0
+    report = capsys.readouterr().out
+    first = comparison.simulated(situation, report.splitlines()[-1].partition(situation.job)[2])
+    assert first.fits and MIN_GAIN * first.progress >= row.progress, report
+    assert "rounds it" not in report
 
 
 @thorough
