@@ -196,17 +196,25 @@ class DirectoryLock:
         self._thread.join(TOUCH_S)  # it may be blocked on a disk that hangs
 
     def _refresh(self) -> None:
+        has_warned = False
+        has_marked_end = False
         while not self._stopped.wait(TOUCH_S):
             try:
                 if self._touches() and self._read_own() is not None:
                     os.utime(self.path)
-                if self._is_ending() and self._read_own() is not None:
+                is_ending = self._is_ending()
+                if is_ending and self._read_own() is not None:
                     self._ending.touch()
+                    has_marked_end = True
+                elif has_marked_end and not is_ending:  # it is in contact again
+                    has_marked_end = False
+                    self._ending.unlink()
             except FileNotFoundError:
                 continue  # another process of the job has released it
-            except OSError as error:
-                logger.warning(f"warning: the lock {self.path} cannot be refreshed: {error}")
-                return
+            except OSError as error:  # it goes on trying, since a silent lock stands for a dead job
+                if not has_warned:
+                    logger.warning(f"warning: the lock {self.path} cannot be refreshed: {error}")
+                has_warned = True
 
     def _create(self, run: str) -> bool:
         """Create the lock file, and return whether there was none."""

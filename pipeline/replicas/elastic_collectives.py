@@ -388,9 +388,10 @@ class ElasticCollectives:
     def is_in_contact(self) -> bool:
         return self._client.is_in_contact
 
-    def stop_waiting(self) -> None:
-        """Give up a coordinator that is silent, since a signal leaves no time to wait for it."""
-        if not self.is_in_contact() and not self._client.has_ended:
+    def stop_waiting(self, *, is_late: bool) -> None:
+        """After a signal, give up a silent coordinator: if it `is_late`, or at once if no launcher can replace it."""
+        is_silent = not self.is_in_contact() and not self._client.has_ended
+        if is_silent and (is_late or not self._client.expects_successor):
             self._client.give_up_coordinator("--grace leaves no time to wait for another")
 
     def generations(self) -> tuple[int, Mapping[int, int]]:

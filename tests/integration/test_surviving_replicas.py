@@ -33,6 +33,10 @@ def test_weights_optimiser_state_and_rate_are_equal_again_after_a_stall(tmp_path
         assert job.finish(within_s=TIMEOUT_S) == 128 + signal.SIGTERM, job.text()
         trained = {index for entry in job.entries("update", stage=0) for index in entry.values["batches"]}
     assert trained == set(range(2 * pipelines * dcp.read_values(dcp.latest(tmp_path / "ck"))["updates"]))
+    shared_at = (dcp.latest(tmp_path / "ck") / "checkpoint.json").stat().st_mtime
+    own_at = [path.stat().st_mtime for path in tmp_path.glob("ck/replica-*/step-*/checkpoint.json")]
+    assert len(own_at) == pipelines and shared_at <= min(own_at)
+    assert not (tmp_path / "ck/.lock").exists()
     for stage in range(stages):
         first, *others = (
             (tmp_path / f"updates-{pipeline * stages + stage}").read_text().splitlines()

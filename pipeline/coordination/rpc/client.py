@@ -180,6 +180,11 @@ class Client(ClientApi):
         """Whether the job goes on, and its coordinator has answered within a heartbeat timeout."""
         return not self.has_ended and not self._session.overdue(time.monotonic())
 
+    @property
+    def expects_successor(self) -> bool:
+        """Whether a launcher may still replace the coordinator."""
+        return self._on_silent is not None
+
     def expect_no_successor(self) -> None:
         """From now on, the coordinator is lost as soon as its port refuses connections."""
         self._on_silent = None

@@ -224,8 +224,7 @@ class Session:
         if isinstance(replicas, ElasticReplicas) and isinstance(self._collectives, ElasticCollectives):
             left_s = watch.left_to_average_s(save_s=worker.checkpoints.save_s)
             replicas.reach_sync_point_within(left_s, whole_job=watch.whole_job)
-            if left_s < 0:
-                self._collectives.stop_waiting()
+            self._collectives.stop_waiting(is_late=left_s < 0)
 
     def save_after(self, error: CoordinatorLost | TooFewReplicas, *, validated: int) -> None:
         """Write the emergency checkpoint of an elastic job; `validated` as in `CheckpointManager.save_emergency`.

@@ -12,9 +12,9 @@ import torch
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import Writer
 from pipeline.checkpointing.emergency import SAVED_BY, TURN, SaverElection
-from pipeline.checkpointing.lock import DirectoryLock
+from pipeline.checkpointing.lock import ENDING, DirectoryLock
 from pipeline.cluster.signals import SignalWatch
-from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from tests.helpers.local_hosts import wait_until
 from tests.unit.train.test_checkpoint_manager import always_allow, make_store, save
 
 PART = {"tensors": {"model.w": torch.zeros(1)}, "values": {}, "group": None, "check_may_write": always_allow}
@@ -108,11 +108,22 @@ def test_a_saver_that_has_lost_the_lock_does_not_take_it_again(tmp_path):
     assert "another job has taken it over" in store.failure
 
 
-def test_a_job_that_stops_writes_the_shared_checkpoint_first():
-    manager = mock.MagicMock()
-    CheckpointManager.save(manager, 5, stopping=True)
-    saves = [name for name, *_ in manager.method_calls if name.startswith("_save")]
-    assert saves == ["_save_shared", "_save_replica"]
+def test_a_job_shows_that_it_lives_after_a_disk_error_and_an_outage(tmp_path, monkeypatch):
+    monkeypatch.setattr("pipeline.checkpointing.lock.TOUCH_S", 0.01)
+    is_ending = mock.Mock(return_value=True)
+    clock = {"clock": time.monotonic, "sleep": time.sleep}
+    lock = DirectoryLock(tmp_path, "a1", shared=True, touches=lambda: True, is_ending=is_ending, **clock)
+    try:
+        with mock.patch("os.utime", side_effect=OSError("stale file handle")) as utime:
+            lock.take("run")
+            wait_until(lambda: utime.called)
+        age(lock.path)
+        wait_until((tmp_path / ENDING).exists)
+        is_ending.return_value = False
+        wait_until(lambda: not (tmp_path / ENDING).exists())
+        assert lock.last_touched() > time.time() - 30
+    finally:
+        lock.stop()
 
 
 def test_per_replica_state_is_given_up_before_the_grace_period_ends(tmp_path, monkeypatch, capfd):
