@@ -102,7 +102,15 @@ def warning_lines(comparison: Comparison) -> list[str]:
         if len(labels) == len(runs) > 1:
             who = "all runs"
         lines.append(f"{who}: {warning}")
+    if _mixes_programs(comparison):
+        lines.append("the program or HETURUN_ARGS has changed between the trials; if that matters, give another --out")
     return lines
+
+
+def _mixes_programs(comparison: Comparison) -> bool:
+    programs = {(result.trial.variant, result.program) for result in comparison.results if result.program}
+    of_command = {program.partition(":")[0] for _, program in programs}
+    return len(of_command) > 1 or len(programs) > len({variant for variant, _ in programs})
 
 
 def describe_groups(labels_by_text: LabelsByText) -> str:

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import count
 from math import inf
@@ -23,6 +22,7 @@ from heturun.agent.main import die_with_parent
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import TRIALS, read_result, trial_directory
+from heturun.launch.supervisor.program_files import files_digest
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.standby.owner import Standby
 from pipeline.core.extra_arguments import TRIAL_PROFILES, USER_ARGS
@@ -107,19 +107,14 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
             directory = trial_directory(out, earlier)
             note(f"{trial}, continues in {directory}")
         else:
-            note(f"{trial}, starts afresh: its script or {USER_ARGS} has changed since {earlier.folder}")
+            note(f"{trial}, starts afresh: its program or {USER_ARGS} has changed since {earlier.folder}")
     return Result(trial=trial, figures=RunMetrics(is_unfinished=True), folder=str(directory), program=program)
 
 
 def _program_digest(trial: Trial, comparison: Comparison) -> str:
-    """Return a digest of the flags in the environment, and of the Python files that a trial's command names."""
-    digest = hashlib.sha256(os.fsencode(os.environ.get(USER_ARGS, "")))
-    for word in (*comparison.command, *trial.variant.options):
-        named = re.fullmatch(r"(?:--[\w-]+=)?(.+\.py)(?::\w+)?", word)
-        if named is not None:
-            with suppress(OSError):  # it may be on the workers' hosts alone
-                digest.update(Path(named[1]).read_bytes())
-    return digest.hexdigest()[:16]
+    """Return a digest of the environment's flags and the command's files, and after a colon one of the run's files."""
+    flags = hashlib.sha256(os.fsencode(os.environ.get(USER_ARGS, ""))).hexdigest()[:8]
+    return f"{flags}{files_digest(comparison.command, Path.cwd())}:{files_digest(trial.variant.options, Path.cwd())}"
 
 
 def run_trial(

@@ -138,6 +138,8 @@ def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
         sentence = f"{first[0]} reaches {target} after {soonest}"
     elif len(first) == 1:
         sentence = f"{first[0]} reaches {target} first, after {soonest}"
+    elif any(math.inf in seconds[label].values() for label in first):
+        sentence = f"{listed(first)} reach {target} from {soonest} on, but cannot be ranked"
     else:
         sentence = f"{listed(first)} reach {target} equally soon within the noise, from {soonest} on"
     misses = [f"by {_with_misses(label, rounds)}" for label, rounds in seconds.items() if math.inf in rounds.values()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,14 +17,18 @@ OWN_PACKAGES = (Path(PACKAGE_PARENT, "heturun"), Path(PACKAGE_PARENT, "pipeline"
 
 
 def program_digest(plan: ProcessPlan) -> str:
-    """Hash the files that the command names, and the modules that they import from beside them."""
+    return files_digest(plan.command, Path(plan.directory))
+
+
+def files_digest(command: Sequence[str], directory: Path) -> str:
+    """Hash the files that a command names, and the modules that they import from beside them."""
     paths = []
-    for before, word in zip(("", *plan.command), plan.command, strict=False):
+    for before, word in zip(("", *command), command, strict=False):
         if before == "-m":
             word = word.replace(".", "/") + ".py"
         name, _, _ = word.rpartition("=")[2].partition(":")  # as in --model=mine.py:net
         if name.endswith(SUFFIXES):
-            paths.append(Path(plan.directory, name))
+            paths.append(directory / name)
 
     digest = hashlib.sha256()
     seen: set[Path] = set()

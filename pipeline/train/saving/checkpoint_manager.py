@@ -44,6 +44,7 @@ from pipeline.checkpointing.selection import select_checkpoint
 from pipeline.checkpointing.store import CheckpointStore
 from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
 from pipeline.errors import PeerLost, UserError, attempt, one_line
@@ -676,6 +677,8 @@ class CheckpointManager:
     def rescue(self) -> None:
         """Write the weights that an export has to a temporary directory, if it or the last checkpoint has failed."""
         world = self._world
+        if is_switched_on(os.environ, TRIAL):  # a finished trial needs no checkpoint, and has warned of the failure
+            self._store.failure = ""
         failed = self._store.failure or self._export_failure
         if not failed or self._rescue_note or world.pipeline != self._replicas.writer_pipeline:
             return

@@ -242,6 +242,21 @@ def test_a_trial_ends_at_the_first_validation_that_shows_its_target_wrong(target
     assert read_run(tmp_path / "out", warmup=1).trained_samples == 44
 
 
+def test_a_trial_that_cannot_save_warns_and_finishes(tmp_path, monkeypatch):
+    saved = tmp_path / "saved"
+
+    def block_directory(scores):
+        while not saved.is_file():  # a checkpoint may still be under way
+            shutil.rmtree(saved, ignore_errors=True)
+            saved.touch()
+        return scores
+
+    monkeypatch.setenv("HETURUN_TRIAL", "1")
+    train_alone(tmp_path, Breaking(block_directory), checkpoint=str(saved), no_plots=True)
+    figures = read_run(tmp_path / "out", warmup=1)
+    assert not figures.is_unfinished and any(str(saved) in warning for warning in figures.warnings)
+
+
 def test_the_traffic_of_parameter_servers_includes_their_replies(tmp_path):
     out = train(tmp_path, sync="dist_sync", epochs=2)
     records = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())

@@ -114,6 +114,8 @@ def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(laun
 
 def test_an_interrupted_trial_is_unknown_and_only_the_same_command_continues_it(launches, mishaps, monkeypatch):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    Path("train.py").write_text("import recipe")
+    Path("recipe.py").touch()
     mishaps.update({2: "signal", 3: "signal"})
     for _ in range(2):
         with pytest.raises(SystemExit):
@@ -126,10 +128,11 @@ def test_an_interrupted_trial_is_unknown_and_only_the_same_command_continues_it(
 
     with pytest.raises(UserError, match="another command"):
         run("--target", "acc=90%", flags=["--epochs", "9"])
-    Path("train.py").write_text("learning_rate = 2")
+    Path("recipe.py").write_text("learning_rate = 2")
     assert run("--target", "acc=90%") == 0
     assert [Path(flags["--out"]).name for flags in launches[:4]] == ["001", "002", "002", "003"]
-    assert "partial" not in Path("out/table.md").read_text()
+    report = Path("out/table.md").read_text()
+    assert "partial" not in report and "has changed between the trials" in report
 
 
 def test_a_diverged_trial_has_missed_and_a_failed_one_is_continued(launches, mishaps, monkeypatch, capsys):
