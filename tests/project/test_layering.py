@@ -44,7 +44,9 @@ LAYERS: dict[str, str] = {
     "stage": "core schedules models transport",
     "report": "core models loading",
     "checkpointing": "core cluster schedules settings models loading stage sync replicas zoo",
-    "simulation": "core schedules models transport coordination sync loading placement stage report replicas hetero",
+    "simulation": (
+        "core schedules models transport coordination sync planning loading placement stage report replicas hetero"
+    ),
     "hetero": "core models transport placement",
     "datasets": "core cluster loading models",
     "legacy": "*",
