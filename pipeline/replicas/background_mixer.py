@@ -25,7 +25,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Group
-from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import GroupBroken
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.carrier import Carrier
@@ -36,6 +35,7 @@ from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.p2p.slices import SlicedVector, count_parts
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext
 from pipeline.report.event_log import EventLog
+from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.sync.model_averaging.round_parts import PARTS_PER_UPDATE, is_long, propose_parts
 
 HISTORY_SIZE = 5  # intervals between updates

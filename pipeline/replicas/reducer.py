@@ -24,12 +24,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import BUCKET_BYTES, CODEC_BUCKET_BYTES, INT8, codec_in_effect
-from pipeline.core.profiler_ranges import profiler_range
 from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
 from pipeline.replicas.buckets import Bucket, Traffic, flat_traffic, make_buckets, two_level_traffic
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, largest_quantised
+from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.stage.weights import Weights
 
 DEFAULT_BUCKET_BYTES = BUCKET_BYTES

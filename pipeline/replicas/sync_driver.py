@@ -23,7 +23,6 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.peers import Group, Peer, is_server, peer_name
-from pipeline.core.profiler_ranges import profiler_range
 from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
@@ -31,6 +30,7 @@ from pipeline.replicas.comm_overlap import IncomingVector
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES, SlicedGpuVector, SlicedVector, count_slices
 from pipeline.replicas.parameter_server.shared_slots import LocalServers
+from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.sync.comm_ops import (
     AskServers,
     Average,

@@ -23,7 +23,6 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
-from pipeline.core.profiler_ranges import profiler_range
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -31,6 +30,7 @@ from pipeline.stage.buffers import make_buffers
 from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.flight_recorder import FlightRecorder
 from pipeline.stage.lagged_norm import LaggedNorm, exact_sum
+from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of

@@ -33,5 +33,5 @@ def test_a_profile_has_a_range_for_each_action_and_exchange(sync, exchange, coun
 
 @scenario("2x2")
 def test_no_range_is_made_without_a_profiler():
-    with mock.patch("pipeline.core.profiler_ranges.record_function", side_effect=AssertionError):
+    with mock.patch("pipeline.stage.profiler_ranges.record_function", side_effect=AssertionError):
         assert train_three_updates().steps == 3
