@@ -56,6 +56,8 @@ class Rechecks:
         self._has_doubted = False
         if first is not None and first.obstacle:
             self._tell(first.obstacle)
+        if first is not None and first.doubt:
+            self._doubt(first.doubt, call=1)
 
     def count_call(self, modes: Modes) -> bool:
         """Count a call, and return whether it is to be compared."""
@@ -92,7 +94,7 @@ class Rechecks:
             elif verdict.obstacle:
                 self._tell(verdict.obstacle)
             elif verdict.doubt:
-                self._doubt(stage, verdict.doubt)
+                self._doubt(f"{verdict.doubt} on stage {stage}", call=self._counts.total())
         self._last_equal = self._counts.total()
 
     def after_call(self) -> None:
@@ -135,12 +137,12 @@ class Rechecks:
                 "go unnoticed"
             )
 
-    def _doubt(self, stage: int, what: str) -> None:
+    def _doubt(self, what: str, *, call: int) -> None:
         if not self._has_doubted:
             self._has_doubted = True
             logger.warning(
-                f"warning: --split: {what} on stage {stage} differs from that of the program's own model at call "
-                f"{self._counts.total()}; training goes on, since the devices' rounding may explain that, but so "
+                f"warning: --split: {what} differs from that of the program's own model at call "
+                f"{call}; training goes on, since the devices' rounding may explain that, but so "
                 "would a setting that has not reached the stage"
             )
 

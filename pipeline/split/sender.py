@@ -207,6 +207,7 @@ class Sender:
         division = Division(traced, counts, len(self.lines))
         tolerances = Tolerances(SAME_DEVICE_TOLERANCE, tolerance)
         obstacle = ""
+        doubt = ""
         for training in (True, False) if evaluates else (True,):
             inputs = tuple(example)
             for stage in range(len(self.lines)):
@@ -215,12 +216,13 @@ class Sender:
                 theirs = try_there(None)
                 inputs, ours = try_here(Guide())
                 verdict = compare(ours, theirs, tolerances, try_here, try_there)
-                difference = verdict.difference or verdict.doubt  # a repeated start may remove either
-                if difference:
+                if verdict.difference:
                     mode = "training" if training else "evaluation"
-                    raise NotSent(f"{difference} differs on stage {stage} in {mode} mode")
+                    raise NotSent(f"{verdict.difference} differs on stage {stage} in {mode} mode")
                 obstacle = obstacle or verdict.obstacle
-        return Verdict(obstacle=obstacle)
+                if verdict.doubt and not doubt:
+                    doubt = f"{verdict.doubt} on stage {stage}"
+        return Verdict(obstacle=obstacle, doubt=doubt)
 
     def _try_there(
         self, counts: Sequence[int], stage: int, inputs: Tensors, training: bool, layers: LayerResults | None
