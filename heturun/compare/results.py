@@ -77,6 +77,7 @@ class Result:
         why: the error message if it failed, else empty.
         folder: its output directory; empty if it has not begun.
         program: a digest of what it runs besides its command, if it may be resumed.
+        set_aside: the folders in which it has begun under other programs, by their digests.
         idle: the run's warning that the --hetero scenario never took effect, if any.
         usage_error: the launcher's last line, if it has ended with the status of one. It is not stored.
     """
@@ -86,6 +87,7 @@ class Result:
     why: str = ""
     folder: str = ""
     program: str = ""
+    set_aside: Mapping[str, str] = field(default_factory=dict)
     idle: str = ""
     usage_error: str = field(default="", compare=False)
 
@@ -210,6 +212,8 @@ class Comparison:
             entry = {**_trial_values(result.trial), "why": result.why, "folder": result.folder, "idle": result.idle}
             if result.program:
                 entry["program"] = result.program
+            if result.set_aside:
+                entry["set_aside"] = result.set_aside
             results.append({**entry, "figures": result.figures.to_values()})
         waiting = list(map(_trial_values, self.waiting))
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results, "waiting": waiting}
@@ -243,6 +247,7 @@ class Comparison:
                 why=entry["why"],
                 folder=entry["folder"],
                 program=entry.get("program", ""),
+                set_aside=dict(entry.get("set_aside", {})),
                 idle=entry.get("idle", ""),
             )
             for entry in values["results"]

@@ -100,15 +100,20 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
     taken = {trial_directory(out, result) for result in comparison.results}
     numbered = (out / TRIALS / f"{number:03}" for number in count(1))
     directory = next(path for path in numbered if not path.exists() and path not in taken)
+    folders: dict[str, str] = {}  # by program
     for earlier in comparison.results:
-        if earlier.trial != trial or not earlier.program:
-            continue
-        if earlier.program == program:
-            directory = trial_directory(out, earlier)
-            note(f"{trial}, continues in {directory}")
-        else:
-            note(f"{trial}, starts afresh: its program or {USER_ARGS} has changed since {earlier.folder}")
-    return Result(trial=trial, figures=RunMetrics(is_unfinished=True), folder=str(directory), program=program)
+        if earlier.trial == trial and earlier.program:
+            folders = {**earlier.set_aside, earlier.program: earlier.folder}
+    if program in folders:
+        directory = out / TRIALS / Path(folders.pop(program)).name
+        note(f"{trial}, continues in {directory}")
+    elif folders:
+        note(
+            f"{trial}, starts afresh: its program or {USER_ARGS} has changed; undo that to continue from the "
+            f"checkpoints that stay in {', '.join(folders.values())}"
+        )
+    nothing_yet = RunMetrics(is_unfinished=True)
+    return Result(trial=trial, figures=nothing_yet, folder=str(directory), program=program, set_aside=folders)
 
 
 def _program_digest(trial: Trial, comparison: Comparison) -> str:
@@ -147,7 +152,7 @@ def run_trial(
         result = replace(result, why=f"status {status}: {error}", usage_error=error if status == USER_STATUS else "")
     elif not result.figures.samples_per_s and not (has_target and result.figures.validations):
         result = replace(result, why=f"the run succeeded but reported no throughput; see {log}")
-    return replace(result, program=placed.program)
+    return replace(result, program=placed.program, set_aside=placed.set_aside)
 
 
 def remove_state(result: Result) -> None:

@@ -135,6 +135,16 @@ def test_an_interrupted_trial_is_unknown_and_only_the_same_command_continues_it(
     assert "partial" not in report and "has changed between the trials" in report
 
 
+def test_undoing_an_edit_returns_to_the_trials_earlier_checkpoints(launches, mishaps, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    mishaps.update(dict.fromkeys((1, 2, 3), "signal"))
+    for text in ("", "# a comment", ""):
+        Path("train.py").write_text(text)
+        with pytest.raises(SystemExit):
+            run("--target", "acc=90%")
+    assert [Path(flags["--out"]).name for flags in launches] == ["001", "002", "001"]
+
+
 def test_a_diverged_trial_has_missed_and_a_failed_one_is_continued(launches, mishaps, monkeypatch, capsys):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
     mishaps.update({1: "the loss is not finite any more: the training has diverged", 5: "a disk is gone"})
