@@ -11,7 +11,6 @@ from pipeline.core.sections import format_partitions
 from pipeline.placement import depths_text
 from pipeline.planning.problem import Problem, Proposal
 from pipeline.planning.sample_efficiency import Efficiency
-from pipeline.sync.registry import ALLREDUCE
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,7 +147,7 @@ def inexact_options(proposal: Proposal) -> dict[str, str]:
     options = {}
     if proposal.has_stale_gradients:
         options["--pipeline"] = strategy.schedule
-    if strategy.synchroniser != ALLREDUCE:
+    if strategy.synchroniser != "allreduce":
         options["--sync"] = strategy.synchroniser
     if strategy.codec:
         options["--compressor"] = strategy.codec

@@ -22,7 +22,6 @@ from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
 from pipeline.planning.sample_efficiency import ONE_HOST, Efficiency, estimate_efficiency
 from pipeline.planning.search import FEW, KEPT, search
 from pipeline.schedules.orders import V_VERSIONS
-from pipeline.sync.registry import ALLREDUCE
 
 PER_FAMILY = 4  # layouts from the search, if it has several families of strategies
 Fits = Callable[[Proposal], bool]  # whether a plan with several stages per worker fits into memory
@@ -31,7 +30,7 @@ Fits = Callable[[Proposal], bool]  # whether a plan with several stages per work
 def is_synchronous(strategy: Strategy) -> bool:
     """Return whether a strategy is exact on any layout, apart from its codec."""
     has_fresh_gradients = strategy.definition.flushes or strategy.schedule == "dp"
-    return has_fresh_gradients and strategy.synchroniser == ALLREDUCE
+    return has_fresh_gradients and strategy.synchroniser == "allreduce"
 
 
 def proposals_for(problem: Problem, fits: Fits, *, batch_size: int) -> list[Proposal]:
@@ -94,7 +93,7 @@ def efficiency(problem: Problem, proposal: Proposal) -> Efficiency:
 
 def _is_alternative(problem: Problem, strategy: Strategy) -> bool:
     """Return whether a strategy competes with plain all-reduce, by a codec or another synchroniser."""
-    plain = [other for other in problem.strategies if other.synchroniser == ALLREDUCE and not other.codec]
+    plain = [other for other in problem.strategies if other.synchroniser == "allreduce" and not other.codec]
     return bool(plain) and strategy not in plain
 
 
