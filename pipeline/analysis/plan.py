@@ -190,7 +190,9 @@ def _search(
         settings = settings.without_shares()
         argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
     asked = settings
-    if settings.global_batch is not None:
+    if _resumes_in_order(settings):
+        settings = replace(settings, batch_size=on_pipelines(settings, len(offers)).batch_size)
+    elif settings.global_batch is not None:
         batch_size = min(settings.batch_size, max(settings.global_batch, settings.microbatches or 1))
         settings = replace(settings, batch_size=batch_size)
 
@@ -327,6 +329,11 @@ def _reads_in_order(settings: Settings) -> bool:
     return model is not None and model.is_stateful
 
 
+def _resumes_in_order(settings: Settings) -> bool:
+    """Whether the command may resume an epoch whose order of samples depends on the batch size."""
+    return settings.resume is not None and (settings.partition_data != "random" or _reads_in_order(settings))
+
+
 def build_problem(
     settings: Settings,
     argv: Sequence[str],
@@ -353,7 +360,12 @@ def build_problem(
         )
     global_batch = None
     if settings.global_batch is not None:
-        global_batch = GlobalBatch(settings.global_batch, settings.batch_size, bool(settings.microbatches))
+        global_batch = GlobalBatch(
+            settings.global_batch,
+            settings.batch_size,
+            keeps_microbatches=bool(settings.microbatches),
+            keeps_batch_size=_resumes_in_order(settings),
+        )
     strategies = _strategies(settings, argv, {device_costs.conditions.batch for device_costs in measured})
     kinds, devices = kinds_of(
         offers, measured, batch=settings.batch_size, parts={strategy.microbatches for strategy in strategies}

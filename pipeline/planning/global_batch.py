@@ -30,7 +30,7 @@ MOST_SHRINKING = 4  # for the sake of an exact global batch
 def searched_share(problem: Problem, pipelines: int) -> float:
     """Return the share of the command's batch size that the search assumes: 1, unless that exceeds the global batch."""
     wanted = problem.global_batch
-    if wanted is None:
+    if wanted is None or wanted.keeps_batch_size:
         return 1.0
     return min(1.0, wanted.samples / (pipelines * wanted.batch_size))
 
@@ -96,6 +96,9 @@ def _totals(
     problem: Problem, wanted: GlobalBatch, strategy: Strategy, pipelines: int, *, ideal: float
 ) -> Iterator[int]:
     """Yield the possible sums of the pipelines' batch sizes: the exact ones first, then by nearness to `ideal`."""
+    if wanted.keeps_batch_size:
+        yield wanted.batch_size * pipelines
+        return
     step = 1 if strategy.allows_shares else pipelines
     totals = set()
     for accumulate in range(1, ceil(MOST_SHRINKING * wanted.samples / ideal) + 1):

@@ -193,11 +193,13 @@ class GlobalBatch(NamedTuple):
     Attributes:
         batch_size: the command's, for one pipeline; the devices' costs are those of its micro-batches.
         keeps_microbatches: the command gives their number.
+        keeps_batch_size: it must not change, so plans round the global batch as a job does.
     """
 
     samples: int
     batch_size: int
     keeps_microbatches: bool = False
+    keeps_batch_size: bool = False
 
     def accumulate(self, total: int) -> int:
         """Return the batches per update that a job takes if one batch of all its pipelines has `total` samples."""

@@ -145,6 +145,13 @@ def test_a_slower_link_gets_a_codec_and_then_one_host(planned, flags, gradients_
     assert "exact" in report
 
 
+def test_a_resumable_job_on_fixed_shards_keeps_its_batch_size_and_is_told_the_rounding(planned):
+    flags = "--global-batch 96 --pipeline dp --sync allreduce --partition-data fixed --checkpoint ck --resume"
+    report, settings, layout = planned(flags, speeds=((1,), (1,)))
+    assert (settings.batch_size, layout.num_pipelines) == (32, 2)
+    assert "rounds it to 128" in report
+
+
 def test_placement_auto_keeps_a_codec_but_never_turns_one_on(planned, capsys):
     flags = "--global-batch 128 --pipeline dp"
     assert planned(flags, gradients_s=1.0)[1].all_reduce_codec == "int8"
