@@ -13,6 +13,7 @@ import pytest
 
 from examples import algorithms
 from pipeline.checkpointing import dcp
+from pipeline.replicas.healing import Healer
 from pipeline.selfcheck.replay import fault_in
 from pipeline.stage.stage import Stage
 from pipeline.sync.parameter_server.hetpipe import HetPipe
@@ -221,6 +222,8 @@ def test_the_stages_of_a_pipeline_that_rejoins_agree_on_one_loss_scale(sync):
     has_rejoined = Path("rejoined")
     scales = []  # at every forward
     copied_at = []
+    heal = Healer.heal
+    healed_scales = []
 
     def faulty_forward(stage, *arguments, **keywords):
         scales.append(stage.scaler.scale)
@@ -238,12 +241,23 @@ def test_the_stages_of_a_pipeline_that_rejoins_agree_on_one_loss_scale(sync):
             values = {**values, "scale": 2.0**rank}
         load(state, tensors, values)
 
+    def load_drained_scale(state, tensors, values):
+        healed_scales.append(values["scale"])
+        load(state, tensors, values)
+
+    def heal_from_drained_source(*arguments, **keywords):  # whose stages cannot have different scales
+        with mock.patch.object(LossScaleState, "load", load_drained_scale):
+            return heal(*arguments, **keywords)
+
     with (
         mock.patch.object(Stage, "forward", faulty_forward),
         mock.patch.object(LossScaleState, "load", load_another_scale),
+        mock.patch.object(Healer, "heal", heal_from_drained_source),
     ):
         result = Job(batches=128).train(f"--sync {sync} --amp fp16 --disp-batches 1")
-    if rank >= 2:
+    if rank >= 2 and sync == "ef_sgd":
+        assert scales[copied_at[-1]] in set(healed_scales) - {2.0**2, 2.0**3}
+    elif rank >= 2:
         assert scales[copied_at[-1]] == 2.0**3
     if result.is_main:
         assert all(weight.isfinite().all() for weight in result.weights.values())

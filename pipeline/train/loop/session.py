@@ -26,6 +26,7 @@ from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.options.value_parsers import duration_s
 from pipeline.errors import CoordinatorLost, Preempted, TooFewReplicas, UserError, attempt
 from pipeline.replan.snapshots import Snapshots
+from pipeline.replicas.collectives import Done
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train.loop.worker import Worker
@@ -208,11 +209,18 @@ class Session:
         if world.stage == 0 and (not whole_job or self._collectives.is_logging_rank()):
             who = watch.announcement(signal, None if whole_job else world.pipeline)
             logger.warning(f"{who} after {progress}", extra=STDOUT)
-        if not whole_job:
+        if whole_job:
+            self._wait_for_savers()
+        else:
             replicas = self._worker.replicas
             assert isinstance(replicas, ElasticReplicas)
             replicas.leave()
         raise Preempted(signal, whole_job=whole_job)
+
+    def _wait_for_savers(self) -> None:
+        """Keep a pipeline from releasing the directory's lock while another still writes its own state."""
+        if self._collectives.is_elastic:
+            self._collectives.agree(Done(True), if_cut_off=Done(True))
 
     def keep_time_to_save(self) -> None:
         """After a signal, give up an elastic job's average if it would leave no time to save; any thread, alone."""
@@ -275,6 +283,7 @@ class Session:
             with checkpoints.open():
                 self._collectives.barrier()
                 checkpoints.save(batches, stopping=True)  # not in the background: the script may end or load it next
+                self._wait_for_savers()
         self.raise_on_all(attempt(checkpoints.raise_if_failed))
 
     def _checkpoints_with(self, plan: RunPlan, values: Mapping[str, Any]) -> CheckpointManager:

@@ -53,7 +53,7 @@ from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
 from pipeline.replan.snapshots import Contents, Snapshots
-from pipeline.replicas.collectives import Collectives, Done, Problem
+from pipeline.replicas.collectives import Collectives, Problem
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
@@ -388,8 +388,6 @@ class CheckpointManager:
         if stopping:  # time may run out, and a resume can do without the per-replica state
             self._save_shared(batches, last=True)
             self._save_replica(batches, background=False)
-            if self._collectives.is_elastic:  # no pipeline releases the lock while another still writes
-                self._collectives.agree(Done(True), if_cut_off=Done(True))
         else:
             self._save_replica(batches, background=background)
             self._save_shared(batches, background=background)
