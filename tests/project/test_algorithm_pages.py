@@ -8,7 +8,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 SYNCHRONISERS_OF_PAGE = {
-    "compression": {"int8", "ef_sgd", "powersgd"},
+    "compression": {"bf16", "int8", "ef_sgd", "powersgd"},
     "local-sgd": {"local_sgd"},
     "parameter-servers": {"hetpipe"},
     "partial-reduce": {"preduce", "adpsgd"},
