@@ -103,8 +103,14 @@ def test_the_command_that_is_installed_is_heturun() -> None:
 
 
 # modules whose distribution has another name
-DISTRIBUTIONS = {"yaml": "pyyaml", "sklearn": "scikit-learn", "zmq": "pyzmq", "mlflow": "mlflow-skinny"}
-TRANSITIVE = {"numpy": "torchvision", "PIL": "torchvision", "tqdm": "transformers"}  # they come with a dependency
+DISTRIBUTIONS = {
+    "yaml": "pyyaml",
+    "sklearn": "scikit-learn",
+    "zmq": "pyzmq",
+    "mlflow": "mlflow-skinny",
+    "PIL": "pillow",
+}
+TRANSITIVE = {"numpy": "torchvision", "tqdm": "transformers"}  # they come with a dependency
 
 
 def foreign_imports(pattern: str) -> Iterator[tuple[str, str]]:
