@@ -72,9 +72,9 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 .PHONY: train test test-ci test-all test-unit costs test-floor test-gpu check tables docs search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
+# Python compiles only the modules that the job imports, and must keep them, or every process would do so again.
 train: $(TRAIN_STAMP)
-	@python3 -m compileall -q heturun pipeline
-	heturun -c config/local.yml python3 train_resnet.py --log-style steps $(TRAIN_ARGS)
+	env -u PYTHONDONTWRITEBYTECODE heturun -c config/local.yml python3 train_resnet.py --log-style steps $(TRAIN_ARGS)
 
 test: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FORK_SERVER) --tiers quick $(TEST_ARGS)
@@ -168,7 +168,7 @@ $(STAMP) $(TRAIN_STAMP): pyproject.toml
 	    { echo "make: $(PYTHON) cannot create a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '$(PACKAGE)'
 	@# pip would compile on one core, and also the libraries' own tests. Some libraries ship files that do not compile.
-	@$(VENV)/bin/python3 -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
+	@test '$(PACKAGE)' = . || $(VENV)/bin/python3 -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
 	@touch $@ $(TRAIN_STAMP)
 
 # pip does not compile an editable install. Under PYTHONDONTWRITEBYTECODE, every process would compile it again.
