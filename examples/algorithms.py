@@ -12,6 +12,17 @@ generator: where it would wait for another worker, it yields the condition that 
 
 On a cluster, timing decides which pipeline takes a batch and who averages when. Here these decisions are data. So they
 can come from `Cluster`, or from the event log of a real job, which then ends with the same weights.
+
+It differs from the papers in these ways:
+
+    PipeDream        an update may accumulate batches, and clipping takes the other stages' norms from earlier updates
+    prediction       always looks one step ahead, where the paper looks as far as the gradient is delayed
+    HetPipe          the server averages the pipelines' updates, where the paper sums them
+    partial reduce   members count equally, however stale, and a round may overlap training. Groups are a shuffle of the
+                     ready pipelines, without the controller's queue or its rule that keeps all pipelines connected
+    AD-PSGD          a pair adds its corrections an update later, where the paper averages atomically
+
+Stages send no messages here: a batch is differentiated in one piece, at the weights that each stage has stashed for it.
 """
 
 from __future__ import annotations
@@ -518,25 +529,46 @@ def adpsgd(cluster: Cluster, generator: random.Random) -> Iterator[Round]:
 
 
 def local_sgd(cluster: Cluster, local_steps: int) -> Iterator[Round]:
-    """All pipelines wait for an average after every few updates (Stich, 2019), so they run at one pace."""
+    """All pipelines wait for an average after every few updates (Stich, 2019), so give them equal slowdowns."""
     for tick in range(local_steps, cluster.ticks, local_steps):
         yield Round(range(len(cluster.slowdowns)), tick, tick)
 
 
 # --- the digits on 4 stages x 4 pipelines
 
+STAGES = 4
+PIPELINES = 4
+ACCUMULATE = 4
+EPOCHS = 20
+TRAINED_SAMPLES = 1536
+BATCH_SIZE = 8
+STRAGGLER = 3  # times slower
+# Under the others, the slowest pipeline sets the pace. HetPipe lets the rest lead it by a few updates at most.
+WITHOUT_WAITING = ("AD-PSGD", "partial reduce", "partial reduce, long rounds")
+
+
+def ticks_for_digits(schedule: str, sync: str, *, slowdown: int) -> float:
+    """Return how long `train_digits` would take on a cluster whose messages take no time."""
+    updates = EPOCHS * TRAINED_SAMPLES / (BATCH_SIZE * ACCUMULATE)
+    speed_of_last = 1 / slowdown
+    speed_of_others = 1 if sync in WITHOUT_WAITING else speed_of_last
+    updates_per_tick = (PIPELINES - 1) * speed_of_others + speed_of_last
+    bubble = (STAGES - 1) / ACCUMULATE if schedule == "1F1B" else 0  # it fills and drains for every update
+    return updates / updates_per_tick * (1 + bubble)
+
 
 def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, float]:
-    """Train a perceptron for 20 epochs; return its held-out loss and accuracy. The last pipeline may be slow."""
+    """Train a perceptron; return its held-out loss and accuracy. The last pipeline may be slow."""
     from sklearn.datasets import load_digits
 
     torch.manual_seed(0)
     digits = load_digits()
     images = torch.tensor(digits.data, dtype=torch.float32) / 8 - 1
     labels = torch.tensor(digits.target)
-    trained, held_out = torch.split(torch.randperm(len(labels)), 1536)
-    batches = torch.split(torch.cat([trained[torch.randperm(len(trained))] for _ in range(20)]), 8)
-    layers = nn.Sequential(*(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(3)), nn.Linear(64, 10))
+    trained, held_out = torch.split(torch.randperm(len(labels)), TRAINED_SAMPLES)
+    batches = torch.split(torch.cat([trained[torch.randperm(len(trained))] for _ in range(EPOCHS)]), BATCH_SIZE)
+    hidden = [nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(STAGES - 1)]
+    layers = nn.Sequential(*hidden, nn.Linear(64, 10))
     model = Model(
         [list(layer.parameters()) for layer in layers],
         lambda index: F.cross_entropy(layers(images[batches[index]]), labels[batches[index]]),
@@ -544,10 +576,13 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
     recipe = Recipe(
         optimizer=lambda parameters: torch.optim.SGD(parameters, momentum=0.8),
         learning_rate=lambda index: 0.1 * (1 - index / len(batches)),
-        in_flight=(1, 1, 1, 1) if schedule == "1F1B" else (4, 3, 2, 1),
+        in_flight=[1] * STAGES if schedule == "1F1B" else range(STAGES, 0, -1),
         predicts_weights=schedule == "PipeDream with prediction",
     )
-    cluster = Cluster(model, slowdowns=(1, 1, 1, slowdown), batches=len(batches), accumulate=4)
+    slowdowns = [1] * PIPELINES
+    if sync in WITHOUT_WAITING:  # waiting costs time, but leaves each pipeline its share of the batches
+        slowdowns[-1] = slowdown
+    cluster = Cluster(model, slowdowns=slowdowns, batches=len(batches), accumulate=ACCUMULATE)
     synchronisers = {
         "all-reduce": AllReduce(),
         "all-reduce in int8": Int8BetweenHosts(["w0", "w0", "w1", "w1"]),
@@ -556,7 +591,7 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
         "partial reduce, long rounds": cluster.averaging(partial_reduce(cluster, 3, random.Random(0))),
         "AD-PSGD": cluster.averaging(adpsgd(cluster, random.Random(0))),
         "local SGD": cluster.averaging(local_sgd(cluster, 4)),
-        "HetPipe": HetPipe(wave=2, accumulate=4, staleness=1),
+        "HetPipe": HetPipe(wave=2, accumulate=ACCUMULATE, staleness=1),
     }
     train(model, recipe, cluster.updates, synchronisers[sync])
     logits = layers(images[held_out]).detach()
@@ -566,21 +601,26 @@ def train_digits(schedule: str, sync: str, *, slowdown: int) -> tuple[float, flo
 
 def main() -> None:
     torch.set_num_threads(1)
-    print(f"{'schedule':28}{'synchroniser':30}slowdown   loss  accuracy")
-    for schedule, sync, slowdown in (
-        ("1F1B", "all-reduce", 1),
-        ("1F1B", "all-reduce in int8", 1),
-        ("PipeDream", "all-reduce", 1),
-        ("PipeDream", "HetPipe", 1),
-        ("PipeDream with prediction", "all-reduce", 1),
-        ("PipeDream with prediction", "int8 with error feedback", 1),
-        ("PipeDream with prediction", "local SGD", 1),
-        ("PipeDream with prediction", "AD-PSGD", 3),
-        ("PipeDream with prediction", "partial reduce", 3),
-        ("PipeDream with prediction", "partial reduce, long rounds", 3),
+    print("Times are calculated, in ticks: a busy pipeline makes one update per tick.")
+    print("Messages take no time, so compression and local SGD gain nothing here.\n")
+    print(f"{'':56}{'equal pipelines':>15}   one is {STRAGGLER} times slower")
+    print(f"{'schedule':28}{'synchroniser':28}{'time':>15}{'time':>7}{'loss':>7}{'accuracy':>10}")
+    for schedule, sync in (
+        ("1F1B", "all-reduce"),
+        ("1F1B", "all-reduce in int8"),
+        ("PipeDream", "all-reduce"),
+        ("PipeDream", "HetPipe"),
+        ("PipeDream with prediction", "all-reduce"),
+        ("PipeDream with prediction", "int8 with error feedback"),
+        ("PipeDream with prediction", "local SGD"),
+        ("PipeDream with prediction", "AD-PSGD"),
+        ("PipeDream with prediction", "partial reduce"),
+        ("PipeDream with prediction", "partial reduce, long rounds"),
     ):
-        loss, accuracy = train_digits(schedule, sync, slowdown=slowdown)
-        print(f"{schedule:28}{sync:30}{slowdown:8}{loss:7.3f}{accuracy:10.1%}", flush=True)
+        equal_ticks = ticks_for_digits(schedule, sync, slowdown=1)
+        slow_ticks = ticks_for_digits(schedule, sync, slowdown=STRAGGLER)
+        loss, accuracy = train_digits(schedule, sync, slowdown=STRAGGLER)
+        print(f"{schedule:28}{sync:28}{equal_ticks:15.0f}{slow_ticks:7.0f}{loss:7.3f}{accuracy:10.1%}", flush=True)
 
 
 if __name__ == "__main__":

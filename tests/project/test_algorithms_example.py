@@ -41,6 +41,13 @@ def test_an_average_that_a_member_lacks_is_an_error():
         algorithms.train(model, recipe, [[[0]], [[1]]], one_sided)
 
 
+@pytest.mark.parametrize(("sync", "paces"), [("partial reduce", (1, 1, 1, 3)), ("all-reduce", (3, 3, 3, 3))])
+def test_the_time_with_a_straggler_is_that_of_handing_out_the_batches(sync, paces):
+    cluster = algorithms.Cluster(algorithms.Model([], loss=None), slowdowns=paces, batches=3840, accumulate=4)
+    assert algorithms.ticks_for_digits("PipeDream", sync, slowdown=3) == pytest.approx(cluster.ticks)
+    assert algorithms.ticks_for_digits("1F1B", sync, slowdown=3) == pytest.approx(cluster.ticks * 7 / 4)
+
+
 @thorough
 def test_it_learns_the_digits():
     _, accuracy = algorithms.train_digits("PipeDream with prediction", "partial reduce, long rounds", slowdown=3)
