@@ -99,6 +99,7 @@ def test_the_lower_of_two_models_counts_and_at_most_one():
         ("--pipeline dp --local-sgd --local-steps 16", [1] * 16, {"replicas": 16, "updates_per_round": 16}),
         (f"{PRESET} --pipeline hetpipe", [4] * 4, {"staleness": 1}),
         (f"{PRESET} --pipeline hetpipe --staleness 0", [4] * 4, {"staleness": 0}),
+        ("--pipeline dp --adpsgd", [1] * 16, {"sync": "adpsgd", "replicas": 16}),
         ("--pipeline 2bw", [4], {"schedule": "2bw"}),
         ("--extra-in-flight 2", [4], {"schedule": "pipedream", "accumulate": 1}),
     ],
