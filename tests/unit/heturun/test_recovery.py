@@ -64,6 +64,7 @@ from pipeline.cluster.launcher_client import LauncherClient
 control = LauncherClient.from_environment()
 print('STARTED', os.environ.get('HETURUN_RESTART'), flush=True)
 if 'saves' in sys.argv:
+    control.publish('first step', '')
     control.publish('checkpoint directory', 'ck'); control.publish('last save', '["ck/7", 7, "", false]')
     control.host_clock()
 sys.exit(int(sys.argv[1]))
