@@ -148,8 +148,8 @@ def run_trial(
     threads = comparison.as_threads
     result = read_result(trial, directory, warmup=comparison.warmup, threads=threads, has_finished=not status)
     if status:
-        error = result.why if result.has_diverged else last_line(log.read_text(encoding="utf-8", errors="replace"))
-        result = replace(result, why=f"status {status}: {error}", usage_error=error if status == USER_STATUS else "")
+        cause = result.why if result.has_diverged else last_line(log.read_text(encoding="utf-8", errors="replace"))
+        result = replace(result, why=f"status {status}: {cause}", usage_error=cause if status == USER_STATUS else "")
     elif not result.figures.samples_per_s and not (has_target and result.figures.validations):
         result = replace(result, why=f"the run succeeded but reported no throughput; see {log}")
     return replace(result, program=placed.program, set_aside=placed.set_aside)

@@ -99,8 +99,9 @@ def _compare_layers(ours: Results, theirs: Results, rounded: Results, tolerance:
 
 def _guided_errors(ours: Results, guided: Results) -> Iterator[tuple[str, object, float, float]]:
     """Yield the name and the place of each result, its error, and that without the elements that differ most."""
-    layers = zip_longest(ours.layers, guided.layers, fillvalue=("", []))
-    for number, ((path, _), (other_path, _)) in enumerate(layers):
+    our_paths = [path for path, _ in ours.layers]
+    guided_paths = [path for path, _ in guided.layers]
+    for number, (path, other_path) in enumerate(zip_longest(our_paths, guided_paths, fillvalue="")):
         error, bulk_error = guided.deviations[number] if path == other_path else (inf, inf)
         yield f"the result of {path or other_path}", number, error, bulk_error
     for name, error in _errors_of_backwards(ours, guided):
