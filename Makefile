@@ -179,7 +179,8 @@ bytecode: env
 host:
 	@if [ "$$(id -u)" = 0 ]; then \
 	    if ! { [ -x /usr/sbin/sshd ] && command -v ip >/dev/null && command -v rsync >/dev/null && [ -x /usr/sbin/nft ] \
-	           && command -v wg >/dev/null && command -v wireguard-go >/dev/null; } && command -v apt-get >/dev/null; then \
+	           && command -v tcsh >/dev/null && command -v wg >/dev/null && command -v wireguard-go >/dev/null; } \
+	        && command -v apt-get >/dev/null; then \
 	        { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
 	              openssh-server tcsh iproute2 nftables rsync wireguard-go wireguard-tools; } \
 	            || echo "make: could not install sshd and ip; the two-host tests will be skipped" >&2; \
