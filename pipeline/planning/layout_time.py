@@ -28,6 +28,7 @@ from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
 from pipeline.schedules.orders import pipedream_window
 
 Pipelines = tuple[PipelinePlan, ...]
+ONE_AHEAD = ("1f1b", "zb-h1")  # the flushing schedules in which a worker is only one forward ahead of the next
 
 
 class LayoutTimes:
@@ -135,14 +136,17 @@ class LayoutTimes:
         limits += self._launch_times(stages)
         if not self.strategy.definition.flushes and self.strategy.stages_per_worker == 1:
             limits += self._round_trips(plan, passes_s, updates_s, messages_s)
+        workers = len(plan.devices)
+        has_bubble = workers > 1 and self.strategy.definition.flushes
+        batches = self._batches_per_flush(plan._replace(microbatches=share), replicas) if has_bubble else 1
+        if self.problem.ordered and self.strategy.schedule in ONE_AHEAD and share * batches > workers:
+            limits += self._trips_to_neighbours(plan, passes_s, updates_s)
         period_s, fixed_s = max(limits, key=lambda limit: limit.seconds(share))
         if not period_s:  # the host is the limit, but only up to some share
             period_s = max(passes_s)
             fixed_s -= share * period_s
-        workers = len(plan.devices)
-        if workers > 1 and self.strategy.definition.flushes:
+        if has_bubble:
             # The bubble: the slowest worker waits while a micro-batch passes the others, unless the schedule hides it.
-            batches = self._batches_per_flush(plan._replace(microbatches=share), replicas)
             idle_share = (replace(self.strategy, microbatches=share).steps(workers, batches) - share) / (workers - 1)
             others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
             fixed_s += idle_share * others_s + 2 * sum(messages_s) / batches
@@ -187,6 +191,19 @@ class LayoutTimes:
             forwards_s = [float(self._costs.forwards[kind, i, j]) for _, kind, i, j in stages]
             for stage, pace_s in paces_over_nccl(in_flight, passes_s, forwards_s, messages_s, self.strategy):
                 yield PipelineTime(pace_s, 0.0 if stage is None else updates_s[stage])
+
+    def _trips_to_neighbours(
+        self, plan: PipelinePlan, passes_s: Sequence[float], updates_s: Sequence[float]
+    ) -> Iterator[PipelineTime]:
+        """Yield the pace that each boundary allows over NCCL, where two micro-batches share the trip across it.
+
+        Pipelines that share a link fall out of step, so a message waits for no other.
+        """
+        ends = list(accumulate(plan.counts))
+        for stage, link in enumerate(self._links(plan.devices)):
+            message_s = float(self._costs.message_seconds(link, 1)[ends[stage]])
+            trip_s = passes_s[stage] + passes_s[stage + 1] + 2 * message_s
+            yield PipelineTime(trip_s / 2, updates_s[stage])
 
     def _users(self, pipelines: Pipelines) -> list[tuple[int, ...]]:
         """Return, for each pipeline, how many transfers share the link from each stage to the next."""

@@ -247,3 +247,13 @@ def test_a_much_better_layout_replaces_the_running_one():
     devices = [Offer(rgpu(f"w{rank // 2}", rank % 2), slowdown=1 if rank else 1.5, rank=rank) for rank in range(4)]
     best = replan(job, devices, running)
     assert best.samples_per_s > 2 * predict(job, devices, running).samples_per_s
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "zb-h1"])
+def test_a_flushed_pipeline_of_gpus_waits_for_every_round_trip_over_a_slow_link(schedule):
+    """A micro-batch takes 36 ms on each stage, and 20 ms each way. Only two are in flight, so one ends every 56 ms."""
+    layout = Layout(((12, 12),), (200,), schedule)
+    job = workload(layout, bandwidth=50 * MB)
+    costs = tuple(replace(cost, output_bytes=MB) for cost in job.profile.costs)
+    job = replace(job, profile=replace(job.profile, costs=costs))
+    assert predict(job, offers(2, ranks=2), layout).samples_per_s == pytest.approx(2 / 0.056, rel=0.02)
