@@ -32,10 +32,12 @@ def ending_violations(run: JobRun) -> Iterator[str]:
     savers = []
     for pipeline in range(run.job.pipelines):
         stages = [run.workers[pipeline, stage] for stage in range(run.job.depth(pipeline))]
-        if all(worker.machine.alive and worker.has_trained and not worker.client.fenced for worker in stages):
-            whole.append(pipeline)
         if all(worker.ended == "finished" for worker in stages):
             return
+        if any(worker.has_diverged for worker in stages):  # its save is refused, so another pipeline has to save
+            continue
+        if all(worker.machine.alive and worker.has_trained and not worker.client.fenced for worker in stages):
+            whole.append(pipeline)
         offers = [worker.emergency_offer for worker in stages if worker.emergency_offer is not None]
         if len(offers) < len(stages) or len({offer.version for offer in offers}) > 1:
             continue

@@ -94,6 +94,12 @@ def test_a_lost_and_a_returning_pipeline_each_get_a_line_and_the_updates_are_cou
     assert batch.see(50, (0, 1)) == lines[30]
 
 
+def test_the_steps_left_do_not_count_from_an_old_batch_that_a_lost_pipeline_hands_back():
+    batch = LiveBatch(StepSchedule(batches_per_epoch=600, epochs=1), (8, 8), 16)
+    batch.see(166, (0, 1))
+    assert batch.see(57, (0,)).endswith("the 434 steps left take about 868 updates")
+
+
 @pytest.mark.parametrize(("flags", "updates"), [("--preduce", 90), ("--local-sgd", 90), ("--sync d_psgd", 50)])
 def test_steps_take_no_more_updates_where_a_lost_pipelines_samples_are_skipped(flags, updates):
     skips = skips_lost_shares(parse_resnet(flags.split()))

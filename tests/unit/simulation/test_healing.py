@@ -1,6 +1,7 @@
 """Simulated jobs whose replicas heal after a fault, or save when the job is ended from outside."""
 
 import pytest
+import torch
 
 from pipeline.errors import GroupBroken
 from pipeline.replicas.elastic import ElasticReplicas
@@ -32,6 +33,35 @@ def test_a_replica_that_heals_keeps_its_residual_and_one_that_joins_has_none(mon
     break_one_exchange(monkeypatch)
     JobRun(RESTART.job).run()
     assert any(residual is not None for residual in loaded_residuals)
+
+
+class StateWithStatistic(VirtualState):
+    """Has a running mean that differs on every replica."""
+
+    def statistics(self):
+        return {"running_mean"}
+
+    def state_dict(self):
+        tensors, values = super().state_dict()
+        return tensors | {"running_mean": torch.tensor(id(self._numbers))}, values
+
+    def of_section(self, number):
+        return self
+
+
+def test_running_statistics_are_neither_compared_nor_copied_by_healing(monkeypatch):
+    kept_its_own = []
+
+    class Checked(StateWithStatistic):
+        def load_state_dict(self, tensors, values):
+            if self._numbers.updates:  # all start from the first replica's state
+                kept_its_own.append(int(tensors["running_mean"]) == id(self._numbers))
+            return super().load_state_dict(tensors, values)
+
+    monkeypatch.setattr("pipeline.simulation.events.worker.VirtualState", Checked)
+    break_one_exchange(monkeypatch)
+    JobRun(RESTART.but(faults=()).job).run()
+    assert kept_its_own == [True], "only the replica whose exchange broke copies another"
 
 
 def break_one_exchange(monkeypatch):

@@ -83,8 +83,8 @@ def test_a_malformed_handle_is_rejected(values):
 def test_a_small_dev_shm_is_left_to_the_data_loaders(monkeypatch):
     docker = os.statvfs_result((4096, 4096, 16384, 16384, 16384, 0, 0, 0, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: docker)
-    with pytest.raises(SharedMemoryUnavailable, match=r"has 67.1 MB free.*--shm-size"):
-        create(MIB)
+    with pytest.raises(SharedMemoryUnavailable, match=r"has 67.1 MB free, but .* needs [1-9]\S* kB more .*--shm-size"):
+        create(4096)
 
 
 def test_a_missing_dev_shm_or_a_memory_limit_makes_segments_unavailable(monkeypatch, tmp_path):
