@@ -80,7 +80,8 @@ def test_a_relaunch_on_two_hosts_keeps_the_compressed_all_reduce(tmp_path, monke
     monkeypatch.setenv(FEWER_STEPS, "45")
     flags = f"--pipeline dp --compressor int8 --batch-size {GLOBAL_BATCH // 3} --export {tmp_path}/weights.safetensors"
     command = [replan_script.__file__, *flags.split()]
-    with two_hosts() as net, ReplanJob(tmp_path, command, [["w0", "w0", "w1"]], net=net) as job:
+    variables = ["--env", FEWER_STEPS, "--env", FAST]
+    with two_hosts() as net, ReplanJob(tmp_path, command, [["w0", "w0", "w1"]], net=net, more=variables) as job:
         job.wait_for_training(0, 10)
         os.kill(job.ranks()[1], signal.SIGKILL)
         job.wait_for_training(1)

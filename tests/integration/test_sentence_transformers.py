@@ -17,7 +17,6 @@ from tests.helpers.tiny_tokenizer import tiny_tokenizer
 pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [
     pytest.mark.skipif(find_spec("sentence_transformers") is None, reason="could not import 'sentence_transformers'"),
-    pytest.mark.forkable(transformers=True),
     pytest.mark.xdist_group("sentence_transformers"),
     pytest.mark.timeout(900),
 ]
