@@ -13,7 +13,6 @@ import csv
 import os
 import re
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 
 from heturun.commands.run import parser as launcher_parser
@@ -174,8 +173,8 @@ def measured_synchroniser(row: Mapping[str, str]) -> str:
     return ", ".join(words)
 
 
-def efficiencies_as_markdown(**wanted: str) -> str:
-    """Return the table of sample efficiencies. `wanted` selects rows, by a regular expression for each column."""
+def efficiencies_as_markdown() -> str:
+    """Return the table of sample efficiencies."""
 
     def position(row: Mapping[str, str]) -> list[int]:
         sizes = [int(row[column]) for column in ("replicas", "updates_per_round", "slowdown")]
@@ -183,11 +182,10 @@ def efficiencies_as_markdown(**wanted: str) -> str:
 
     cells: dict[str, dict[str, str]] = {}
     for row in sorted(csv.DictReader(EFFICIENCIES.read_text().splitlines()), key=position):
-        if all(re.fullmatch(pattern, row[column]) for column, pattern in wanted.items()):
-            cell = row["efficiency"] or "under 0.13"
-            if row["seeds"] != "1" and not wanted:
-                cell += f" ({row['lowest']} to {row['highest']})"
-            cells.setdefault(f"{measured_synchroniser(row)} | {measured_layout(row)}", {})[row["model"]] = cell
+        cell = row["efficiency"] or "under 0.13"
+        if row["seeds"] != "1":
+            cell += f" ({row['lowest']} to {row['highest']})"
+        cells.setdefault(f"{measured_synchroniser(row)} | {measured_layout(row)}", {})[row["model"]] = cell
     rows = [f"| {setting} | {cell['transformer']} | {cell['resnet']} |" for setting, cell in cells.items()]
     return "\n".join(["| synchroniser | stages x replicas | transformer | ResNet |", "|---|---|---:|---:|", *rows])
 
@@ -197,11 +195,6 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
     "efficiency": efficiencies_as_markdown,
-    "efficiency_compression": partial(efficiencies_as_markdown, sync="bf16|int8|ef_sgd|powersgd"),
-    "efficiency_hetpipe": partial(efficiencies_as_markdown, sync="hetpipe"),
-    "efficiency_local_sgd": partial(efficiencies_as_markdown, sync="local_sgd"),
-    "efficiency_partial_reduce": partial(efficiencies_as_markdown, sync="preduce|adpsgd"),
-    "efficiency_schedules": partial(efficiencies_as_markdown, sync="allreduce"),
     "launcher": launcher_as_markdown,
     "memory": memory_as_markdown,
     "models": models_as_markdown,

@@ -1,4 +1,4 @@
-"""Each algorithm's page opens with the sample efficiency that has been measured for it."""
+"""The manual has every measured sample efficiency once, and each algorithm's page opens with a link to them."""
 
 import csv
 import re
@@ -26,13 +26,13 @@ def test_no_page_calls_a_measured_synchroniser_unmeasured():
 
 
 @pytest.mark.parametrize("page", SYNCHRONISERS_OF_PAGE)
-def test_a_page_opens_with_all_measurements_of_its_algorithms(page):
+def test_a_page_opens_with_a_link_to_the_measurements(page):
     opening = (ROOT / f"docs/algorithms/{page}.md").read_text().partition("\n## ")[0]
-    shown = re.findall(r"\| (?:under )?(\d\.\d\d)(?= \|)", opening)
+    assert "(../benchmarks.md#sample-efficiency)" in opening
 
-    measured = []
-    for row in measured_rows():
-        if row["sync"] in SYNCHRONISERS_OF_PAGE[page]:
-            measured.append(row["efficiency"] or "0.13")  # the bound of a run that learnt too little to measure
 
-    assert sorted(shown) == sorted(measured)
+def test_the_benchmarks_show_all_measurements():
+    section = (ROOT / "docs/benchmarks.md").read_text().partition("## Sample efficiency")[2].partition("\n## ")[0]
+    shown = re.findall(r"\| (?:under )?(\d\.\d\d) ", section)
+    bound = "0.13"  # of a run that learnt too little to measure
+    assert sorted(shown) == sorted(row["efficiency"] or bound for row in measured_rows())
