@@ -164,7 +164,8 @@ class NcclInt8Mean:
 
     def start(self, bucket: Tensor, codec: str | None) -> Wait:
         self._stream.wait_stream(torch.cuda.current_stream(bucket.device))
-        with torch.cuda.stream(self._stream):
+        # Leaving a stream restores that of the thread's current device, which would get a context if it is another.
+        with torch.cuda.device(bucket.device), torch.cuda.stream(self._stream):
             self._exchange.average(bucket, codec)
         return self._wait
 
