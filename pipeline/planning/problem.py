@@ -339,11 +339,18 @@ class Proposal:
         return schedule.delayed or (self.num_stages > 1 and not schedule.flushes)
 
     @property
+    def has_unlike_cuts(self) -> bool:
+        return len({plan.counts for plan in self.pipelines}) > 1
+
+    @property
     def needed_gain(self) -> float:
-        """The gain that makes up for its options for slow links, and for micro-batches of several sizes."""
+        """The gain that makes up for options for slow links, and for pipelines with unlike cuts or micro-batches."""
         options = dict(self.strategy.options)
         sizes = {size / plan.microbatches for size, plan in zip(self.batch_sizes, self.pipelines, strict=False)}
-        gain = MIN_GAIN if len(sizes) > 1 else 1.0
+        has_unlike_sizes = max(sizes, default=0) - min(sizes, default=0) > 1  # a remainder adds one sample to some
+        gain = MIN_GAIN if has_unlike_sizes else 1.0
+        if self.has_unlike_cuts:
+            gain *= MIN_GAIN
         if "outer" in options:
             return gain * OUTER_GAIN
         return gain * MIN_GAIN if options else gain

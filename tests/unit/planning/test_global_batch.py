@@ -121,7 +121,7 @@ def planned(tmp_path, monkeypatch, capsys):
 )
 def test_the_printed_command_has_the_global_batch_and_the_scaled_rate(planned, flags, samples):
     report, settings, layout = planned(f"{flags} --scale-lr linear --learning-rate 0.1", speeds=((1, 1), (1,)))
-    assert layout.depths == (1, 1, 1)
+    assert layout.depths == (1, 1, 1), report
     assert f" {samples}  1 x 3, data parallelism" in report.splitlines()[1]
     assert settings.global_batch_size(3) * settings.accumulate == samples
     assert with_scaled_lr(settings, pipelines=3).learning_rate == pytest.approx(0.1 * samples / 32)
