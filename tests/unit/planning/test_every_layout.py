@@ -132,7 +132,7 @@ def test_replan_finds_a_layout_that_is_no_slower_than_the_running_one(schedule, 
         assert {sum(partition) for partition in best.layout.partitions} == {len(BLOCKS)}, options
         if SCHEDULES[schedule].delayed:
             assert all(map(ge, best.layout.microbatches, best.layout.depths)), options
-        assert best.samples_per_s >= 0.95 * predict(workload, offers, layout).samples_per_s > 0, options
+        assert best.progress >= 0.95 * predict(workload, offers, layout).progress > 0, options
 
 
 @thorough(except_cases=["interleaved-3"])
