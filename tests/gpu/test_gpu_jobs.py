@@ -1,7 +1,7 @@
 """Whole training jobs on the simulated GPU: they finish, break none of CUDA's rules and match the CPU's losses."""
 
 import sys
-from functools import partial
+from functools import cache, partial
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.helpers.gpu_jobs import JOBS, difference, problem_of
 from tests.helpers.heturun_jobs import HETURUN
 from tests.helpers.netns import two_hosts
 from tests.simulated_gpu import Machine
-from tests.simulated_gpu.jobs import arguments, read_result, run_command, wrap_script
+from tests.simulated_gpu.jobs import arguments, read_result, run_command, train_in_turn, wrap_script
 
 pytestmark = pytest.mark.xdist_group("simulated_gpu")  # one fork server, and CPU runs are shared
 PARTITION = ("--partition", "3,2")
@@ -20,8 +20,19 @@ MACHINE = Machine(serial_nccl=True)
 
 
 @pytest.fixture(scope="module")
-def cpu_runs():
-    return {}
+def cpu_runs(request, tmp_path_factory):
+    """Return a function from a script and a shape to the CPU runs of their selected jobs, which share one launch."""
+    selected = [test.callspec.params["job"] for test in request.session.items if "cpu_runs" in test.fixturenames]
+
+    @cache
+    def run(script, shape):
+        jobs = [job for job in selected if job.repeatable and (job.script, job.shape) == (script, shape)]
+        flags_by_key = {job.reference_key: job.reference_flags for job in jobs}
+        flags_by_folder = {tmp_path_factory.mktemp("cpu"): flags for flags in flags_by_key.values()}
+        results = train_in_turn(flags_by_folder, shape, script=script, devices="cpu", timeout_s=700)
+        return dict(zip(flags_by_key, results, strict=True))
+
+    return run
 
 
 @thorough(except_cases=["resnet 2x2"])
@@ -32,9 +43,7 @@ def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
     assert problem_of(results) is None, "\n".join(result.output for result in results)
     assert all(result.pcie for result in results), "the job has not used a GPU"
     if job.repeatable:
-        if job.reference_key not in cpu_runs:
-            cpu_runs[job.reference_key] = job.run_on_cpu(simulated_gpu.train, tmp_path / "cpu").check()
-        cpu = cpu_runs[job.reference_key]
+        cpu = cpu_runs(job.script, job.shape)[job.reference_key].check()
         found = [loss for result in results for loss in job.losses(result)] + results[-1].validation_losses[-1:]
         expected = job.losses(cpu) + cpu.validation_losses[-1:]
         assert difference(found, expected) <= (job.tolerance or 1e-5), (found, expected)

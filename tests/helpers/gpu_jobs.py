@@ -69,15 +69,19 @@ class GpuJob:
         flags = self.flags if self.reference is None else self.reference
         return self.script, self.shape, flags + (" --epochs 2" if self.resumes else "")
 
-    def run_on_cpu(self, train: Train, folder: Path) -> JobResult:
-        return self._train(train, folder, self.reference_key[2], "cpu")
+    @property
+    def reference_flags(self) -> list[str]:
+        return self._with_common_flags(self.reference_key[2])
 
     def _train(self, train: Train, folder: Path, flags: str, devices: str, *more: str) -> JobResult:
+        return train(folder, self.shape, *self._with_common_flags(flags), *more, script=self.script, devices=devices)
+
+    def _with_common_flags(self, flags: str) -> list[str]:
         split = _PARTITIONS.get((self.script, int(self.shape.split("x")[0])))
         partition = ("--partition", split) if split and "--partition" not in flags else ()
         rate = ("--learning-rate", "0.003", "--warmup-steps", "0") if self.script == "bert" else ()
         common = () if self.script == "fit" else (*partition, *rate, "--lr-schedule", "constant")
-        return train(folder, self.shape, *common, *flags.split(), *more, script=self.script, devices=devices)
+        return [*common, *flags.split()]
 
 
 def problem_of(results: list[JobResult]) -> str | None:

@@ -139,11 +139,28 @@ def train(
             or None to pass the shape as --placement.
         machine: None runs without the simulated GPU, as do devices="cpu".
     """
+    (result,) = train_in_turn(
+        {folder: flags}, shape, script=script, devices=devices, machine=machine, env=env, timeout_s=timeout_s
+    )
+    return result
+
+
+def train_in_turn(
+    flags_by_folder: Mapping[Path, Sequence[str]],
+    shape: str,
+    *,
+    script: str,
+    devices: str | None,
+    machine: Machine | None = DEFAULT,
+    env: Mapping[str, str] | None = None,
+    timeout_s: float,
+) -> list[JobResult]:
+    """Make several runs of `train` on the ranks of one launch. Only the events of their results differ."""
     outcomes = launch(
         workers(shape),
         _run_main,
         script,
-        arguments(folder, script, shape, devices, flags),
+        *(arguments(folder, script, shape, devices, flags) for folder, flags in flags_by_folder.items()),
         machine=None if devices == "cpu" else machine,
         env=env,
         timeout_s=timeout_s,
@@ -153,12 +170,14 @@ def train(
     statuses = [outcome.status for outcome in outcomes]
     status = next(filter(None, statuses), None if None in statuses else 0)
     output = "".join(f"[{rank}] {line}\n" for rank, each in enumerate(outcomes) for line in each.output.splitlines())
-    return JobResult(status, output, read_events(folder), [outcome.counters for outcome in outcomes])
+    ranks = [outcome.counters for outcome in outcomes]
+    return [JobResult(status, output, read_events(folder), ranks) for folder in flags_by_folder]
 
 
-def _run_main(script: str, flags: list[str]) -> None:
-    sys.argv = [f"train_{script}.py", *flags]
-    importlib.import_module(_MODULES[script]).main()
+def _run_main(script: str, *runs: list[str]) -> None:
+    for flags in runs:
+        sys.argv = [f"train_{script}.py", *flags]
+        importlib.import_module(_MODULES[script]).main()
 
 
 def wrap_script(folder: Path, script: Path, machine: Machine | None = DEFAULT, timeout_s: float = 600.0) -> Path:
