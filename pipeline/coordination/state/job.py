@@ -283,6 +283,8 @@ class JobState:
         early = self._scheduler is None and all(map(self.membership.there, teammates))
         for renewed in (pipeline, *teammates):
             renewed.take("enrol" if early else "restart")
+        if early:  # it neither leaves nor joins the queue, which would otherwise not know of the fault
+            self.work_queue.pause()
 
     def _start(self) -> None:
         """Start the job once every pipeline that can still arrive is complete."""

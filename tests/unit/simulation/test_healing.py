@@ -97,6 +97,12 @@ def test_the_fuzzer_notices_a_rate_that_follows_a_replicas_own_batch(monkeypatch
     assert "apart" in first_violation(case)
 
 
+def test_a_restart_during_start_up_counts_as_a_fault_so_that_uneven_epochs_end_with_equal_replicas():
+    faults = (Fault(0.0, "cut", 1, 0, 0.6), Fault(0.139, "killed", 2, 0, 0.1))
+    run = JobRun(Case.of(sync="powersgd", stages=2, pipelines=3, samples=40, delay_s=0.03, faults=faults).job).run()
+    assert len({run.workers[pipeline, 0].common_state(0) for pipeline in range(3)}) == 1
+
+
 def test_a_pause_keeps_fixed_shares():
     case = RESTART.but(rules={"fixed": True})
     run = JobRun(case.job).run()
