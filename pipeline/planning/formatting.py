@@ -9,7 +9,7 @@ from pipeline.core.io.formatting import human_bytes
 from pipeline.core.options.flags import option
 from pipeline.core.sections import format_partitions
 from pipeline.placement import depths_text
-from pipeline.planning.problem import Problem, Proposal
+from pipeline.planning.problem import Problem, Proposal, have_unlike_cuts
 from pipeline.planning.sample_efficiency import Efficiency
 
 
@@ -194,7 +194,7 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
         cost = f"an inexact setting, which needs {plans[1].efficiency.needed_gain - 1:.0%} over an exact one"
     elif plans[1].proposal.strategy.options:
         cost = "options for a slow link"
-    elif plans[1].proposal.has_unlike_cuts:
+    elif have_unlike_cuts(plans[1].proposal.pipelines):
         cost = "unequal pipelines"
     behind = plans[1].progress / plans[0].progress - 1
     return f"{both}; plan 2 makes {behind:.1%} more progress, too little to accept {cost}"

@@ -21,7 +21,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.planning.cost_tables import CostTables, Link
 from pipeline.planning.device_types import resized
 from pipeline.planning.links import occupied_links
-from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
+from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy, have_unlike_cuts
 from pipeline.planning.sample_efficiency import Efficiency, Spread, estimate_efficiency
 from pipeline.planning.shares import PipelineTime, fastest_shares
 from pipeline.planning.steady_time import paces_over_nccl, sharing_a_trip
@@ -396,7 +396,7 @@ class LayoutTimes:
 def spread_of(problem: Problem, pipelines: Pipelines) -> Spread:
     """Return how these pipelines lie on the hosts."""
     hosts = [list(map(problem.host_of, plan.devices)) for plan in pipelines]
-    return Spread.of(hosts, is_unequal=len({plan.counts for plan in pipelines}) > 1)
+    return Spread.of(hosts, is_unequal=have_unlike_cuts(pipelines))
 
 
 def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:

@@ -26,7 +26,7 @@ from pipeline.planning.dp_partition import balanced_partition
 from pipeline.planning.interleaving import interleaved
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.layouts import in_pipelines, regular_layouts
-from pipeline.planning.problem import MIN_GAIN, Assignment, PipelinePlan, Problem, Proposal, Strategy
+from pipeline.planning.problem import MIN_GAIN, Assignment, PipelinePlan, Problem, Proposal, Strategy, have_unlike_cuts
 from pipeline.planning.sample_efficiency import EXACT_SYNCHRONISERS
 from pipeline.planning.search import FEW, even
 
@@ -74,7 +74,7 @@ def best_layout(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines |
 
 def rebalanced(times: LayoutTimes, layout: Pipelines) -> Pipelines:
     """Return a layout that fits with the partitions of `LayoutCosts.balanced`; equal pipelines stay equal."""
-    if len({plan.counts for plan in layout}) == 1:
+    if not have_unlike_cuts(layout):
         partitions = [_balanced(times, layout, replicas=len(layout))] * len(layout)
     else:
         keys = [(times.signature(plan.devices), plan.microbatches) for plan in layout]
@@ -128,7 +128,7 @@ def _merit_at(speed: float, times: LayoutTimes, layout: Pipelines) -> float:
     else:
         # Only a single pipeline would be exact. A margin for that would cost the job its replicas, and idle devices.
         value *= efficiency.value
-    if len({plan.counts for plan in layout}) > 1:
+    if have_unlike_cuts(layout):
         value /= MIN_GAIN
     return value
 

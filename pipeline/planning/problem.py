@@ -283,6 +283,11 @@ class PipelinePlan(NamedTuple):
     microbatches: int = 1
 
 
+def have_unlike_cuts(pipelines: tuple[PipelinePlan, ...]) -> bool:
+    """Return whether these pipelines differ in depth or partition."""
+    return len({plan.counts for plan in pipelines}) > 1
+
+
 @dataclass(frozen=True)
 class Proposal:
     """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput.
@@ -339,17 +344,13 @@ class Proposal:
         return schedule.delayed or (self.num_stages > 1 and not schedule.flushes)
 
     @property
-    def has_unlike_cuts(self) -> bool:
-        return len({plan.counts for plan in self.pipelines}) > 1
-
-    @property
     def needed_gain(self) -> float:
         """The gain that makes up for options for slow links, and for pipelines with unlike cuts or micro-batches."""
         options = dict(self.strategy.options)
         sizes = {size / plan.microbatches for size, plan in zip(self.batch_sizes, self.pipelines, strict=False)}
         has_unlike_sizes = max(sizes, default=0) - min(sizes, default=0) > 1  # a remainder adds one sample to some
         gain = MIN_GAIN if has_unlike_sizes else 1.0
-        if self.has_unlike_cuts:
+        if have_unlike_cuts(self.pipelines):
             gain *= MIN_GAIN
         if "outer" in options:
             return gain * OUTER_GAIN
