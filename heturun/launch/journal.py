@@ -137,6 +137,12 @@ class Journal:
                 text += f"; training had reached step {self._step}"
             self.add(Topic.FAULT, text)
 
+    def kept_checkpoint(self, directory: str | Path) -> str | None:
+        """Return the last checkpoint of a job that runs in `directory`, unless somebody has removed it."""
+        if self.last_save is None or not Path(directory, self.last_save.text).is_dir():
+            return None
+        return self.last_save.text
+
     def add(self, topic: Topic, text: str, *, part: str = "", cause: str = "") -> Entry:
         """Record that something has happened now."""
         entry = Entry(time.time(), topic, _one_line(text), part, cause)

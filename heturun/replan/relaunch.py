@@ -173,6 +173,7 @@ class Relauncher:
             self._console.note(*self._first.notes)
             if self._first.options.resumes and self._console.journal.continues:
                 self._state = self._state.continuing()
+                self._saves.last_checkpoint = self._console.journal.kept_checkpoint(self._first.directory)
             return
         try:
             self._attempt = Attempt.from_json(record["attempt"])

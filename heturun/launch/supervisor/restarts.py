@@ -91,11 +91,13 @@ def _continues(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> bool:
 
 def _earlier_saves(plan: ProcessPlan, rules: FaultPolicy, journal: Journal) -> SavedProgress | None:
     """Return the last checkpoint of a job that continues, unless somebody has removed it."""
-    if not _continues(plan, rules, journal) or journal.last_save is None:
+    if not _continues(plan, rules, journal):
         return None
-    path = journal.last_save.text
+    path = journal.kept_checkpoint(plan.directory)
+    if path is None:
+        return None
     step = re.match(r"step-(\d+)", Path(path).name)
-    if step is None or not Path(plan.directory, path).is_dir():
+    if step is None:
         return None
     return SavedProgress(last=Save(path, int(step[1])))
 

@@ -12,6 +12,8 @@ import pytest
 from heturun.commands.run import planned
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.events import Signalled
+from heturun.launch.journal import Journal, Topic
+from heturun.launch.journal_file import JournalFile
 from heturun.launch.supervisor.attempts import Signals
 from heturun.launch.supervisor.job import fault_policy
 from heturun.replan.policy import HostWait, ReplanRules
@@ -19,6 +21,7 @@ from heturun.replan.relaunch import Pause, Relauncher
 from heturun.replan.replanner import Launch
 from heturun.replan.waiting import JobEnds
 from pipeline.placement import Placement, rcpu
+from tests.unit.heturun.test_journal import COMMAND, trained
 
 
 @pytest.mark.parametrize(
@@ -48,7 +51,7 @@ class Site:
     adopted = newest = relay_host = None
     here = "a"
 
-    def __init__(self, hosts, *, holder="a", may_grow=True, wait_s=30.0):
+    def __init__(self, hosts, *, holder="a", may_grow=True, wait_s=30.0, options=()):
         self.members = {}
         for host in hosts:
             self.add(host)
@@ -58,7 +61,7 @@ class Site:
         self.notes = []
         self.when_waiting = lambda: None
         self.has_handed_over = False
-        _, plan = planned(["-w", "2", "--replan", "installed-tool", "--placement", "2x1"])
+        _, plan = planned(["-w", "2", "--replan", "installed-tool", "--placement", "2x1", *options])
         plan = replace(plan, placement=on("ab").placement)
         rules = {"faults": fault_policy(None, 0, None), "rules": ReplanRules(wait_s=wait_s)}
         self.relauncher = Relauncher(plan, self, self, self, Signals(), folder=Path(), **rules)
@@ -91,8 +94,8 @@ class Site:
         assert self.has_handed_over
         del self.members[host]
 
-    def note(self, line, **_):
-        self.notes.append(line)
+    def note(self, *lines, **_):
+        self.notes += lines
         self.when_waiting()
 
     def next_hosts(self, **pause):
@@ -123,6 +126,23 @@ def test_the_job_waits_for_the_host_with_its_snapshot_and_then_plans_with_it():
     assert site.next_hosts(launch=on("a")) == "ab"
     (note,) = site.notes
     assert "the hosts that are left (a) have no complete snapshot; waiting up to 30 s" in note
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_job_that_waits_after_a_boot_names_the_checkpoint_in_its_journal(tmp_path, is_kept):
+    checkpoint = tmp_path / "step-00000020"
+    if is_kept:
+        checkpoint.mkdir()
+    earlier = trained(tmp_path)
+    earlier.add(Topic.SAVE, str(checkpoint))
+    earlier.end(143, "ended by SIGTERM")
+
+    site = Site("a", options=["--checkpoint", str(tmp_path), "--resume"])
+    site.journal = Journal(COMMAND, JournalFile(tmp_path))
+    site.relauncher._adopt()
+    site.when_waiting = lambda: site.add("b")
+    assert site.next_hosts(rejected=True) == "ab"
+    assert site.notes[-1].endswith(f"last checkpoint: {checkpoint}" if is_kept else "nothing is saved")
 
 
 def test_hosts_on_which_the_layout_did_not_start_are_not_tried_again():
