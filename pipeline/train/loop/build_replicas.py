@@ -11,6 +11,8 @@ from math import inf
 from time import perf_counter, sleep
 from typing import Any, cast
 
+from torch.optim import SGD
+
 from pipeline.checkpointing.going_back import advise_going_back
 from pipeline.core.all_reduce_codecs import describe_codec
 from pipeline.core.attempt import current_attempt
@@ -48,6 +50,7 @@ from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
+from pipeline.sync.protocol import is_in_lockstep
 from pipeline.sync.registry import is_elastic
 from pipeline.train.loop.weight_order import weight_order
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
@@ -74,9 +77,7 @@ def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[T
     pipelines = plan.batch.per_step
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
-    sync = make_synchroniser(plan.settings)
-    # If interleaved, all pipelines take part in the last update of an epoch.
-    interleaved = dispatched and sync.equal_batches and (averages_gradients(sync) or plan.batch.has_shares)
+    interleaved = dispatched and _all_make_last_update(plan, task)
     shards = pipelines if interleaved else per_index
     num_samples = samples_read(plan.settings, task.training_data.size, pipelines=pipelines)
     team = per_index if dispatched else 1
@@ -94,6 +95,24 @@ def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[T
         # The pipelines then read the same samples as those of a static job.
         sampler = interleaved_sampler(sampler, team=per_index, keep_tail=plan.settings.elastic)
     return sampler, pipelines // per_index
+
+
+def _all_make_last_update(plan: RunPlan, task: Task) -> bool:
+    """Return whether elastic pipelines divide an epoch's last samples among all, so that none skips that update."""
+    sync = make_synchroniser(plan.settings)
+    if not sync.equal_batches:
+        return False
+    if averages_gradients(sync) or plan.batch.has_shares:
+        return True
+    # After a skipped vote, the sync point averages the weights, but the optimisers' states would stay apart.
+    return is_in_lockstep(sync) and not _is_sgd_without_momentum(plan, task)
+
+
+def _is_sgd_without_momentum(plan: RunPlan, task: Task) -> bool:
+    if task.optimizer is None:
+        return plan.settings.optimizer == "sgd" and not plan.settings.momentum
+    optimizer = task.optimizer.optimizer
+    return type(optimizer) is SGD and not any(group["momentum"] for group in optimizer.param_groups)
 
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:

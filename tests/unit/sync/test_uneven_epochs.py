@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
+from pipeline.frontend.options import resolve_options
+from pipeline.stage.optim.user import UserOptimizer
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.conftest import thorough
-from tests.helpers.threaded_jobs import train_here
+from tests.helpers.threaded_jobs import task_for_threads, train_here, train_in_threads
 from tests.integration.test_jobs import final
 
 PIPELINES = 4
@@ -22,7 +25,7 @@ EPOCHS = 3
 def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
     options: dict[str, Any] = {"sync": name, "pipeline": SYNCHRONISERS[name].schedule or "dp", "epochs": EPOCHS}
     options |= {"learning_rate": 0.01, "momentum": 0.5, "lr_schedule": "constant", "validate_every": 0}
-    train_here(folder, pipelines=PIPELINES, task={"train_size": samples}, **options, **more)
+    train_here(folder, pipelines=PIPELINES, task={"train_size": samples}, **(options | more))
 
 
 @thorough(
@@ -50,6 +53,34 @@ def test_every_synchroniser_trains_on_all_samples_of_three_epochs(tmp_path: Path
     rows = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
     losses = [row["loss"] for row in rows if row["event"] == "train"]
     assert len(losses) == EPOCHS and losses[-1] < losses[0]
+
+
+@thorough(except_cases=["signum-sgd"])
+@pytest.mark.parametrize(
+    ("name", "optimizer"), [("signum", "sgd"), ("sign_sgd", "adamw"), ("powersgd", "adamw"), ("ef21", "sgd")]
+)
+def test_replicas_that_exchange_only_gradients_stay_equal(tmp_path, name, optimizer):
+    train(tmp_path, name, samples=6 * BATCH, optimizer=optimizer, consensus_every=1)
+    rows = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
+    distances = [row["distance"] for row in rows if row["event"] == "consensus"]
+    assert distances == pytest.approx([0.0] * 2 * EPOCHS, abs=1e-6)
+
+
+@thorough
+@pytest.mark.parametrize(("users_momentum", "shares"), [(None, [8, 16]), (0.0, [8, 16]), (0.5, [12, 12])])
+def test_sign_votes_divide_the_last_batch_only_if_the_optimiser_has_state(tmp_path, users_momentum, shares):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
+    options = {"device": "cpu", "sync": "signum", "epochs": 1, "batch_size": BATCH, "out": tmp_path}
+    if users_momentum is None:
+        options["optimizer"] = "sgd"
+    settings = resolve_options(options, []).settings
+    task = task_for_threads(model, (torch.randn(24, 4), torch.arange(24) % 2), settings)
+    if users_momentum is not None:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=users_momentum)
+        task = replace(task, optimizer=UserOptimizer(model, optimizer))
+    train_in_threads(settings, task, pipelines=2)
+    ranks = json.loads((tmp_path / "summary.json").read_text())["ranks"]
+    assert sorted(rank["samples"] for rank in ranks) == shares
 
 
 @thorough
