@@ -194,7 +194,7 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
         cost = f"an inexact setting, which needs {plans[1].efficiency.needed_gain - 1:.0%} over an exact one"
     elif plans[1].proposal.strategy.options:
         cost = "options for a slow link"
-    elif have_unlike_cuts(plans[1].proposal.pipelines):
+    elif have_unlike_cuts(plans[1].proposal.pipelines) and not have_unlike_cuts(plans[0].proposal.pipelines):
         cost = "unequal pipelines"
     behind = plans[1].progress / plans[0].progress - 1
     return f"{both}; plan 2 makes {behind:.1%} more progress, too little to accept {cost}"
