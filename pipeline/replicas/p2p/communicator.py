@@ -72,7 +72,7 @@ class Communicator(ABC):
         waiter: waits for copies from and to a GPU.
 
     Attributes:
-        hosts: the host of each pipeline's replica, the same on all replicas; empty if each has its own.
+        hosts: the host of each pipeline's replica, the same on all replicas; empty if none combine.
     """
 
     def __init__(

@@ -66,6 +66,19 @@ def by_host(members: Sequence[int], host_of: Sequence[str]) -> Hosts:
     return tuple(map(tuple, hosts.values()))
 
 
+def combining_hosts(host_of: Sequence[str], team: int) -> Sequence[str]:
+    """Return each pipeline's host for `by_host`, or () if no members of an average may combine.
+
+    Each position in the teams has its own average. Unless all sum in the same order, team mates drift apart.
+
+    >>> [combining_hosts(host_of, team=2) for host_of in ("aaaabb", "ababab", "aaabbb")]
+    ['aaaabb', 'ababab', ()]
+    """
+    teams = range(len(host_of) // team)
+    groupings = {by_host(teams, host_of[position::team]) for position in range(team)}
+    return host_of if len(groupings) == 1 else ()
+
+
 def in_two_phases(num_hosts: int, nbytes: float) -> bool:
     """Whether these hosts average a slice by a reduce-scatter and an all-gather, and not by swapping their sums."""
     return num_hosts > 2 and nbytes > SMALL_BYTES

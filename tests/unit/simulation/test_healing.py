@@ -103,6 +103,11 @@ def test_a_restart_during_start_up_counts_as_a_fault_so_that_uneven_epochs_end_w
     assert len({run.workers[pipeline, 0].common_state(0) for pipeline in range(3)}) == 1
 
 
+def test_team_mates_stay_equal_if_a_team_spans_two_hosts():
+    run = JobRun(RESTART.but(sync="powersgd", pipelines=6, team=2, host_pattern="aaabbb", samples=90).job).run()
+    assert {len(states) for states in run.after_rounds.values()} == {1}
+
+
 def test_a_pause_keeps_fixed_shares():
     case = RESTART.but(rules={"fixed": True})
     run = JobRun(case.job).run()
