@@ -11,7 +11,6 @@ import builtins
 import gc
 import io
 import logging
-import os
 import pathlib
 import sys
 import threading
@@ -24,6 +23,7 @@ from weakref import WeakSet
 
 from pipeline.core import patches
 from pipeline.core.program_code import is_users_file
+from pipeline.core.system_calls import memfd_create
 
 TENSORBOARD_WRITERS = ("torch.utils.tensorboard.writer", "tensorboardX.writer")
 _thread = threading.local()
@@ -138,5 +138,5 @@ def _drop_bytes(stock: Callable[..., int], data: bytes) -> int:
 
 def _open_without_appending(stock: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
     if "a" in mode and "+" not in mode and not isinstance(file, int):
-        file = os.memfd_create("muted")  # unlike /dev/null, it can be synced
+        file = memfd_create("muted")  # unlike /dev/null, it can be synced
     return stock(file, mode, *args, **kwargs)

@@ -15,6 +15,7 @@ from pathlib import Path
 from pipeline.cluster.standby.recorder import RECORDING
 from pipeline.core.extra_arguments import NO_STANDBY, STANDBY, is_switched_on
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
+from pipeline.core.system_calls import pidfd_open
 
 PREFIX = "heturun.standby."  # of its directory
 SOCKET = "socket"
@@ -72,9 +73,9 @@ class Standby:
                 self._start(delay_s, directory)
 
     def _start(self, delay_s: float, directory: Path | None) -> None:
-        if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
+        if sys.platform != "linux":
             return
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(pidfd_open(os.getpid()))
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix=PREFIX))
         else:

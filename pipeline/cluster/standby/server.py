@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline.cluster.standby import protocol
+from pipeline.core.system_calls import pidfd_open
 
 PADDING = " " * 65536  # in the server's environment, to make room for that of a fork; see `_overwrite_in_proc`
 IDLE_S = 1.0
@@ -112,7 +113,7 @@ class ForkServer:
         """Return True in the fork, which must then call `become`, and False in the server."""
         pid = os.fork()
         if pid:
-            self._forks.append(_Fork(pid, os.pidfd_open(pid), call))
+            self._forks.append(_Fork(pid, pidfd_open(pid), call))
             _close_all(call.files)
             return False
         os.setsid()

@@ -15,6 +15,8 @@ import weakref
 from contextlib import suppress
 from pathlib import Path
 
+from pipeline.core.system_calls import memfd_create
+
 ADDRESSES = 32  # further processes use the file without offering it
 LISTEN_S = 0.05  # for a process that has just taken an address to listen on it
 _CREDENTIALS = struct.Struct("iII")  # process, user, group
@@ -28,7 +30,7 @@ class HostMemory:
 
     def __init__(self, name: str | None, size: int) -> None:
         self._name = f"heturun-{os.getuid()}-{name or 'private'}"
-        self.descriptor = os.memfd_create(self._name)
+        self.descriptor = memfd_create(self._name)
         weakref.finalize(self, os.close, self.descriptor)
         os.ftruncate(self.descriptor, size)
         if name is not None:

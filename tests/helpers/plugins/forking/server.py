@@ -19,6 +19,7 @@ import time
 from pathlib import Path
 
 from pipeline.cluster.standby.server import Call, ForkServer, Request, become, run_program
+from pipeline.core.system_calls import pidfd_open
 from pipeline.train.script_exit import finalise_script
 from tests.helpers.fast_exit import skip_collection_at_exit
 from tests.helpers.plugins.forking import hosts, proxy
@@ -28,7 +29,7 @@ from tests.helpers.plugins.forking.site import cost_events
 def serve(address: Path, owner: int) -> Call:
     """Fork for the proxies. Returns only in a fork."""
     expected = proxy.fingerprint()
-    server = ForkServer(address, os.pidfd_open(owner), on_exit=_report_cost)
+    server = ForkServer(address, pidfd_open(owner), on_exit=_report_cost)
     while (call := server.next_call()) is not None:
         differences = _differences(call.request["fingerprint"], expected)
         caller = hosts.caller_of(call.connection)

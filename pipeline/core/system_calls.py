@@ -1,0 +1,29 @@
+"""Linux system calls that `os` lacks in conda's Python, which is built against an old C library."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+_MFD_CLOEXEC = 1
+_SYS_PIDFD_OPEN = 434  # on x86-64, ARM64 and POWER; glibc has a function only from 2.36 on
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory, as `os.memfd_create` does."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    return _checked(libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that is readable once a process has ended, as `os.pidfd_open` does."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    no_flags = ctypes.c_long(0)
+    return _checked(libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), no_flags))
+
+
+def _checked(descriptor: int) -> int:
+    if descriptor < 0:
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
+    return descriptor
