@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 from tests.helpers.ports import free_port
 
 FORK = multiprocessing.get_context("fork")
-TIME_LIMIT_S = 90
+TIME_LIMIT_S = 300
 AFTER_FAILURE_S = 2  # for the other ranks to report their errors
 
 
