@@ -75,6 +75,12 @@ class JobRules:
         return self.depths[pipeline] if self.depths else self.stages
 
     @property
+    def hosts_of_teams(self) -> list[list[str]]:
+        """As `hosts`, but each pipeline has the hosts of its whole team, so that no group in a host parts a team."""
+        firsts = [pipeline - pipeline % self.team for pipeline in range(self.pipelines)]
+        return [["+".join(row[first : first + self.team]) for first in firsts] for row in self.hosts or ()]
+
+    @property
     def groups(self) -> Rules:
         """The group scheduler's rules. Policy "none" maps to "partial", since it still needs final averages."""
         return Rules(

@@ -297,7 +297,7 @@ class JobState:
             self.work_queue.left(pipeline.index)
         rules = self.rules
         self._scheduler = self._make_scheduler(
-            rules.stages, rules.pipelines, rules.groups, hosts=rules.hosts, live=self.membership.live
+            rules.stages, rules.pipelines, rules.groups, hosts=rules.hosts_of_teams, live=self.membership.live
         )
         by_stage = {member.stage: member for member in self.membership.members.values()}
         present = {stage: self.membership.present(member) for stage, member in by_stage.items()}

@@ -72,7 +72,8 @@ class Communicator(ABC):
         waiter: waits for copies from and to a GPU.
 
     Attributes:
-        hosts: the host of each pipeline's replica, the same on all replicas; empty if none combine.
+        hosts: the host of each pipeline's replica, the same on all replicas; empty if each has its own.
+        combines: whether the members of an average sum within their hosts first.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class Communicator(ABC):
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
         self.hosts: Sequence[str] = ()
+        self.combines = True
         self._open_rounds: list[Round] = []  # oldest first
         self._opened_at: dict[Round, float] = {}
         self._last_round_s = 0.0
@@ -200,7 +202,7 @@ class Communicator(ABC):
 
     def hosts_of(self, members: Sequence[int]) -> Hosts:
         """Return the members that combine before they send. On a single host that would save no traffic."""
-        if self.hosts and len(hosts := by_host(members, self.hosts)) > 1:
+        if self.combines and self.hosts and len(hosts := by_host(members, self.hosts)) > 1:
             return hosts
         return tuple((member,) for member in members)
 

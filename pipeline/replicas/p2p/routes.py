@@ -66,17 +66,17 @@ def by_host(members: Sequence[int], host_of: Sequence[str]) -> Hosts:
     return tuple(map(tuple, hosts.values()))
 
 
-def combining_hosts(host_of: Sequence[str], team: int) -> Sequence[str]:
-    """Return each pipeline's host for `by_host`, or () if no members of an average may combine.
+def may_combine(host_of: Sequence[str], team: int) -> bool:
+    """Return whether the members of an average may sum within their hosts first.
 
     Each position in the teams has its own average. Unless all sum in the same order, team mates drift apart.
 
-    >>> [combining_hosts(host_of, team=2) for host_of in ("aaaabb", "ababab", "aaabbb")]
-    ['aaaabb', 'ababab', ()]
+    >>> [may_combine(host_of, team=2) for host_of in ("aaaabb", "ababab", "aaabbb")]
+    [True, True, False]
     """
     teams = range(len(host_of) // team)
     groupings = {by_host(teams, host_of[position::team]) for position in range(team)}
-    return host_of if len(groupings) == 1 else ()
+    return len(groupings) == 1
 
 
 def in_two_phases(num_hosts: int, nbytes: float) -> bool:

@@ -135,7 +135,12 @@ STREAMING_SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
 ALL_SYNCS = {**STREAMING_SYNCS, **SYNCS, **GOSSIPS, **GRADIENT_SYNCS, "allreduce": AllReduce}
 SECTIONED_SYNCS = (*("allreduce", "preduce") * 2, *(name for name in SYNCS if "adpsgd" not in name), *STREAMING_SYNCS)
 BLOCKS = 6  # of the model of unequal pipelines
-HIERARCHICAL_SYNCS = ("local-sgd", *GOSSIPS, *(name for name in GRADIENT_SYNCS if name != "dist-sync"))
+HIERARCHICAL_SYNCS = (
+    "local-sgd",
+    "local-sgd by hosts",
+    *GOSSIPS,
+    *(name for name in GRADIENT_SYNCS if name != "dist-sync"),
+)
 
 
 DEFAULTS: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
@@ -304,7 +309,8 @@ def _random_job(seed: int, *, unequal: bool) -> Case:
         sync = list(GRADIENT_SYNCS)[draw(seed, 1) % len(GRADIENT_SYNCS)]
     elif draw(seed, 20) % 5 == 0:
         sync = list(STREAMING_SYNCS)[draw(seed, 1) % len(STREAMING_SYNCS)]
-    team = 2 if sync in HIERARCHICAL_SYNCS and draw(seed, 2) % 3 == 0 and not unequal else 1  # `pipelines` counts teams
+    team_draw = draw(seed, 43 if sync in SYNCS else 2)  # draw 2 has picked one of SYNCS
+    team = 2 if sync in HIERARCHICAL_SYNCS and team_draw % 3 == 0 and not unequal else 1  # `pipelines` counts teams
     schedule = "pipedream" if sync.startswith("hetpipe") else pick("pipedream", "pipedream", "1f1b", "gpipe")
     if sync == "allreduce" and schedule == "pipedream":  # unequal depths need a flush
         schedule = "zb-h1"

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor
 
+from pipeline.cluster.world import World
 from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.errors import UserError
+from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun
@@ -22,6 +27,7 @@ from pipeline.sync import make_synchroniser
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.sync_harness import Replicas
+from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import assert_close, final, heturun
 
 pytestmark = pytest.mark.forkable
@@ -170,3 +176,29 @@ def test_team_of_processes_rejoins_after_its_lost_member_restarts(tmp_path: Path
             job.wait_for("update", pipeline=pipeline, after=joined.time, within_s=90)
         assert "pipeline 2 was declared lost: pipeline 3 of its team was" in job.text()
         assert "pipeline 2 is live again" in job.text() and job.process.poll() is None
+
+
+def train_teams_on(hosts, folder, **options):
+    """Train teams of two, with each pipeline on the host that its letter names, and return the weights."""
+    places = [Place(pipeline, 0, host) for pipeline, host in enumerate(hosts)]
+    options |= {"team": 2, "epochs": 1, "validate_every": 0, "export": str(folder / "weights.safetensors")}
+    options |= {"learning_rate": 0.1, "lr_schedule": "constant"}
+    with mock.patch.object(World, "places", places):
+        train_here(folder, pipelines=len(hosts), task={"train_size": 8 * 8 * len(hosts)}, **options)
+    return load_file(options["export"])
+
+
+@thorough
+def test_mates_have_the_same_bits_if_one_team_spans_two_hosts(tmp_path):
+    train_teams_on("aaabbb", tmp_path, sync="powersgd", consensus_every=1)
+    rows = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
+    *distances, _at_sync_point = [row["distance"] for row in rows if row["event"] == "consensus"]
+    assert distances == [0.0] * 7
+
+
+@thorough
+@pytest.mark.parametrize(("hosts", "averages_every"), [("aaabbb", 4), ("abab", 1)])
+def test_host_steps_average_whole_teams_that_have_the_same_hosts(tmp_path, hosts, averages_every):
+    actual = train_teams_on(hosts, tmp_path / "by hosts", sync="local_sgd", local_steps=4, host_steps=1)
+    expected = train_teams_on(hosts, tmp_path / "flat", sync="local_sgd", local_steps=averages_every)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
