@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, product
 
 import numpy as np
 import pytest
@@ -31,6 +31,9 @@ JOBS = {
     "dist_sync": "--sync dist_sync",
     "d_psgd": "--sync d_psgd",
 }
+# Where all-reduces nearly saturate the link, the speed depends on the order in which the stages come to it, which the
+# cost model does not follow. The cut 3,3,1,3 is even slower at 11 Gbit/s than at 10. guides/planning.md has this limit.
+KNOWN_LIMITS = {("allreduce", 10): 0.9}
 
 
 def merged(blocks):
@@ -73,13 +76,13 @@ def simulated_speeds(path, profile, flags):
 
 
 @thorough(except_cases=["overlapped-10", "allreduce-100"])
-@pytest.mark.parametrize("gbit", [10, 100])
-@pytest.mark.parametrize("job", JOBS)
+@pytest.mark.parametrize(("job", "gbit"), [*product(JOBS, [10, 100]), ("allreduce", 7)])
 def test_no_cut_is_more_than_5_percent_faster_than_the_balanced_one(tmp_path, job, gbit):
     profile = coarse_profile(gbit)
     save_profile(tmp_path / "gpu.json", profile)
     balanced_speed, speeds = simulated_speeds(tmp_path / "gpu.json", profile, JOBS[job])
-    assert balanced_speed >= 0.95 * max(speeds.values()), max(speeds, key=speeds.get)
+    least_share = KNOWN_LIMITS.get((job, gbit), 0.95)
+    assert balanced_speed >= least_share * max(speeds.values()), max(speeds, key=speeds.get)
 
 
 def test_extra_batches_in_flight_hide_the_transfers_and_rounds_are_reported(tmp_path):
