@@ -76,7 +76,10 @@ class JobRules:
 
     @property
     def hosts_of_teams(self) -> list[list[str]]:
-        """As `hosts`, but each pipeline has the hosts of its whole team, so that no group in a host parts a team."""
+        """`hosts`, with each worker's host replaced by its team's hosts, such as "w0+w1".
+
+        Mates then always fall into the same group when workers are grouped by host.
+        """
         firsts = [pipeline - pipeline % self.team for pipeline in range(self.pipelines)]
         return [["+".join(row[first : first + self.team]) for first in firsts] for row in self.hosts or ()]
 

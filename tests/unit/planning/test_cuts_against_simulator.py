@@ -31,8 +31,8 @@ JOBS = {
     "dist_sync": "--sync dist_sync",
     "d_psgd": "--sync d_psgd",
 }
-# Where all-reduces nearly saturate the link, the speed depends on the order in which the stages come to it, which the
-# cost model does not follow. The cut 3,3,1,3 is even slower at 11 Gbit/s than at 10. guides/planning.md has this limit.
+# Where all-reduces nearly saturate the link, simulated speeds are erratic, and the cost model does not follow them: the
+# cut 3,3,1,3 is even slower at 11 Gbit/s than at 10. guides/planning.md has this limit.
 KNOWN_LIMITS = {("allreduce", 10): 0.9}
 
 
