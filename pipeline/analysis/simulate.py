@@ -66,8 +66,8 @@ from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
+from pipeline.train.checks.layout import check_layout
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
-from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_batch
 from pipeline.train.choices.global_batch import with_global_batch
 from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
@@ -341,7 +341,7 @@ def _start(
         settings = replace(settings, max_steps=min(STEPS, max(LEAST_STEPS, BATCHES // settings.accumulate)))
     batches = (settings.max_steps or STEPS) * settings.accumulate
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
-    check_unequal(settings, placement)
+    check_layout(settings, placement)
     by_rank = [] if measured is None else _costs_on_devices(placement, measured, offers)
     limits = _memory_limits(placement, by_rank, offers)
     profile = emulated_profile(settings) if settings.emulates_profile else measured
@@ -474,14 +474,12 @@ def build_job(
     """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
     pipelines = placement.num_pipelines
     workers = max(placement.depths)
-    settings.global_batch_size(pipelines)  # one size per pipeline
     with muted():
         settings = Decisions(settings, by_startup=macrobatch_accumulation(settings, pipelines=pipelines)).settings
-    if settings.pipeline == "dp" and workers > 1:
-        raise UserError(f"--pipeline dp needs a layout of one stage; {placement.name} has {workers}")
     for pipeline, depth in enumerate(placement.depths):
         schedule_of(settings.pipeline).check_microbatches(settings.microbatches_of(pipeline), workers=depth)
     elastic = settings.is_elastic_on(pipelines)
+    team = settings.team if elastic else 1  # teams change nothing under all-reduce
     hetero = _hetero(settings, placement, elastic=elastic)
     sync = make_synchroniser(settings)
     server_hosts = tuple(servers) or (placement.hosts[0],)
@@ -491,11 +489,12 @@ def build_job(
         stages=workers,
         stages_per_worker=settings.num_stages_per_worker,
         pipelines=pipelines,
+        team=team,
         servers=len(server_hosts),
         server_replicas=settings.server_replicas,
         server_hosts=server_hosts,
         schedule=settings.pipeline,
-        samples=settings.batch_size * pipelines * settings.accumulate * (settings.max_steps or STEPS),
+        samples=settings.batch_size * (pipelines // team) * settings.accumulate * (settings.max_steps or STEPS),
         batch_size=settings.batch_size,
         batch_shares=tuple(size / settings.batch_size for size in settings.batch_sizes or ()),
         epochs=1,

@@ -34,6 +34,7 @@ from pipeline.placement import Device, Placement
 from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
 from pipeline.simulation.perf.prediction import predict_job
+from pipeline.train.checks.layout import check_layout
 
 # Bounds on the length of a simulation.
 MAX_UPDATES = 200
@@ -62,7 +63,7 @@ def resimulator(run: RecordedRun) -> Resimulate | None:
             return None
         replay = partial(replay_throughput, settings, history, run.hosts)
         replay(Scenario(), updates=1)
-    except UserError:  # settings of another version, or a missing plugin file
+    except UserError:  # settings of another version, a missing plugin file, or too few traces for the settings
         return None
     return replay
 
@@ -92,6 +93,7 @@ def replay_throughput(
     updates = updates or max(MIN_UPDATES, min(MAX_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
     settings = replace(settings, activation_compression=None)  # the recorded times are those of compressed messages
+    check_layout(settings, placement)
     stages = workers * settings.num_stages_per_worker
     speed_between = partial(link_speed, settings, None)
     activation_bytes = _activation_sizes(history, hosts, settings, stages)

@@ -43,7 +43,6 @@ from pipeline.replicas.collectives import Problem, Sums
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
-from pipeline.replicas.p2p.routes import may_combine
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.discovery import find_servers, lookup_server
@@ -241,8 +240,7 @@ class ElasticCollectives:
 
     def _locate_replicas(self) -> None:
         for endpoint in self.elastic_group.endpoints:
-            endpoint.p2p.hosts = self._hosts_of(endpoint)
-            endpoint.p2p.combines = may_combine(endpoint.p2p.hosts, self.settings.team)
+            endpoint.p2p.set_hosts(self._hosts_of(endpoint), team=self.settings.team)
 
     @property
     def is_leader(self) -> bool:

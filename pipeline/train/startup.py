@@ -41,7 +41,7 @@ from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.trackers import check_installed
-from pipeline.schedules.orders import pipedream_window, schedule_of
+from pipeline.schedules.orders import pipedream_window
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
@@ -53,11 +53,11 @@ from pipeline.train.checks.batch_norm import small_batch_norm_warning, warn_of_c
 from pipeline.train.checks.data import check_same_data, stored_fingerprint
 from pipeline.train.checks.encryption import check_encryption
 from pipeline.train.checks.gathered_traffic import describe_excess_traffic
+from pipeline.train.checks.layout import check_layout
 from pipeline.train.checks.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.checks.precision import warn_of_emulated_bfloat16
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.checks.stages import check_stages
-from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.amp import choose_amp
 from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_if_short
 from pipeline.train.choices.flushes import choose_flushes
@@ -105,7 +105,7 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
         keep_freed_memory()
     finalise_script_at_exit()
     check_task(settings, task, world)
-    check_layout(settings, world)
+    check_layout(settings, world.placement)
     check_synchroniser(settings, task.optimizer)
     check_installed(settings.report_to or ())
     with logging_rank(world.rank):
@@ -393,30 +393,6 @@ def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachi
 
     publish = partial(control.publish, "trained", "to the end")
     return PreemptibleMachine(slowdowns, place, os.environ, threads=threads, wait=wait, trained=publish)
-
-
-def check_layout(settings: Settings, world: World) -> None:
-    """Raise `UserError` if --pipeline, --microbatches, --team or --min-replicas does not fit the layout."""
-    depths = world.placement.depths
-    check_unequal(settings, world.placement)
-    if settings.pipeline == "dp" and max(depths) > 1:
-        raise UserError(
-            f"--pipeline dp trains replicas of the whole model, but the layout has {max(depths)} stages; "
-            "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
-        )
-    settings.global_batch_size(world.num_pipelines)  # one share per pipeline
-    if not settings.chooses_microbatches:
-        for pipeline, depth in enumerate(depths):
-            schedule_of(settings.pipeline).check_microbatches(settings.microbatches_of(pipeline), workers=depth)
-    if world.num_pipelines % settings.team:
-        raise UserError(
-            f"--team {settings.team}: the layout has {world.num_pipelines} pipelines; choose one with a multiple of "
-            f"{settings.team}, or another --team"
-        )
-    if (settings.min_replicas or 1) > world.num_pipelines:
-        raise UserError(
-            f"--min-replicas {settings.min_replicas}: expected 1 to {world.num_pipelines}, the pipelines of this job"
-        )
 
 
 def describe_run(plan: RunPlan, world: World) -> str:

@@ -29,7 +29,7 @@ from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.mailbox import Mailbox
 from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.p2p.round import Payloads, Round
-from pipeline.replicas.p2p.routes import Hosts, by_host
+from pipeline.replicas.p2p.routes import Hosts, by_host, may_combine
 from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.buffer_pool import BufferPool
@@ -199,6 +199,11 @@ class Communicator(ABC):
         """Write what `average` returns to the vector, working on several slices at a time; for two or more members."""
         with self.open_round(round, members, generations) as active:
             GroupAverage(vector, self.hosts_of(members), active, active, part).run()
+
+    def set_hosts(self, hosts: Sequence[str], *, team: int) -> None:
+        """Set `hosts`, and `combines` as teams of this size allow it."""
+        self.hosts = hosts
+        self.combines = team == 1 or may_combine(hosts, team)
 
     def hosts_of(self, members: Sequence[int]) -> Hosts:
         """Return the members that combine before they send. On a single host that would save no traffic."""

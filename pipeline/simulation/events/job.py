@@ -30,7 +30,6 @@ from pipeline.errors import PeerOverdue
 from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.loading.sampler import TrainSampler
 from pipeline.placement import Place
-from pipeline.replicas.p2p.routes import may_combine
 from pipeline.simulation.events.checked_averages import Averages, CheckedCommunicator
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator, VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
@@ -249,8 +248,7 @@ class JobRun:
         """Create a peer-to-peer communicator of a new worker; `place.stage` is the number of its section."""
         averages = self._averages[place.stage]
         p2p = CheckedCommunicator(self.links, machine, place.pipeline, address, averages, timeout_s=self.job.timeout_s)
-        p2p.hosts = self.job.pipeline_hosts
-        p2p.combines = may_combine(p2p.hosts, self.job.team)
+        p2p.set_hosts(self.job.pipeline_hosts, team=self.job.team)
         return p2p
 
     def _delay_s(self) -> float:

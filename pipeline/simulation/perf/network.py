@@ -82,11 +82,12 @@ class HostLinks:
             return arrival
         return max(arrival, self._engine.now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=nbytes, members=1))
 
-    def mean_due(self, hosts: Sequence[str], nbytes: float, *, followed: bool = False) -> float:
+    def mean_due(self, hosts: Sequence[str], nbytes: float, *, followed: bool = False, combines: bool = True) -> float:
         """Return when an average of `nbytes` among elastic replicas on these hosts ends.
 
         Args:
             followed: it is a part of a vector, and the result is when the next part may follow it.
+            combines: whether the replicas sum within their hosts first.
         """
         now = self._engine.now
         members = Counter(hosts)
@@ -94,6 +95,9 @@ class HostLinks:
             combined = now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=0, members=len(hosts))
             return max(combined, self.gather_due(hosts, 2 * nbytes / len(hosts)))
         slices = count_slices(nbytes)
+        if not combines:
+            share_per_peer = 2 / len(hosts) if in_two_phases(len(hosts), nbytes / slices) else 1
+            return self.gather_due(hosts, share_per_peer * nbytes)
         has_two_phases = in_two_phases(len(members), nbytes / slices)
         link_bytes = 2 * nbytes / len(members) if has_two_phases else nbytes
         routes = list(permutations(members, 2))

@@ -177,6 +177,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         self._run = run
         self._place = place
         self._bytes_scale = run.bytes_scale(place.stage)
+        self.set_hosts(run.job.hosts[place.stage], team=run.job.team)
 
     @override
     def average(
@@ -189,9 +190,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
         if len(members) > 1:
-            nbytes = x.nbytes * self._bytes_scale
-            due = partial(self._run.network.mean_due, nbytes=nbytes)
-            self._run.meetings.meet(self._place, (round, part), members, due)
+            self._wait_for_mean(x, members, round, part)
         return x  # as in a group of one
 
     @override
@@ -205,7 +204,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         generations: Mapping[int, int] | None = None,
     ) -> None:
         """Average the parts of a round in the background: one event each, read as far ahead as over TCP."""
-        hosts = {self._run.job.hosts[self._place.stage][member] for member in members}
+        hosts = {self.hosts[member] for member in members}
         ahead = spread_lag(len(hosts))
         last = len(vector) - 1
         sent = deque(vector.read(number) for number in range(min(ahead, len(vector))))
@@ -213,9 +212,16 @@ class TimedAveragingCommunicator(VirtualCommunicator):
             if number + ahead <= last:
                 sent.append(vector.read(number + ahead))
             x = sent.popleft()
-            due = partial(self._run.network.mean_due, nbytes=x.nbytes * self._bytes_scale, followed=number < last)
-            self._run.meetings.meet(self._place, (round, part_of_slice(part, number)), members, due)
+            self._wait_for_mean(x, members, round, part_of_slice(part, number), followed=number < last)
             vector.write(number, x)
+
+    def _wait_for_mean(
+        self, x: Tensor, members: Sequence[int], round: int, part: int, *, followed: bool = False
+    ) -> None:
+        nbytes = x.nbytes * self._bytes_scale
+        due = partial(self._run.network.mean_due, nbytes=nbytes, followed=followed, combines=self.combines)
+        name = (round, part, members[0])  # in one round, each position in the teams has its own average
+        self._run.meetings.meet(self._place, name, members, due)
 
 
 class TimedCommunicator(TimedAveragingCommunicator):
@@ -238,7 +244,8 @@ class TimedCommunicator(TimedAveragingCommunicator):
     ) -> Mapping[Peer, Payload | None]:
         if number is None or not payloads:
             return super().exchange(payloads, stream, number, generations=generations)
-        if not self._run.gossips and len(payloads) == len(self._run.job.hosts[self._place.stage]) - 1:
+        has_one_payload = not self._run.gossips and self._run.job.team == 1
+        if has_one_payload and len(payloads) == len(self.hosts) - 1:
             return self._gather(payloads, stream, number)
         nbytes = {peer: self._nbytes(payload) for peer, payload in payloads.items()}
         return self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)

@@ -125,8 +125,9 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
     spans = [worker.updates_per_round for worker in predictions if worker.pipeline == fastest]
     known_spans = [span for span in spans if span is not None]
     ages = sum((worker.ages for worker in workers), Counter[int]())
+    samples = run.job.samples * run.job.team  # each mate has samples of its own in every batch
     return Prediction(
-        samples_per_s=run.job.samples * mean(run.job.batch_shares or (1,)) / seconds,
+        samples_per_s=samples * mean(run.job.batch_shares or (1,)) / seconds,
         seconds=seconds,
         updates=run.segments.step_schedule.total_updates,
         makespan_bubble=1 - mean(worker.busy_s for worker in workers) / makespan,

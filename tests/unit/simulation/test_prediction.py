@@ -114,6 +114,42 @@ def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
         assert sum(done) >= 4 * 200, "what was lost is done again"
 
 
+@pytest.mark.parametrize(
+    ("sync", "team", "pipelines"),
+    [("allreduce", 2, 4), ("local_sgd", 2, 4), ("local_sgd", 3, 3), ("d_psgd", 2, 4), ("powersgd", 2, 4)],
+)
+def test_every_member_of_a_team_trains_a_batch_per_step(sync, team, pipelines):
+    found = predicted(f"{EMULATED} 8 --pipeline dp --sync {sync} --team {team}", grid(1, pipelines))
+    assert [worker.batches for worker in found.workers] == [8] * pipelines
+    assert found.samples_per_s == pytest.approx(pipelines * 8 / STEP_S, rel=0.1)
+
+
+@pytest.mark.parametrize(("hosts", "vectors"), [("aaaabb", 2), ("ababab", 3), ("aaabbb", 1 + 2 * 4 / 3)])
+def test_traffic_of_teams_depends_on_where_the_hosts_divide_them(hosts, vectors):
+    """A divided team sends a vector per step. A position's average sends one, or 2/3 per pair without hosts' sums."""
+    layout = Placement("teams", (tuple(rcpu(host, number) for number, host in enumerate(hosts)),))
+
+    def sent(steps):
+        found = predicted(f"{EMULATED} {steps} --pipeline dp --local-sgd --local-steps 1 --team 2", layout)
+        return sum(nbytes for source, to, nbytes in found.links if (source, to) == ("a", "b"))
+
+    weight_bytes = 1e6  # of an emulated stage
+    assert sent(3) - sent(2) == pytest.approx(vectors * weight_bytes, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--local-sgd --team 3", "--team 3: the layout has 4 pipelines"),
+        ("--local-sgd --min-replicas 5", "--min-replicas 5: expected 1 to 4"),
+        ("--pipeline dp", "the layout has 2 stages"),
+    ],
+)
+def test_an_option_that_does_not_fit_the_layout_is_refused_as_in_training(flags, message, capsys):
+    assert main(["simulate", "--", "train_resnet.py", *f"{EMULATED} 8 --placement 2x4 {flags}".split()]) == 2
+    assert message in capsys.readouterr().err
+
+
 def test_last_selects_the_last_pipeline() -> None:
     by_name, by_number = (
         predicted(f"{EMULATED} 9 --hetero slow:pipeline={p},factor=3", grid(1, 4)) for p in ("last", 3)

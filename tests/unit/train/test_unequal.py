@@ -25,12 +25,13 @@ from pipeline.settings import Settings
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.sections import split_stage
+from pipeline.train.checks.layout import check_layout
 from pipeline.train.choices.partitioning import choose_partitions
 from pipeline.train.decisions import Decisions
 from pipeline.train.profiling import memory_model
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.startup import check_layout, dry_run
+from pipeline.train.startup import dry_run
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.scripts.unequal_script import Tied, rows
@@ -148,7 +149,7 @@ def test_the_validator_finds_a_pipeline_that_reduces_less_often():
 def test_all_reduce_over_unequal_pipelines_flushes_by_default(flags, schedule):
     settings = parse_resnet(flags.split())
     assert settings.pipeline == schedule
-    check_layout(settings, world_of(settings.placement))
+    check_layout(settings, world_of(settings.placement).placement)
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,7 @@ def test_every_rank_refuses_what_needs_equal_pipelines(flags, message):
     settings = parse_resnet(["--placement", "1+3", *flags.split()])
     for rank in (0, 3):
         with pytest.raises(UserError, match=message):
-            check_layout(settings, world_of("1+3", rank))
+            check_layout(settings, world_of("1+3", rank).placement)
 
 
 def partitions_of(folder, spec, devices=(), **values):
