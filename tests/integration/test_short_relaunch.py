@@ -29,7 +29,9 @@ def logs_in(folder: Path) -> list[dict[str, float]]:
 def test_a_relaunch_repeats_its_trials_only_after_an_edit_and_equals_the_stock_class(tmp_path: Path) -> None:
     pytest.importorskip("trl")
     script = str(shutil.copy(SCRIPT, tmp_path))
-    with ReplanJob(tmp_path, [script], [["localhost"]] * 2, more=["--trainer"]) as job:
+    # Measured times choose a relaunch's layout. Under this schedule, every layout has stages, and so needs the trace.
+    options = ["--trainer", "--env", "HETURUN_ARGS=--pipeline interleaved"]
+    with ReplanJob(tmp_path, [script], [["localhost"]] * 2, more=options) as job:
         assert job.finish(within_s=400) == 0, job.tail()
     first, unchanged, edited = re.split(r"(?m)^heturun: relaunch \d+: ", job.text())
     assert "reusing" not in first
