@@ -67,7 +67,8 @@ def test_a_resume_equals_the_plain_loop_and_goes_on_in_another_layout(tmp_path):
     launch(tmp_path, 2, f"--placement 1x2 {flags} --max-steps 18 --resume", samples=8 * 30)
     assert_exported(tmp_path, plain_training(18, (7,), (4, 4), **AS_SPARSE))
     printed = launch(tmp_path, 3, f"--placement 1x3 {flags} --resume", samples=8 * 30)
-    assert "the synchroniser's anchor" in printed and "reinitialised" not in printed
+    assert "the synchroniser's anchor; reinitialised: the synchroniser's error_memory\n" in printed
+    assert "all residuals start at zero" in printed
 
 
 @thorough
