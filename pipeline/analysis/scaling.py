@@ -34,6 +34,7 @@ def scaling_curves(
 
     A synchroniser that conflicts with the other settings is left out, and `add_note` receives the reason.
     """
+    most -= most % settings.team
     curves: dict[str, list[tuple[int, float]]] = {}
     for name in names:
         try:

@@ -180,6 +180,11 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         self.set_hosts(run.job.hosts[place.stage], team=run.job.team)
 
     @override
+    def lost(self, pipeline: int, generation: int | None = None) -> None:
+        super().lost(pipeline, generation)
+        self._run.meetings.leave(pipeline)  # it may be alive, and lost with its team
+
+    @override
     def average(
         self,
         x: Tensor,
@@ -190,6 +195,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
         if len(members) > 1:
+            self._check_members(members, generations)
             self._wait_for_mean(x, members, round, part)
         return x  # as in a group of one
 
@@ -212,8 +218,19 @@ class TimedAveragingCommunicator(VirtualCommunicator):
             if number + ahead <= last:
                 sent.append(vector.read(number + ahead))
             x = sent.popleft()
+            self._check_members(members, generations)
             self._wait_for_mean(x, members, round, part_of_slice(part, number), followed=number < last)
             vector.write(number, x)
+
+    def _check_members(self, members: Sequence[int], generations: Mapping[int, int] | None) -> None:
+        """Raise `GroupBroken` if a member was lost since the group formed, and so will never arrive."""
+        if not self._run.job.hetero.leaving:
+            return
+        for member in members:
+            generation = self.generation_of(member)
+            has_rejoined = generation > (generations or {}).get(member, generation)
+            if has_rejoined or self.is_gone(member):
+                raise GroupBroken(member)
 
     def _wait_for_mean(
         self, x: Tensor, members: Sequence[int], round: int, part: int, *, followed: bool = False

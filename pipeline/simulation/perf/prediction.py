@@ -125,9 +125,8 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
     spans = [worker.updates_per_round for worker in predictions if worker.pipeline == fastest]
     known_spans = [span for span in spans if span is not None]
     ages = sum((worker.ages for worker in workers), Counter[int]())
-    samples = run.job.samples * run.job.team  # each mate has samples of its own in every batch
     return Prediction(
-        samples_per_s=samples * mean(run.job.batch_shares or (1,)) / seconds,
+        samples_per_s=_trained_samples(run) / seconds,
         seconds=seconds,
         updates=run.segments.step_schedule.total_updates,
         makespan_bubble=1 - mean(worker.busy_s for worker in workers) / makespan,
@@ -139,6 +138,16 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         is_unequal=bool(run.job.partitions),
         links=tuple((source, to, round(nbytes)) for (source, to), nbytes in sorted(run.network.sent.items())),
     )
+
+
+def _trained_samples(run: TimedRun) -> float:
+    job = run.job
+    samples = job.samples
+    if job.hetero.leaving:  # nobody may have trained a lost pipeline's share
+        batches = [worker.batches for worker in run.timed_workers if worker.place.stage == 0]
+        batches_by_team = [min(batches[first : first + job.team]) for first in range(0, job.pipelines, job.team)]
+        samples = min(samples, sum(batches_by_team) * job.batch_size)  # a repeated batch counts once
+    return samples * job.team * mean(job.batch_shares or (1,))  # each mate has samples of its own in every batch
 
 
 def _updates_per_round(worker: TimedWorker) -> float | None:

@@ -110,6 +110,7 @@ def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
     assert max(done[2:]) < 0.7 * min(done[:2])
     if sync == "d_psgd":
         assert done[:2] == [200, 200], "whoever gossips keeps to its share of the data"
+        assert leaving.samples_per_s == pytest.approx(8 * sum(done) / leaving.seconds), "skipped batches do not count"
     else:
         assert sum(done) >= 4 * 200, "what was lost is done again"
 
@@ -122,6 +123,26 @@ def test_every_member_of_a_team_trains_a_batch_per_step(sync, team, pipelines):
     found = predicted(f"{EMULATED} 8 --pipeline dp --sync {sync} --team {team}", grid(1, pipelines))
     assert [worker.batches for worker in found.workers] == [8] * pipelines
     assert found.samples_per_s == pytest.approx(pipelines * 8 / STEP_S, rel=0.1)
+
+
+def test_a_team_goes_on_when_another_is_lost_during_an_average():
+    away = "--hetero away:pipeline=2,stays=0.1,lasts=0.1"
+    found = predicted(f"{EMULATED} 20 --pipeline dp --local-sgd --local-steps 1 --team 2 {away}", grid(1, 4))
+    first, its_mate, leaving, _ = (worker.batches for worker in found.workers)
+    assert first == its_mate > 20 > leaving
+
+
+def test_a_scaling_curve_ends_with_whole_teams():
+    settings = settings_of("train_resnet.py", f"{EMULATED} 8 --pipeline dp --team 3".split())
+    curves = scaling_curves(
+        settings,
+        grid(1, 3),
+        lambda *run: predict(*run, profile=None).samples_per_s,
+        names=["allreduce"],
+        most=8,
+        add_note=pytest.fail,
+    )
+    assert [pipelines for pipelines, _ in curves["allreduce"]] == [3, 6]
 
 
 @pytest.mark.parametrize(("hosts", "vectors"), [("aaaabb", 2), ("ababab", 3), ("aaabbb", 1 + 2 * 4 / 3)])
