@@ -579,6 +579,11 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     places = [Place(worker.pipeline, worker.stage, worker.device.host) for worker in placement.workers()]
     check_places(hetero, places)
+    if hetero.leaving and placement.num_pipelines == 1:
+        raise UserError(
+            f"--hetero {settings.hetero}: the only pipeline leaves, and the job then ends; "
+            "choose a layout with more pipelines"
+        )
     if hetero.leaving and not elastic:
         raise UserError(
             f"--hetero {settings.hetero}: pipelines leave, and with --sync {settings.synchroniser} the job then ends; "

@@ -140,7 +140,7 @@ class JobRun:
     """One run of a `VirtualJob`, and its observations.
 
     Attributes:
-        done: how often each global batch was trained.
+        done: how often each global batch was trained; a timed run counts that only if pipelines leave.
         discarded: how often that was by a pipeline that had been declared lost, and was only draining.
         means: (segment, section) -> each replica's weights after the final average.
         sync_points: segment -> the batches after which the workers have ended it.

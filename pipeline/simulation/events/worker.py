@@ -505,13 +505,9 @@ class VirtualWorker:
 
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)
-        k = microbatch // self.job.microbatches
-        if self.place.stage == 0:
-            batch_indices = [self.work.batch_index(batch) for batch in range(self.counted, k + 1)]
-            self.run.done.update(batch_indices)
-            if self._elastic is not None and self.client.fenced:
-                self.run.discarded.update(batch_indices)
-        self.counted = k + 1
+        made = microbatch // self.job.microbatches + 1
+        self._record_batches(made)
+        self.counted = made
         if self._elastic is None or self.client.fenced or self.client.failure is not None:
             return
         self.has_trained = True
@@ -519,6 +515,15 @@ class VirtualWorker:
         if is_after_loss and not self.job.sections and is_in_lockstep(self.sync) and not self.has_diverged:
             outcome = f"{self.common_state(self.place.stage)} at the rate of update {self.work.update(microbatch)}"
             self.run.after_rounds[self.place.stage, self.client.last_round].add(outcome)
+
+    def _record_batches(self, made: int) -> None:
+        """Tell the run which batches the last update contained; `made` is the first batch after them."""
+        if self.place.stage != 0:
+            return
+        batch_indices = [self.work.batch_index(batch) for batch in range(self.counted, made)]
+        self.run.done.update(batch_indices)
+        if self._elastic is not None and self.client.fenced:
+            self.run.discarded.update(batch_indices)
 
     @property
     def has_diverged(self) -> bool:

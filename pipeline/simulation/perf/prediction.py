@@ -19,6 +19,7 @@ from statistics import mean
 from typing import Any
 
 from pipeline.core.io.formatting import human_bytes
+from pipeline.errors import UserError
 from pipeline.placement import Placement
 from pipeline.replicas.sync_driver import mean_of
 from pipeline.simulation.perf.job import TimedJob
@@ -100,6 +101,9 @@ def predict_job(
 
 
 def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Prediction:
+    why_stopped = run.coordinator.state_machine.stopped
+    if why_stopped is not None:
+        raise UserError(f"under this --hetero, the simulated job stops: {why_stopped}; let fewer pipelines leave")
     if run.unfinished():
         raise RuntimeError(f"the simulated job got stuck: {'; '.join(run.unfinished()[:4])}")
     workers = run.timed_workers
@@ -116,7 +120,7 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
             waited=worker.waited_s / seconds,
             batches=worker.batches,
             updates_per_round=_updates_per_round(worker),
-            launching=None if worker.host is None else worker.host.busy_s / seconds,
+            launching=None if run.job.launch_costs is None else worker.launching_s / seconds,
             memory_bytes=memory_bytes[rank % len(memory_bytes)],
         )
         for rank, worker in enumerate(workers)
@@ -142,12 +146,12 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
 
 def _trained_samples(run: TimedRun) -> float:
     job = run.job
-    samples = job.samples
-    if job.hetero.leaving:  # nobody may have trained a lost pipeline's share
-        batches = [worker.batches for worker in run.timed_workers if worker.place.stage == 0]
-        batches_by_team = [min(batches[first : first + job.team]) for first in range(0, job.pipelines, job.team)]
-        samples = min(samples, sum(batches_by_team) * job.batch_size)  # a repeated batch counts once
-    return samples * job.team * mean(job.batch_shares or (1,))  # each mate has samples of its own in every batch
+    shares = job.batch_shares or (1.0,)
+    samples = job.samples * mean(shares)
+    if job.hetero.leaving:  # a lost pipeline's batches may be skipped or repeated
+        trained = run.done - run.discarded
+        samples = job.batch_size * sum(shares[batch_index % len(shares)] for batch_index in trained)
+    return samples * job.team  # each mate has samples of its own in every batch
 
 
 def _updates_per_round(worker: TimedWorker) -> float | None:

@@ -210,6 +210,9 @@ class TimedWorker(VirtualWorker):
         self.last = 0.0
         self.busy_s = 0.0
         self.waited_before_s = 0.0
+        self.launching_before_s = 0.0
+        self.rounds_before = 0.0
+        self.ages_before = Counter[int]()
         self.batches = 0
         self.host: GpuHost | None = None
         self._engine = run.engine
@@ -225,6 +228,9 @@ class TimedWorker(VirtualWorker):
         self.busy_s = earlier.busy_s
         self.batches = earlier.batches
         self.waited_before_s = earlier.waited_s
+        self.launching_before_s = earlier.launching_s
+        self.rounds_before = earlier.rounds
+        self.ages_before = earlier.ages
 
     @override
     def _make_numbers(self, section: int) -> FakeWeights:
@@ -399,6 +405,8 @@ class TimedWorker(VirtualWorker):
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)
         made = microbatch // self.job.microbatches + 1
+        if self.job.hetero.leaving:  # otherwise every batch is trained once
+            self._record_batches(made)
         self.batches = self.batches + made - self.counted
         self.counted = made
 
@@ -410,12 +418,17 @@ class TimedWorker(VirtualWorker):
     @property
     def rounds(self) -> float:
         """The averages with other replicas that each of its sections has made, on average."""
-        return self.elastic_group.stats.now().mixed / len(self.sections)
+        return self.rounds_before + self.elastic_group.stats.now().mixed / len(self.sections)
 
     @property
     def ages(self) -> Counter[int]:
         """How many of its corrections were added how many updates after their weights had been read."""
-        return self.elastic_group.stats.now().staleness
+        return self.ages_before + self.elastic_group.stats.now().staleness
+
+    @property
+    def launching_s(self) -> float:
+        """The time that a GPU's host has spent on launching."""
+        return self.launching_before_s + (0.0 if self.host is None else self.host.busy_s)
 
     @property
     def waited_s(self) -> float:

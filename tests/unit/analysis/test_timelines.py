@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from itertools import combinations
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from heturun.__main__ import main
 from pipeline.analysis.simulate import build_job, link_speed, predict, settings_of
 from pipeline.analysis.stage_costs import emulated_costs
-from pipeline.analysis.trace_replay import replay_throughput
+from pipeline.analysis.trace_replay import replay_throughput, resimulator
 from pipeline.analysis.wait_analysis import Cause, History, analyse_spans, causes_of_waiting, recorded_spans
 from pipeline.analysis.what_if import (
     BASELINE,
@@ -163,6 +164,15 @@ def test_predicted_gain_of_elastic_replicas_accounts_for_regrouping_and_rebalanc
     again = partial(replay_throughput, settings, history, dict.fromkeys(history, "localhost"))
     found = gains(history, dict.fromkeys(history, "localhost"), again)["pipeline 1 as fast as the others"]
     assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
+
+
+@pytest.mark.parametrize(("flags", "fits"), [("--team 3", True), ("--team 2", False), ("--min-replicas 4", False)])
+def test_what_ifs_are_simulated_only_if_the_traced_pipelines_fit_the_settings(flags, fits):
+    words = "--emulate 100,200,0.1 --pipeline dp --local-sgd"
+    history = timed(words, "1x3")
+    settings = settings_of("train_resnet.py", f"--batch-size 8 {words} {flags}".split())
+    run = SimpleNamespace(history=history, settings=asdict(settings), hosts=dict.fromkeys(history, "localhost"))
+    assert (resimulator(run) is not None) == fits
 
 
 def test_compute_time_identifies_the_slow_worker_despite_equal_wall_times() -> None:

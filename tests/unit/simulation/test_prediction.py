@@ -132,6 +132,43 @@ def test_a_team_goes_on_when_another_is_lost_during_an_average():
     assert first == its_mate > 20 > leaving
 
 
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_lost_pipeline_s_skipped_batches_have_the_size_of_its_share(lost):
+    away = f"--hetero away:pipeline={lost},stays=0.1,lasts=1000"
+    found = predicted(f"{EMULATED} 40 --pipeline dp --local-sgd --batch-size 24,8 {away}", grid(1, 2))
+    large, small = (worker.batches for worker in found.workers)
+    assert min(large, small) < 20
+    assert found.samples_per_s == pytest.approx((24 * large + 8 * small) / found.seconds)
+
+
+def test_the_averages_before_a_restart_still_count():
+    away = "--hetero away:pipeline=3,stays=1,lasts=0.05"
+    found = predicted(f"{EMULATED} 100 --pipeline dp --local-sgd --local-steps 4 {away}", grid(1, 4))
+    assert found.workers[3].batches < found.workers[0].batches
+    assert [worker.updates_per_round for worker in found.workers] == pytest.approx([4] * 4, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "stays_s"),
+    [("--local-sgd --team 2", 0.1), ("--local-sgd --team 2", 0.001), ("--preduce --min-replicas 2", 0.1)],
+)
+def test_a_job_that_stops_for_lack_of_replicas_gets_no_speed(flags, stays_s):
+    away = f"--hetero away:pipeline=1,stays={stays_s},lasts=1e6"
+    with pytest.raises(UserError, match=r"the simulated job stops: .*; let fewer pipelines leave"):
+        predicted(f"{EMULATED} 20 --pipeline dp {flags} {away}", grid(1, 2))
+
+
+@pytest.mark.parametrize("hetero", ["0", "away:pipeline=1,stays=1e9,lasts=1"])
+def test_replicas_that_finish_are_not_lacking(hetero):
+    found = predicted(f"{EMULATED} 20 --pipeline dp --preduce --min-replicas 2 --hetero {hetero}", grid(1, 2))
+    assert found.samples_per_s == pytest.approx(2 * 8 / STEP_S, rel=0.1)
+
+
+def test_the_only_pipeline_cannot_leave():
+    with pytest.raises(UserError, match="choose a layout with more pipelines"):
+        predicted(f"{EMULATED} 20 --pipeline dp --preduce --hetero away:pipeline=0,stays=1,lasts=1", grid(1, 1))
+
+
 def test_a_scaling_curve_ends_with_whole_teams():
     settings = settings_of("train_resnet.py", f"{EMULATED} 8 --pipeline dp --team 3".split())
     curves = scaling_curves(

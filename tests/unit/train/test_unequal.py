@@ -165,11 +165,10 @@ def test_all_reduce_over_unequal_pipelines_flushes_by_default(flags, schedule):
         ("--partition 2,3,3", r"counts for 1 pipeline\(s\), and the layout has 2; .* as in N/N,N,N"),
     ],
 )
-def test_every_rank_refuses_what_needs_equal_pipelines(flags, message):
+def test_what_needs_equal_pipelines_is_refused(flags, message):
     settings = parse_resnet(["--placement", "1+3", *flags.split()])
-    for rank in (0, 3):
-        with pytest.raises(UserError, match=message):
-            check_layout(settings, world_of("1+3", rank).placement)
+    with pytest.raises(UserError, match=message):
+        check_layout(settings, world_of("1+3").placement)
 
 
 def partitions_of(folder, spec, devices=(), **values):
