@@ -12,7 +12,7 @@ from pipeline.analysis.plan import rank_proposals
 from pipeline.models.profile_file import TiedSize, read_profile_file, save_profile
 from pipeline.placement import grid
 from pipeline.planning.formatting import SimulatedPlan, reason, unmeasured_alternative
-from pipeline.planning.problem import Proposal, Strategy
+from pipeline.planning.problem import PipelinePlan, Proposal, Strategy
 from pipeline.planning.sample_efficiency import EXACT, Efficiency
 from pipeline.planning.step_time import StepTimes
 from tests.unit.planning.test_plan_search import FAIR, FLUSHED, FREE, folder, problem  # noqa: F401
@@ -64,6 +64,18 @@ def test_plans_are_ranked_by_progress_and_an_inexact_one_needs_fifteen_percent_m
     plans, first = ranked(speeds, [EXACT, Efficiency(0.8), Efficiency(0.5)])
     assert first == winner
     assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
+
+
+@pytest.mark.parametrize(("cut", "cost"), [((1, 2), "unequal pipelines"), ((2, 1), "micro-batches of several sizes")])
+def test_a_faster_plan_is_blamed_only_for_what_the_first_does_without(cut, cost):
+    def plan(second_cut, speed, batch_sizes=()):
+        pipelines = (PipelinePlan((0, 1), (1, 2)), PipelinePlan((2, 3), second_cut))
+        proposal = replace(Proposal.of(FLUSHED, pipelines, 1.0), batch_sizes=batch_sizes)
+        figures = {"samples_per_s": speed, "efficiency": EXACT}
+        return SimulatedPlan(proposal=proposal, global_batch=8, busy=1.0, memory_bytes=(), memory="", **figures)
+
+    plans = [plan(cut, 100), plan((2, 1), 101, batch_sizes=(5, 3))]
+    assert reason(problem([1.0] * 3, [1.0] * 4, [FLUSHED]), plans).endswith(f"too little to accept {cost}")
 
 
 def test_an_unmeasured_plan_is_first_only_if_the_user_has_chosen_what_makes_it_inexact() -> None:
