@@ -579,7 +579,7 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     places = [Place(worker.pipeline, worker.stage, worker.device.host) for worker in placement.workers()]
     check_places(hetero, places)
-    if hetero.leaving and placement.num_pipelines == 1:
+    if hetero.leaving and not elastic and placement.num_pipelines == 1:
         raise UserError(
             f"--hetero {settings.hetero}: the only pipeline leaves, and the job then ends; "
             "choose a layout with more pipelines"

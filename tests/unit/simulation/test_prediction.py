@@ -169,6 +169,11 @@ def test_the_only_pipeline_cannot_leave():
         predicted(f"{EMULATED} 20 --pipeline dp --preduce --hetero away:pipeline=0,stays=1,lasts=1", grid(1, 1))
 
 
+def test_the_only_pipeline_of_a_server_gets_a_speed_if_it_happens_to_stay():
+    found = predicted(f"{EMULATED} 20 --pipeline dp --sync dist_async --hetero spot", grid(1, 1))
+    assert found.samples_per_s == pytest.approx(8 / STEP_S, rel=0.1)
+
+
 def test_a_scaling_curve_ends_with_whole_teams():
     settings = settings_of("train_resnet.py", f"{EMULATED} 8 --pipeline dp --team 3".split())
     curves = scaling_curves(
