@@ -6,11 +6,15 @@
 
 torch writes the file as a pickle, which can run arbitrary code. It is read here by an unpickler that allows only the
 few classes that it needs, and the result is validated before use.
+
+torch 2.16 appends a tensor's strides to its properties, which 2.14 then cannot unpickle. Loading does not need them, so
+they are neither read nor written, and a checkpoint opens under every supported torch.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import io
 import pickle
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,6 +29,7 @@ from typing_extensions import override
 from pipeline.checkpointing.tensor_files import StoredTensor
 from pipeline.errors import one_line
 
+_COMMON_PROPERTIES = 5  # dtype, layout, requires_grad, memory format, pin_memory
 _LAYOUTS = {str(layout): layout for layout in (torch.strided, torch.sparse_coo)}
 
 
@@ -43,12 +48,22 @@ def _enum_member(kind: object, name: str) -> object:
     return metadata._MEM_FORMAT_ENCODING[name]
 
 
+class _PropertiesOfAnyTorch(metadata.TensorProperties):
+    """Stands in for torch's class while the properties are unpickled."""
+
+    @override
+    def __setstate__(self, state: tuple[Any, ...]) -> None:
+        super().__setstate__(state[:_COMMON_PROPERTIES])  # type: ignore[no-untyped-call]
+        self.__class__ = metadata.TensorProperties  # type: ignore[assignment]  # dataclasses compare their classes
+
+
 _CLASSES = (
-    "BytesStorageMetadata", "ChunkStorageMetadata", "Metadata", "MetadataIndex", "StorageMeta", "TensorProperties",
-    "TensorStorageMetadata", "_MEM_FORMAT_ENCODING",
+    "BytesStorageMetadata", "ChunkStorageMetadata", "Metadata", "MetadataIndex", "StorageMeta", "TensorStorageMetadata",
+    "_MEM_FORMAT_ENCODING",
 )  # fmt: skip
 _KNOWN: Mapping[tuple[str, str], Any] = {
     **{(metadata.__name__, name): getattr(metadata, name) for name in _CLASSES},
+    (metadata.__name__, "TensorProperties"): _PropertiesOfAnyTorch,
     (filesystem.__name__, "_StorageInfo"): filesystem._StorageInfo,
     **{("torch", name): value for name, value in vars(torch).items() if isinstance(value, torch.dtype)},
     ("torch", "Size"): torch.Size,
@@ -66,6 +81,14 @@ class _Unpickler(pickle.Unpickler):
             return _KNOWN[module, name]
         except KeyError:
             raise pickle.UnpicklingError(f"it names {module}.{name}, which no list of tensors needs") from None
+
+
+class _Pickler(pickle.Pickler):
+    @override
+    def reducer_override(self, value: Any) -> Any:
+        if not isinstance(value, metadata.TensorProperties):
+            return NotImplemented
+        return metadata.TensorProperties, (), value.__getstate__()[:_COMMON_PROPERTIES]  # type: ignore[no-untyped-call]
 
 
 class SafeReader(FileSystemReader):
@@ -105,7 +128,9 @@ def read_metadata_file(path: Path) -> Metadata:
 
 def serialize_metadata(tensors: Metadata) -> bytes:
     """Return the bytes of a metadata file that both torch and `read_metadata_file` can read."""
-    return pickle.dumps(tensors)
+    file = io.BytesIO()
+    _Pickler(file).dump(tensors)
+    return file.getvalue()
 
 
 def merge(by_stage: Mapping[int, Metadata]) -> Metadata:

@@ -6,6 +6,7 @@ tests/releases/make_fixtures.py made their files.
 
 import json
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -21,29 +22,30 @@ from pipeline.checkpointing import dcp
 from pipeline.checkpointing.migrations import restore_settings
 from tests.conftest import thorough
 from tests.helpers import heturun_jobs
-from tests.releases.make_fixtures import PRESET_FILE, PRESET_SCRIPT, preset_command
+from tests.releases.make_fixtures import PRESET_FILE, PRESET_SCRIPT, check_out, preset_command
 
 FIXTURES = Path(__file__).parents[1] / "releases"
 JOB = FIXTURES / "3738643f/stopped_preset"
 UNRELATED_WARNINGS = ("--device cuda", "ImageNet has")
 REPEATABLE_JOBS = (FIXTURES / "b7731d82/stopped_zb_h1", FIXTURES / "b7731d82/stopped_powersgd")
+HAS_TORCH_OF_FIXTURES = torch.__version__.startswith("2.14.")
 
 each_job = pytest.mark.parametrize("job", [JOB, *REPEATABLE_JOBS], ids=lambda job: job.name)
 each_repeatable_job = pytest.mark.parametrize("job", REPEATABLE_JOBS, ids=lambda job: job.name)
 
 
-def resume(job, folder):
+def resume(job, folder, **variables):
     """Give the job's command again in a copy of its files, and return the output."""
     shutil.copytree(job / "mid_epoch", folder / "mid_epoch")
     shutil.copy(job / "stopped.jsonl", folder / "metrics.jsonl")
-    return run(job, folder)
+    return run(job, folder, **variables)
 
 
-def run(job, folder):
+def run(job, folder, **variables):
     shutil.copytree(JOB / "images", folder / "images")
     shutil.copy(FIXTURES / PRESET_SCRIPT, folder)
     shutil.copy(FIXTURES / PRESET_FILE, folder)
-    done = heturun_jobs.heturun(*preset_command(job.name, sys.executable), cwd=folder)
+    done = heturun_jobs.heturun(*preset_command(job.name, sys.executable), cwd=folder, **variables)
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     return output
@@ -52,6 +54,22 @@ def run(job, folder):
 def exported(folder):
     assert heturun(["export", str(folder / "mid_epoch"), str(folder / "weights.safetensors")]) == 0
     return load_file(folder / "weights.safetensors")
+
+
+def released_ending(job, folder):
+    """Return the weights and the metrics file with which the release ends a job under the installed torch.
+
+    Another torch rounds differently, which these jobs amplify to 3e-4, so the release then runs again.
+    """
+    if HAS_TORCH_OF_FIXTURES:
+        return load_file(job / "finished.safetensors"), job / "finished.jsonl"
+    release = job.parent.name
+    try:
+        check_out(release, folder)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs the git history with release {release}")
+    resume(job, folder, PYTHONPATH=str(folder))
+    return exported(folder), folder / "metrics.jsonl"
 
 
 def events(path, kind):
@@ -79,6 +97,12 @@ def test_the_checkpoint_exports_the_weights_that_its_release_exported(job, tmp_p
     torch.testing.assert_close(exported(tmp_path), expected, rtol=0, atol=0)
 
 
+def test_a_checkpoint_that_was_written_under_a_later_torch_opens(tmp_path):
+    job = FIXTURES / "b7731d82/torch_2_16"
+    shutil.copytree(job / "step-00000008", tmp_path / "mid_epoch/step-00000008")
+    torch.testing.assert_close(exported(tmp_path), load_file(job / "finished.safetensors"), rtol=0, atol=0)
+
+
 @each_repeatable_job
 def test_a_journal_is_read_whole_and_continued(job, tmp_path):
     path = Path(shutil.copy(job / "mid_epoch/journal.txt", tmp_path))
@@ -94,17 +118,17 @@ def test_a_journal_is_read_whole_and_continued(job, tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.forkable
+@pytest.mark.forkable(enabled=HAS_TORCH_OF_FIXTURES)  # a fork server holds today's code
 @thorough(except_cases=["stopped_zb_h1"])
 @each_repeatable_job
 def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
     output = resume(job, tmp_path)
     assert "resumed from" in output and "left out" not in output, output
-    expected = load_file(job / "finished.safetensors")
+    expected, released_metrics = released_ending(job, tmp_path / "release")
     torch.testing.assert_close(exported(tmp_path), expected, rtol=0, atol=1e-5)
 
     validations = read_run(tmp_path / "metrics.jsonl", warmup=1).validations
-    released_losses = [each.metrics["loss"] for each in read_run(job / "finished.jsonl", warmup=1).validations]
+    released_losses = [each.metrics["loss"] for each in read_run(released_metrics, warmup=1).validations]
     assert len(released_losses) >= 2
     assert [each.metrics["loss"] for each in validations] == pytest.approx(released_losses, abs=1e-4)
     journal = (tmp_path / "mid_epoch/journal.txt").read_text()

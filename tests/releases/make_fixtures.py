@@ -27,6 +27,7 @@ The run `stopped_preset` of preset_script.py gets SIGTERM in its first epoch. It
 before.txt likewise, stopped.jsonl (its metrics), and stopped.safetensors (the checkpoint's export). finished.jsonl has
 the metrics after the release has resumed the job and run it to its end. `stopped_zb_h1` and `stopped_powersgd` train on
 the same images, and also leave the weights at that end, in finished.safetensors. Their mid_epoch/ has the journal.
+b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export, from a resume under torch 2.16.
 
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.

@@ -77,6 +77,17 @@ def test_metadata_with_enums_by_name_loads(tmp_path: Path, monkeypatch: pytest.M
     assert "'__init__'" in read_error(tmp_path / "list", CallOnUnpickle(getattr, kind, "__init__"))
 
 
+def test_metadata_is_written_with_the_five_properties_that_torch_2_9_unpacks(monkeypatch):
+    kind = metadata.TensorProperties
+    state_of = kind.__getstate__
+    monkeypatch.setattr(kind, "__getstate__", lambda self: (*state_of(self)[:5], (1,)))  # as in torch 2.16
+    states = []
+    monkeypatch.setattr(kind, "__setstate__", lambda self, state: states.append(state))
+    pickle.loads(dcp_metadata.serialize_metadata(make_metadata()))
+    contiguous = metadata._MEM_FORMAT_ENCODING.TORCH_CONTIGUOUS_FORMAT
+    assert states == [(torch.float32, torch.strided, False, contiguous, False)]
+
+
 def test_malformed_metadata_is_rejected(tmp_path: Path) -> None:
     whole = pickle.dumps(make_metadata())
     for found in (b"", b"\x80", whole[:-20], whole[:60] + whole[70:], [], 7, None, b"\x80\x04" + b"(" * 100_000):
