@@ -7,8 +7,8 @@
 torch writes the file as a pickle, which can run arbitrary code. It is read here by an unpickler that allows only the
 few classes that it needs, and the result is validated before use.
 
-torch 2.16 appends a tensor's strides to its properties, which 2.14 then cannot unpickle. Loading does not need them, so
-they are neither read nor written, and a checkpoint opens under every supported torch.
+torch 2.16 appends a tensor's strides to its properties, which earlier versions cannot unpickle. Loading does not need
+them, so they are neither read nor written, and a checkpoint opens under every supported torch.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing_extensions import override
 from pipeline.checkpointing.tensor_files import StoredTensor
 from pipeline.errors import one_line
 
-_COMMON_PROPERTIES = 5  # dtype, layout, requires_grad, memory format, pin_memory
+_NUM_COMMON_PROPERTIES = 5  # dtype, layout, requires_grad, memory format, pin_memory
 _LAYOUTS = {str(layout): layout for layout in (torch.strided, torch.sparse_coo)}
 
 
@@ -53,7 +53,7 @@ class _PropertiesOfAnyTorch(metadata.TensorProperties):
 
     @override
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        super().__setstate__(state[:_COMMON_PROPERTIES])  # type: ignore[no-untyped-call]
+        super().__setstate__(state[:_NUM_COMMON_PROPERTIES])  # type: ignore[no-untyped-call]
         self.__class__ = metadata.TensorProperties  # type: ignore[assignment]  # dataclasses compare their classes
 
 
@@ -88,7 +88,8 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, metadata.TensorProperties):
             return NotImplemented
-        return metadata.TensorProperties, (), value.__getstate__()[:_COMMON_PROPERTIES]  # type: ignore[no-untyped-call]
+        state = value.__getstate__()  # type: ignore[no-untyped-call]
+        return metadata.TensorProperties, (), state[:_NUM_COMMON_PROPERTIES]
 
 
 class SafeReader(FileSystemReader):

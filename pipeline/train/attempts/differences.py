@@ -25,8 +25,9 @@ def difference(job: Identity, own: Identity) -> str | None:
 
 def model_difference(job: Identity, own: Identity) -> UserError | None:
     """Return the first parameter or layer that differs."""
+    respelt = own.get("respelt", {})
     for theirs, ours in zip_longest(job["model"], own["model"], fillvalue="nothing"):
-        if ours != theirs:
+        if theirs not in (ours, respelt.get(ours)):
             return UserError(
                 f"the model differs: it has {ours} where the job has {theirs}", remedy="give the same model"
             )

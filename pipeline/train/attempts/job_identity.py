@@ -13,11 +13,9 @@ An attempt compares in the worker that is about to train, so no edit can come be
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
-import re
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -64,6 +62,7 @@ from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
 from pipeline.train.attempts.differences import Identity, difference
 from pipeline.train.attempts.first_start import compare_with_first_start
+from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import (
     SampleColumns,
     fingerprint,
@@ -142,8 +141,8 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     options = {}
     if task.optimizer is not None:
         options = _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
-    model = _model(modules) + _init(settings, task)
-    identity = _identity(settings, world, model=model, data=data, values=values, options=options)
+    model = describe_model(modules, _init(settings, task))
+    identity = _identity(settings, world, **model, data=data, values=values, options=options)
 
     # Whether the task needs single samples depends on the size of its micro-batches, and so on the layout.
     count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.training_data.size)
@@ -177,7 +176,8 @@ def identify_loop(settings: Settings, model: CutModel, optimizer: torch.optim.Op
         return
     recipe = model.recipe
     options = {"the optimiser": type(optimizer).__name__}
-    identity = _identity(settings, world, model=_model([("", recipe.template)]), data={}, values={}, options=options)
+    described = describe_model([("", recipe.template)])
+    identity = _identity(settings, world, **described, data={}, values={}, options=options)
     forward = ModuleForward(recipe.template, recipe.loss, recipe.batches, recipe.batches.example)
 
     def describe(adapt: Callable[[Forward], Forward]) -> Computation:
@@ -206,8 +206,8 @@ def identify_trainer(
         parts = {name: (data_set,) for name, data_set in data_sets.items() if data_set is not None}
         with whole_fingerprints(parts) as values:
             data = {name: _data_set(data_set) for name, data_set in data_sets.items()}
-        model = _model([("", trainer.model)])
-        identity = _identity(settings_of(), world, model=model, data=data, values=values, options=options)
+        model = describe_model([("", trainer.model)])
+        identity = _identity(settings_of(), world, **model, data=data, values=values, options=options)
         if PROBE in os.environ and "computation" not in _job_identity():
             _answer_probe(identity, None, measure)
 
@@ -480,22 +480,6 @@ def _optimizer_options(optimizer: torch.optim.Optimizer | None, scheduler: Any) 
                 options[f"{name} of the optimiser's group {number}"] = ", ".join(f"{value:.9g}" for value in values)
     options["the scheduler"] = None if scheduler is None else describe_schedule(scheduler)
     return options
-
-
-def _model(blocks: Iterable[tuple[str, nn.Module]]) -> list[str]:
-    """Return a line for each parameter, and one with a digest of the layers' classes and settings."""
-    lines = []
-    digest = hashlib.sha256()
-    for prefix, block in blocks:
-        for name, parameter in block.named_parameters():
-            frozen = "" if parameter.requires_grad else " (frozen)"
-            lines.append(f"{prefix}{name} {list(parameter.shape)} {parameter.dtype}{frozen}")
-        for name, module in block.named_modules():
-            description = f"{name} {type(module).__name__} {module.extra_repr()}"
-            # Memory addresses and paths differ between hosts.
-            description = re.sub(r"0x\w+|\S*/\S*", "", description)
-            digest.update(description.encode())
-    return [*lines, f"layers with the digest {digest.hexdigest()[:12]}"]
 
 
 def _init(settings: Settings, task: Task) -> list[str]:

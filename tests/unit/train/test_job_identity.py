@@ -20,6 +20,8 @@ import heturun
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import DamagedSample
 from pipeline.train.attempts import job_identity
+from pipeline.train.attempts.differences import model_difference
+from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import same_samples
 from tests.conftest import thorough
 from tests.helpers.scripts.fit_script import Tied, rows
@@ -87,6 +89,21 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
 )
 def test_another_model_data_set_or_option_is_named(compare: Compare, newcomer: Any, expected: str) -> None:
     assert expected in compare(fit(), newcomer)["problem"]
+
+
+@pytest.mark.parametrize("digest", ["7b532a964d17", "c6ae85c194d2"])
+def test_norm_layers_agree_with_a_job_that_began_under_another_torch(digest):
+    """Release 0.6.0 has computed the digests, one under torch 2.9 and one under 2.14."""
+
+    def described(*, bias=False, groups=2):
+        norms = nn.LayerNorm(4, bias=bias), nn.BatchNorm2d(4), nn.GroupNorm(groups, 4), nn.InstanceNorm1d(4)
+        return describe_model([("", nn.Sequential(*norms, nn.RMSNorm(4), nn.Linear(4, 4)))])
+
+    parameters = described()["model"][:-1]
+    job = {"model": [*parameters, f"layers with the digest {digest}"]}
+    assert model_difference(job, described()) is None
+    assert "it has layers with the digest" in str(model_difference(job, described(groups=4)))
+    assert "it has 0.bias" in str(model_difference(job, described(bias=True)))
 
 
 def test_one_other_label_among_thousands_is_refused(compare: Compare) -> None:
