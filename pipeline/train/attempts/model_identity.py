@@ -19,7 +19,11 @@ Blocks = Sequence[tuple[str, nn.Module]]  # each with the prefix of its paramete
 
 
 def describe_model(blocks: Blocks, further_lines: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the identity's "model", a list of lines, and "respelt", which maps a line to that of the other torch."""
+    """Return two entries of a job's identity.
+
+    "model" has a line for each parameter, one with the layers' digest, and `further_lines`. "respelt" maps the digest's
+    line to what it would be under a version of torch that prints norm layers the other way.
+    """
     lines = []
     for prefix, block in blocks:
         for name, parameter in block.named_parameters():
