@@ -35,7 +35,9 @@ ENVIRONMENT = {
 
 
 @contextmanager
-def fork_server(directory: Path, *, prefix: Sequence[str] = (), seen_as: Path | None = None) -> Iterator[None]:
+def fork_server(
+    directory: Path, *, prefix: Sequence[str] = (), seen_as: Path | None = None, preloaded: Sequence[str] = PRELOADED
+) -> Iterator[None]:
     """Start a server that listens in a new `directory`, without waiting for it.
 
     Args:
@@ -52,9 +54,9 @@ def fork_server(directory: Path, *, prefix: Sequence[str] = (), seen_as: Path | 
         "tests.helpers.plugins.forking.server",
         str(address),
         str(os.getpid()),
-        *PRELOADED,
+        *preloaded,
     ]
-    with subprocess.Popen(argv, env={**ENVIRONMENT, "PADDING": " " * 65536}) as server:
+    with subprocess.Popen(argv, cwd=ROOT, env={**ENVIRONMENT, "PADDING": " " * 65536}) as server:
         try:
             yield
         finally:
