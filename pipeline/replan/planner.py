@@ -517,6 +517,9 @@ class _CostModel:
         if self._splits_batches:  # of about the usual size, or else of no more than that
             usual = size / self.microbatch_size
             counts = [min(count, size // self._least_share) for count in (max(1, round(usual)), ceil(usual))]
+            first_layout = self._workload.layout
+            if len(pipeline.devices) == max(first_layout.depths) == max(first_layout.microbatches) == 1:
+                counts.insert(0, 1)  # as under dp, a share is one pass if that fits
         options = (pipeline._replace(microbatches=count) for count in counts)
         return next((option for option in options if self.load_of_share(option, size) <= 1), None)
 

@@ -34,10 +34,11 @@ def check_loop_options(options: Options) -> None:
             continue
         if name in options.given:
             raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
-    if not schedule_of(settings.pipeline).flushes:
+    has_one_stage = settings.pipeline == "dp"  # so nothing is in flight after a step
+    if not has_one_stage and not schedule_of(settings.pipeline).flushes:
         raise UserError(
-            f"--pipeline {settings.pipeline} does not flush after a batch, so pipe.step could not return its loss; "
-            "choose 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
+            f"--pipeline {settings.pipeline} does not flush after a batch, so a step could not return its loss; "
+            "choose dp, 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
         )
     if settings.synchroniser not in STEPPED:
         raise UserError(

@@ -155,7 +155,9 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     least_samples, least_share = least_sizes(
         settings,
         has_batch_norm=normalises_batches,
-        keeps_size=needs_its_size or (plan.schedule.splits_batches and may_compare_samples(task)),
+        keeps_size=needs_its_size,
+        compares_samples=may_compare_samples(task),
+        has_one_stage=max(layout.depths) == 1,
     )
     return Workload(
         profile=costs,
@@ -181,20 +183,31 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     )
 
 
-def least_sizes(settings: ScheduleConfig, *, has_batch_norm: bool, keeps_size: bool = False) -> tuple[int, int]:
+def least_sizes(
+    settings: ScheduleConfig,
+    *,
+    has_batch_norm: bool,
+    keeps_size: bool = False,
+    compares_samples: bool = False,
+    has_one_stage: bool = False,
+) -> tuple[int, int]:
     """Return `Workload.least_samples` and `Workload.least_share` for a job that begins with these settings.
 
     Args:
-        keeps_size: the model or its loss needs micro-batches of the first size.
+        keeps_size: the model runs only on micro-batches of the first size.
+        compares_samples: the loss may depend on which samples share a micro-batch.
+        has_one_stage: the job is data parallelism, whose shares are counted in samples whatever the loss.
     """
-    if keeps_size:
+    schedule = schedule_of(settings.pipeline)
+    is_data_parallel = has_one_stage and schedule.flushes
+    if keeps_size or (compares_samples and schedule.splits_batches and not is_data_parallel):
         return microbatch_size(settings), 0
-    if not has_batch_norm:
-        return 1, 1
-    batch_sizes = settings.batch_sizes or (settings.batch_size,)
-    smallest_pass = min(size // settings.microbatches_of(pipeline) for pipeline, size in enumerate(batch_sizes))
-    floor = min(BATCH_NORM_SAMPLES, smallest_pass)
-    if schedule_of(settings.pipeline).splits_batches:
+    floor = 1
+    if has_batch_norm:
+        batch_sizes = settings.batch_sizes or (settings.batch_size,)
+        smallest_pass = min(size // settings.microbatches_of(pipeline) for pipeline, size in enumerate(batch_sizes))
+        floor = min(BATCH_NORM_SAMPLES, smallest_pass)
+    if schedule.splits_batches and (has_batch_norm or compares_samples):
         return microbatch_size(settings), floor
     return floor, floor
 

@@ -58,7 +58,13 @@ class Loop:
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"pipeline": "gpipe", "clip_grad_norm": 0.5}, {"pipeline": "interleaved"}, {"pipeline": "zb-interleaved"}],
+    [
+        {},
+        {"pipeline": "gpipe", "clip_grad_norm": 0.5},
+        {"pipeline": "interleaved"},
+        {"pipeline": "zb-interleaved"},
+        {"pipeline": "dp", "microbatches": None, "clip_grad_norm": 0.5},
+    ],
 )
 def test_two_epochs_with_groups_and_one_cycle_equal_a_plain_loop(options):
     loop = Loop(batch_size=10, **options).train().train()

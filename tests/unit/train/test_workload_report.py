@@ -13,8 +13,9 @@ import heturun
 from heturun.launch.cluster_config import Node
 from heturun.launch.events import Published
 from heturun.replan.replanner import Launch, Replanner
+from pipeline.core.shares import proportional_shares
 from pipeline.placement import LOCAL, cpu, gpu, grid
-from pipeline.replan.planner import Offer, predict
+from pipeline.replan.planner import Offer, predict, replan
 from pipeline.replan.workload import DEVICE, DeviceReport, Layout, Workload
 from pipeline.train.attempts.workload_report import device_report, least_sizes, workload_of
 from pipeline.train.emulated import make_emulated
@@ -74,6 +75,22 @@ def test_batch_norm_gets_16_samples_a_pass_unless_the_job_began_with_fewer(tmp_p
     settings = tiny_settings(tmp_path, **options)
     assert least_sizes(settings, has_batch_norm=True) == least
     assert least_sizes(settings, has_batch_norm=False) == (1, 1)
+
+
+@pytest.mark.parametrize("schedule", ["dp", "1f1b", "gpipe", "zb-h1"])
+def test_one_stage_has_shares_in_samples_although_its_loss_may_compare_them(tmp_path, schedule):
+    settings = tiny_settings(tmp_path, emulate="1,2,0.001", pipeline=schedule, microbatches=1, batch_size=32)
+    task = replace(make_emulated(settings, stages=1, pipelines=2), keeps_batches_whole=True)
+    workload = reported(settings, task, (len(task.model.blocks),), 2)
+    offers = [Offer(cpu(0), slowdown=1.0, rank=0), Offer(cpu(1), slowdown=3.0, rank=1)]
+    layout = replan(workload, offers, workload.layout).layout
+    assert proportional_shares(64, layout.shares) == (48, 16)
+    assert schedule == "dp" or layout.microbatches == (1, 1)
+
+
+def test_several_stages_keep_the_micro_batches_of_a_loss_that_may_compare_samples(tmp_path):
+    settings = tiny_settings(tmp_path, microbatches=2, batch_size=64)
+    assert least_sizes(settings, has_batch_norm=False, compares_samples=True) == (32, 0)
 
 
 def test_a_relaunch_replaces_only_a_schedule_that_the_user_has_not_chosen(tmp_path):
