@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
-from pipeline.checkpointing.disk import Disk
+from pipeline.checkpointing.disk import TIMEOUT_SHARE, Disk, DiskTask
 from pipeline.checkpointing.emergency import SaverElection
 from pipeline.checkpointing.last_save import report_save
 from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
@@ -128,8 +128,11 @@ class CheckpointStore:
         return is_signalled or not self._collectives.is_in_contact()
 
     @contextmanager
-    def turn_to_save_alone(self, step: int, *, may_be_cut_off: bool) -> Iterator[bool]:
+    def turn_to_save_alone(self, step: int, *, may_be_cut_off: bool, size_bytes: int = 0) -> Iterator[bool]:
         """Yield whether this pipeline writes the emergency checkpoint, in the body; called by all its stages.
+
+        Args:
+            size_bytes: of this stage's state. The wait for another pipeline's save grows with it, as that one's does.
 
         Raises:
             UserError: the disk fails or hangs.
@@ -142,14 +145,19 @@ class CheckpointStore:
         if self._lock is not None:
             election = SaverElection(self._lock, world.pipeline, clock=monotonic, sleep=sleep)
 
-        def wins() -> bool:
-            assert election is not None, "only the first stage calls this"
-            return self.disk.call(partial(election.wins, step, may_be_cut_off=may_be_cut_off))
-
         stages = WriterGroup(world.pipeline_group())
         try:
             with stages.reporting(f"checkpoint {self._directory}, step {step}"):
-                has_won = stages.from_first(wins)
+                # The saver has the time for the whole state twice: to make room, and to write.
+                saver_bytes = 2 * sum(stages.each(lambda: size_bytes))
+                waiting = None
+                if election is not None:
+                    wins = partial(election.wins, step, may_be_cut_off=may_be_cut_off)
+                    waiting = DiskTask.start(lambda: self.disk.call(wins, size_bytes=saver_bytes))
+                # The other stages wait only for --timeout at a time, so the first one tells them that it still waits.
+                has_won = None
+                while has_won is None:
+                    has_won = stages.from_first(lambda: _result_within(waiting, TIMEOUT_SHARE * world.timeout_s))
             yield has_won
         finally:
             if election is not None:
@@ -437,6 +445,14 @@ class CheckpointStore:
             if note:
                 details += f"; {note}"
             raise UserError(f"the run finished, but some outputs were not written: {details}")
+
+
+def _result_within(task: DiskTask | None, seconds: float) -> Any:
+    """Return a task's result, or None if it needs longer."""
+    assert task is not None, "only the first stage calls this"
+    if not task.finishes_by(task.age_s + seconds):
+        return None
+    return task.future.result()
 
 
 def check_empty(directory: Path) -> None:

@@ -490,7 +490,8 @@ class CheckpointManager:
         """Save if the turn falls to this pipeline; return False if that fails."""
         pipeline = self._world.pipeline
         step = self._plan.updates_after(batches)
-        with self._store.turn_to_save_alone(step, may_be_cut_off=may_be_cut_off) as has_won:
+        size_bytes = sum(tensor.nbytes for tensor in self._states.tensors().values())
+        with self._store.turn_to_save_alone(step, may_be_cut_off=may_be_cut_off, size_bytes=size_bytes) as has_won:
             if not has_won:
                 return True
             replicas.write_alone()

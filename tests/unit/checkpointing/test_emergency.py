@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 from contextlib import ExitStack
 from unittest import mock
@@ -11,9 +12,11 @@ import torch
 
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import Writer
+from pipeline.checkpointing.disk import Disk
 from pipeline.checkpointing.emergency import SAVED_BY, TURN, SaverElection
 from pipeline.checkpointing.lock import ENDING, DirectoryLock
 from pipeline.cluster.signals import SignalWatch
+from pipeline.errors import UserError
 from tests.helpers.local_hosts import wait_until
 from tests.unit.train.test_checkpoint_manager import always_allow, make_store, save
 
@@ -98,6 +101,24 @@ def test_nothing_is_saved_over_a_later_job_that_has_rolled_back(job, has_finishe
 def test_only_a_later_step_follows_a_checkpoint_after_which_the_job_has_lived(job, step, wins):
     age(job.save(20, **{SAVED_BY: 0}) / "checkpoint.json", 120)
     assert job.election(1).wins(step, may_be_cut_off=True) == wins
+
+
+@pytest.mark.parametrize("size_bytes", [0, 10**9])
+def test_a_pipeline_waits_for_the_saver_as_long_as_a_state_of_its_size_may_take(tmp_path, size_bytes):
+    store = make_store(tmp_path)
+    store.disk = Disk(timeout_s=0.1)
+    clocks = {"clock": time.monotonic, "sleep": time.sleep}
+    saver = DirectoryLock(tmp_path / "ck", "another pipeline", shared=False, touches=lambda: True, name=TURN, **clocks)
+    with store.open(), ExitStack() as stack:
+        saver.take("")
+        stack.callback(saver.release)
+        turn = store.turn_to_save_alone(5, may_be_cut_off=False, size_bytes=size_bytes)
+        if size_bytes:
+            threading.Timer(0.25, saver.release).start()
+            assert stack.enter_context(turn)
+        else:
+            with pytest.raises(UserError, match="has not answered"):
+                stack.enter_context(turn)
 
 
 def test_a_saver_that_has_lost_the_lock_does_not_take_it_again(tmp_path):
