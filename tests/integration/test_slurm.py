@@ -103,6 +103,24 @@ def test_the_warning_signal_saves_and_requeues(slurm: Slurm, tmp_path: Path) -> 
 
 
 @thorough
+def test_the_last_task_of_an_array_requeues_itself_alone_from_a_path_with_a_variable(
+    slurm: Slurm, tmp_path: Path
+) -> None:
+    paths = ("--checkpoint", "task-$SLURM_ARRAY_TASK_ID/ck", "--metrics", "task-$SLURM_ARRAY_TASK_ID/metrics.jsonl")
+    words = ("--grace", "80", *ENDLESS, "--placement", "1x1", *paths)
+    array = submit(slurm, tmp_path, *words, resources=("-N1", "--array=1-2"))
+    last = f"{array}_2"
+    slurm.wait_for(array, lambda _: logged_steps(tmp_path / "task-1") and logged_steps(tmp_path / "task-2"))
+    assert slurm.job(last)["JobId"] == array
+    slurm.output_of("scancel", "--batch", "--signal=USR1", last)
+    slurm.start_again(last)
+    saved = saved_step(tmp_path / "task-2")
+    slurm.wait_for(last, lambda _: f"step-{saved:08d} after {saved} updates" in slurm.log(last))
+    sibling = slurm.job(f"{array}_1")
+    assert (sibling["JobState"], sibling["Restarts"]) == ("RUNNING", "0")
+
+
+@thorough
 @pytest.mark.parametrize(
     ("resources", "gpus"),
     [

@@ -2,6 +2,9 @@
 
 pre-emption, node failure     Slurm requeues the job, which resumes from its checkpoint
 time limit                    Slurm warns the script with SIGUSR1; heturun saves, and the script requeues the job
+
+A job that has saved nothing would reach its time limit for ever, so it is not requeued. Only the workers know where
+they save, and every signal has one exit status. So heturun tells the script, by creating the file that it has named.
 """
 
 from __future__ import annotations
@@ -23,11 +26,12 @@ CPUS_PER_GPU = 4  # for a worker and its data loader
 WARNING_MARGIN_S = 5  # the warning comes at least this much earlier than the grace period needs
 MAX_WARNING_S = 65535  # sbatch's limit
 JOB_CHECKPOINTS = "checkpoints/slurm-$SLURM_JOB_ID"  # a requeued job keeps its id
+SAVED_MARK = "HETURUN_SAVED_MARK"  # names the file that heturun creates if the job has saved
 BODY = """\
 # Add or change options above, or give them to sbatch: --partition, --time, --mem, --cpus-per-task, --gpus-per-node.
 
 cd {directory} || exit
-{remember}
+{prepare}
 # On a signal, heturun saves a checkpoint and exits with 128 + the signal's number.
 {heturun} &
 pid=$!
@@ -38,10 +42,24 @@ wait $pid
 status=$?
 {requeue}exit $status
 """
+PREPARE = """\
+marks=$(mktemp -d) || exit
+trap 'rm -rf "$marks"' EXIT
+"""
 REQUEUE = """
-# After the warning signal, continue in a new allocation{proviso}.
-if [ $status = $((128 + $(kill -l USR1))) ]{progress}; then
-    scontrol requeue "$SLURM_JOB_ID"
+# One task of an array has the array's own id, which stands for all its tasks.
+task=$SLURM_JOB_ID
+if [ "$SLURM_JOB_ID" = "$SLURM_ARRAY_JOB_ID" ]; then
+    task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+fi
+
+# After the warning signal, continue in a new allocation, unless this one saved nothing.
+if [ $status = $((128 + $(kill -l USR1))) ]; then
+    if [ -e "$marks/saved" ]; then
+        scontrol requeue "$task"
+    else
+        echo "heturun: job $task has saved no new step in this allocation, so it is not requeued" >&2
+    fi
 fi
 """
 
@@ -52,21 +70,28 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
     Raises:
         UserError: a requeued job would not continue from its own checkpoints.
     """
-    command, checkpoints, saves = _resumable(plan)
-    latest = f"$(cat {checkpoints}/latest 2>/dev/null)"
-    requeue = REQUEUE.format(
-        proviso=", unless this one saved nothing" if checkpoints else "",
-        progress=f' && [ "{latest}" != "$started_from" ]' if checkpoints else "",
-    )
+    command, saves = _resumable(plan)
+    heturun = f"{shlex.join([sys.executable, '-m', 'heturun', *options])} {command}"
+    if saves:
+        heturun = f'{SAVED_MARK}="$marks/saved" {heturun}'
     body = BODY.format(
         directory=shlex.quote(plan.directory),
-        remember=f"started_from={latest}\n" if checkpoints else "",
-        heturun=f"{shlex.join([sys.executable, '-m', 'heturun', *options])} {command}",
-        requeue=requeue if saves else "",  # a job that starts afresh would reach the time limit for ever
+        prepare=PREPARE if saves else "",
+        heturun=heturun,
+        requeue=REQUEUE if saves else "",  # a job that starts afresh would reach the time limit for ever
     )
     warning = f"--signal=B:USR1@{_warning_s(plan, grace_s)}"
     directives = ["--job-name=heturun", *_resources(plan), "--requeue", "--open-mode=append", warning]
     return "#!/bin/bash\n" + "".join(f"#SBATCH {directive}\n" for directive in directives) + body
+
+
+def mark_saved(path: Path) -> None:
+    """Tell the batch script that the job has saved. An empty file needs no room on the disk."""
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)  # a cleaner of /tmp may have removed it
+        path.touch()
+    except OSError as error:
+        print(f"heturun: the job has saved, but cannot tell its script ({error}); submit it again", file=sys.stderr)
 
 
 def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
@@ -97,10 +122,10 @@ def _resources(plan: ProcessPlan) -> list[str]:
     return [*options, f"--gpus-per-node={max(gpus)}", f"--cpus-per-task={CPUS_PER_GPU}"] if gpus else options
 
 
-def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
-    """Return the command with the flags that a requeue needs, its checkpoint directory if known, and whether it saves.
+def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
+    """Return the command with the flags that a requeue needs, as shell text, and whether it saves.
 
-    The first two are shell text. Only train_resnet.py and its like get a default directory: others may reject it.
+    Only train_resnet.py and its like get a default directory: others may reject it.
     """
     api_call = None
     if plan.training_script is not None and uses_api(plan.command):
@@ -117,24 +142,23 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
         )
     command = shlex.join(plan.command)
     resumes = options.resumes
-    quoted = None if directory is None else shlex.quote(directory)
     if api_call is not None and (directory is not None or "checkpoint" in api_call.unknown):
         resumes = resumes or "resume" in api_call.unknown
-        return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", quoted, True
+        return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", True
     if is_trainer:
         print(
             "heturun: note: at its time limit the job saves and ends; submit it again with --resume_from_checkpoint",
             file=sys.stderr,
         )
-        return command, None, False
+        return command, False
     if directory is None and (api_call is not None or plan.training_script is None):
         print(
             "heturun: warning: without --checkpoint DIR, the job saves nothing and ends at its time limit",
             file=sys.stderr,
         )
-        return command, None, False
+        return command, False
     if directory is None:
         command += f" --checkpoint {JOB_CHECKPOINTS}"
     if not resumes:
         command += " --resume"
-    return command, quoted or JOB_CHECKPOINTS, True
+    return command, True

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +22,7 @@ from heturun.launch.backends.launchers import (
     find_routes,
 )
 from heturun.launch.backends.mpi import Mpirun
+from heturun.launch.backends.slurm_script import SAVED_MARK, mark_saved
 from heturun.launch.console import Console
 from heturun.launch.events import (
     JobEvent,
@@ -43,6 +45,7 @@ from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.saved_progress import SavedProgress
 from heturun.launch.supervisor.standbys import with_standbys
 from heturun.launch.supervisor.status_server import StatusServer, serve_status
+from pipeline.checkpointing.directory import find_latest, head_of
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import FIRST_START
 from pipeline.core.extra_arguments import COMPARES
@@ -69,7 +72,11 @@ def run_job(
     with handling_signals() as signals, contextlib.ExitStack() as stack:
         if max_restarts:
             plan = stack.enter_context(with_standbys(_with_comparisons(plan), identity=identity))
-        return run_attempts(Restarter(plan, rules, mpirun=mpirun, identity=identity, log_dir=log_dir), signals)
+        restarter = Restarter(plan, rules, mpirun=mpirun, identity=identity, log_dir=log_dir)
+        status = run_attempts(restarter, signals)
+        if os.environ.get(SAVED_MARK) and restarter.has_saved():
+            mark_saved(Path(os.environ[SAVED_MARK]))
+        return status
 
 
 def _with_comparisons(plan: ProcessPlan) -> ProcessPlan:
@@ -229,6 +236,20 @@ class Restarter:
             if self._failed is None:
                 console.note(*plan.notes)
             yield self._job
+
+    def has_saved(self) -> bool:
+        """Return whether any attempt has written a checkpoint of a later step than the job began with."""
+        job = self._job
+        assert job is not None
+        if job.saves.advances:
+            return True
+        # A checkpoint that was written in the background is reported only at the next update.
+        for directory in job.directories:
+            with contextlib.suppress(OSError):
+                latest = find_latest(Path(self._plan.directory, directory))
+                if latest is not None and head_of(latest).step > job.saves.steps.get(str(Path(directory)), 0):
+                    return True
+        return False
 
     def _after_start(self, folder: Path) -> None:
         assert self._job is not None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -139,6 +140,38 @@ def test_the_batch_script_asks_for_the_plans_nodes_and_can_be_requeued(capsys: p
     assert "--checkpoint checkpoints/slurm-$SLURM_JOB_ID --resume &" in text
 
 
+@pytest.mark.parametrize(
+    ("variables", "status", "saves", "requeued"),
+    [
+        ({}, 138, True, "7"),
+        ({"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2"}, 138, True, "7_2"),
+        ({"SLURM_ARRAY_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "1"}, 138, True, "7"),  # also if a task has submitted it
+        ({}, 138, False, ""),
+        ({}, 143, True, ""),
+    ],
+)
+def test_the_batch_script_requeues_only_its_own_task_and_only_if_the_job_has_saved(
+    variables: dict[str, str],
+    status: int,
+    saves: bool,
+    requeued: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    text = printed(capsys, "-w", "1", *TRAIN, "--placement", "1x1", "--checkpoint", "ck/$SLURM_JOB_ID")
+    mark = 'touch "$HETURUN_SAVED_MARK"' if saves else ":"
+    for name, code in {"job": f"{mark}; exit {status}", "scontrol": 'echo "$@"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{code}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "tmp").mkdir()
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin", "TMPDIR": str(tmp_path / "tmp"), "SLURM_JOB_ID": "7", **variables}
+    script = re.sub(r"\S+ -m heturun ", "job ", text)
+    done = subprocess.run(["bash"], input=script, env=env, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout.removeprefix("requeue ").strip()) == (status, requeued)
+    assert ("is not requeued" in done.stderr) == (not saves)
+    assert not list((tmp_path / "tmp").iterdir())
+
+
 @pytest.mark.parametrize("kind", ["slurm", "k8s"])
 def test_a_printed_job_keeps_the_tunnel(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "hosts.yml"
@@ -155,7 +188,7 @@ def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: 
     script = tmp_path / "own.py"
     script.write_text("import heturun\nheturun.fit(model, data, checkpoint='ck', argv=[])")
     text = printed(capsys, "-w", "2", "python3", str(script), "--own-flag")
-    assert f"--env HETURUN_ADDED_ARGS=--resume python3 {script} --own-flag &" in text and "cat ck/latest" in text
+    assert f"--env HETURUN_ADDED_ARGS=--resume python3 {script} --own-flag &" in text and "scontrol requeue" in text
     script.write_text("import heturun\nheturun.Pipeline(model, optimizer)")
     assert main(["--print", "slurm", "python3", str(script)]) == 0
     text, warning = capsys.readouterr()
