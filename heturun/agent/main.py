@@ -131,6 +131,8 @@ class Agent:
         }
         self.program_rank = start.get("program_rank")
         self.may_outlive_launcher = bool(start.get("may_outlive_launcher"))
+        if "umask" in start:  # the launcher's, so that all hosts write alike into a shared directory
+            os.umask(start["umask"])
         for process in start["processes"]:
             self._spawn(process, start["directory"], changes, start.get("ignored", ()))
         self.send_queue.start()

@@ -106,6 +106,7 @@ class Journal:
         self.known_losses: dict[int, str] = {}
         self._step = 0  # the last one that a worker has reported
         self._awaits_first_step = True
+        self._saves_before_loss: set[str] | None = None  # the checkpoints that a lost launcher knew, until a resume
         self._lock = threading.RLock()
         self._recent: deque[Entry] = deque(maxlen=RECENT_ENTRIES)
         self._about_parts: list[Entry] = []  # under this launcher
@@ -116,10 +117,13 @@ class Journal:
     def _read(self, lines: Iterable[str], command: str) -> None:
         last_command = ""
         has_ended = True
+        known_saves = set()
         for entry in filter(None, map(Entry.from_line, lines)):
             self._remember(entry)
             if entry.topic is Topic.COMMAND:
                 last_command = entry.text
+            elif entry.topic in (Topic.SAVE, Topic.RESUME):
+                known_saves.add(Path(entry.text).name)
             if last_command != command or (entry.topic is Topic.END and not INTERRUPTED.match(entry.text)):
                 self.continues = False
             elif entry.topic is Topic.TRAINING:
@@ -131,6 +135,7 @@ class Journal:
             elif entry.topic is Topic.TRAINING:
                 self._step = 0
         if not has_ended:
+            self._saves_before_loss = known_saves
             self._step = self.file.earlier_step() or self._step
             text = "the last launcher was lost: it was killed, or its host failed"
             if self._step:
@@ -146,10 +151,24 @@ class Journal:
     def add(self, topic: Topic, text: str, *, part: str = "", cause: str = "") -> Entry:
         """Record that something has happened now."""
         entry = Entry(time.time(), topic, _one_line(text), part, cause)
+        self._append(entry)
+        return entry
+
+    def _append(self, entry: Entry) -> None:
         with self._lock:
             self._remember(entry)
             self.file.append(entry.to_line())
-        return entry
+
+    def add_resume(self, checkpoint: str) -> None:
+        """Record a resume, and before it the save, if the workers made that after they had lost their launcher."""
+        with self._lock:
+            known_saves = self._saves_before_loss
+            self._saves_before_loss = None
+        if known_saves is not None and Path(checkpoint).name not in known_saves:
+            written_at = self.file.written_at(checkpoint)
+            if written_at is not None:
+                self._append(Entry(written_at, Topic.SAVE, _one_line(checkpoint)))
+        self.add(Topic.RESUME, checkpoint)
 
     def add_training(self, text: str, *, program: str, part: str = "") -> None:
         """Record a first step, with the digest of the `program` if there is one."""

@@ -22,7 +22,9 @@ from contextlib import suppress
 from pathlib import Path
 
 NAME = "journal.txt"
-STEP_NAME = ".journal-step"  # beside it while the job runs: the last step, for the successor of a lost launcher
+# Beside it while the job runs: the last step, for the successor of a lost launcher. It is written in place, which needs
+# no room, so on a full disk it also takes the line of the job's end.
+STEP_NAME = ".journal-step"
 RETRY_S = 2.0
 CLOSE_S = 3.0
 MAX_WAITING_LINES = 10_000
@@ -67,10 +69,25 @@ class JournalFile:
 
     def earlier_step(self) -> int:
         """Return the last step that a lost launcher has stored, or 0."""
+        step, _ = self._read_step_file()
+        return int(step) if step.isdecimal() else 0
+
+    def _read_step_file(self) -> tuple[str, str]:
+        """Return the step and the last line that an earlier launcher has left beside the journal; "" for none."""
+        text = ""
         if self.path is not None:
-            with suppress(OSError, ValueError):
-                return int(self.path.with_name(STEP_NAME).read_text())
-        return 0
+            with suppress(OSError):
+                text = self.path.with_name(STEP_NAME).read_text(encoding="utf-8", errors="replace")
+        step, _, last_line = text.partition("\n")
+        return step.strip(), last_line.strip()
+
+    def written_at(self, checkpoint: str) -> float | None:
+        """Return when a checkpoint of the journal's own directory was written; None for any other."""
+        path = Path(checkpoint)
+        with suppress(OSError):
+            if self.path is not None and path.parent.samefile(self.path.parent):
+                return path.stat().st_mtime
+        return None
 
     def earlier_lines(self) -> Iterator[str]:
         """Yield the journal that `take_over` finds."""
@@ -85,6 +102,12 @@ class JournalFile:
                     yield line.rstrip("\n")
             if not line.endswith("\n"):  # a power cut has ended it
                 self.append("")
+            _, end_line = self._read_step_file()
+            if end_line and end_line != line.rstrip("\n"):
+                self.append(end_line)
+                yield end_line
+            if end_line:
+                self._write_step_file()
 
     def _lock(self, path: Path) -> bool:
         """Return whether no other launcher holds the file's lock; raise `OSError` if it cannot be opened."""
@@ -149,14 +172,20 @@ class JournalFile:
     def _store_step(self, *, is_last: bool) -> None:
         if self.path is None or self.path.parent != self._checkpoints:
             return
-        path = self.path.with_name(STEP_NAME)
+        if is_last and self._waiting:
+            self._write_step_file(self._waiting[-1])
+        elif is_last:
+            self.path.with_name(STEP_NAME).unlink(missing_ok=True)
+        elif self.step != self._stored_step and self.path.exists():
+            self._write_step_file()
+
+    def _write_step_file(self, last_line: str = "") -> None:
+        assert self.path is not None
         step = self.step
-        if is_last:
-            path.unlink(missing_ok=True)
-        elif step != self._stored_step and self.path.exists():
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w") as file:  # in place, which needs no room
-                file.write(f"{step:20}\n")
-            self._stored_step = step
+        with open(os.open(self.path.with_name(STEP_NAME), os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+            file.write(f"{step:20}\n{last_line}".encode(errors="replace"))
+            file.truncate()
+        self._stored_step = step
 
     def _rescue(self, error: OSError) -> None:
         """Write the waiting lines to the temporary directory, and say so."""

@@ -27,6 +27,7 @@ from heturun.replan.host.assignment import Assignment, HostConfig
 from heturun.replan.host.service import WAIT_S, ServiceOptions
 from pipeline.cluster.secure import channel as wire
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
+from pipeline.core.system_calls import current_umask
 from pipeline.errors import UserError
 
 LOST_STATUS = 255  # as of ssh
@@ -114,7 +115,8 @@ class ServiceStarter:
                 root=root,
                 run=run,
             )
-            request = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}
+            request: dict[str, object] = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}
+            request["umask"] = current_umask()
             with self._changed:
                 if self._closed:
                     return "the job has ended"

@@ -1,4 +1,4 @@
-"""Linux system calls that `os` lacks in conda's Python, which is built against an old C library."""
+"""Linux system calls that `os` lacks, most only in conda's Python, which is built against an old C library."""
 
 from __future__ import annotations
 
@@ -20,6 +20,17 @@ def pidfd_open(pid: int) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     no_flags = ctypes.c_long(0)
     return _checked(libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), no_flags))
+
+
+def current_umask() -> int:
+    """Return this process's umask. `os.umask` changes it for a moment, also for other threads, so it comes last."""
+    with open("/proc/self/status") as file:
+        for line in file:
+            if line.startswith("Umask:"):
+                return int(line.split()[1], 8)
+    umask = os.umask(0o077)  # some sandboxes show none
+    os.umask(umask)
+    return umask
 
 
 def _checked(descriptor: int) -> int:

@@ -98,6 +98,7 @@ from pipeline.cluster.secure.channel import ControlMessage
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.resume_rule import ADVICE, CHECKPOINT_DIRECTORY, KEPT_FOR_ADVICE, LAST_SAVE, Save
+from pipeline.core.system_calls import current_umask
 
 START_S = 60.0  # for all processes to start, unless --timeout is given
 STOP_S = DEADLINES.terminate_s + 1.5  # from "stop" to "kill"; the agents' own SIGKILL comes first
@@ -148,6 +149,7 @@ class Job:
             if members is not None:  # each host has its own command and environment
                 return {"type": "start", "processes": [{"rank": rank} for rank in ranks]}
             message = {**base_message(ranks, incarnation), "ignored": ignored, "may_outlive_launcher": True}
+            message["umask"] = current_umask()
             if ranks[0] == coordinator.rank:
                 message |= {"env": {**message["env"], JOURNAL_VARIABLE: str(journal)}, "remove_at_end": str(journal)}
             return message
@@ -435,7 +437,10 @@ class Job:
             journal.file.use_checkpoints()
         elif event.key == LAST_SAVE:
             save = Save.from_json(event.value)
-            journal.add(Topic.RESUME if save.is_resumed else Topic.SAVE, save.path)
+            if save.is_resumed:
+                journal.add_resume(save.path)
+            else:
+                journal.add(Topic.SAVE, save.path)
         elif event.key == ADVICE:
             journal.advice.append(event.value)
             journal.add_output(Topic.WARNING, event.value, where=self.plan.who(event.rank).where)

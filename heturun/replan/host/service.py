@@ -456,6 +456,8 @@ def main() -> int:
     """Run the service that a launcher starts on a host of its cluster file; its arguments come on stdin."""
     request = json.loads(sys.stdin.readline())
     config = HostConfig(**request["config"])
+    if "umask" in request:  # the launcher's, so that all hosts write alike into a shared directory
+        os.umask(request["umask"])
     try:
         os.chdir(config.directory)
         service = HostService(

@@ -20,6 +20,7 @@ from heturun.launch.supervisor.job_view import JobView, with_journal
 from heturun.top.table import render_lines
 from pipeline.errors import UserError
 from tests.helpers.heturun_jobs import ROOT
+from tests.helpers.local_hosts import wait_until
 from tests.unit.train.test_checkpoint_manager import small_disk as small_disk
 
 COMMAND = "python3 train.py --checkpoint ck --resume"
@@ -143,6 +144,39 @@ def test_a_full_disk_cuts_and_loses_no_line(small_disk, is_freed):
         rescued = Path(warnings.get(timeout=20).split()[-1])
         assert "x" * 5000 in rescued.read_text()
         rescued.unlink()
+
+
+@pytest.mark.integration
+def test_a_job_that_stops_on_a_full_disk_has_lost_no_launcher_and_its_repeated_steps_are_counted(small_disk):
+    journal = trained(small_disk)
+    journal.reach(190)
+    journal.file.start()
+    wait_until(lambda: (small_disk / STEP_NAME).exists() and (small_disk / STEP_NAME).read_text())
+    (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free))
+    warnings = []
+    journal.file.warn = warnings.append
+    journal.add(Topic.WARNING, "x" * 5000)
+    journal.end(143, "ended by SIGTERM")
+    Path(warnings[-1].split()[-1]).unlink()
+    (small_disk / "filler").unlink()
+
+    later = Journal(COMMAND, JournalFile(small_disk))
+    assert later.continues
+    later.reach(11)
+    later.end(0, "done")
+    assert texts(small_disk, "fault") == []
+    assert texts(small_disk, "end") == ["status 143: ended by SIGTERM; training had reached step 190", "status 0: done"]
+    assert texts(small_disk, "repeat") == ["at least 180 step(s) are trained again: 11 to 190"]
+
+
+@pytest.mark.parametrize(("resumed", "saves"), [("step-00000010", 1), ("step-00000017", 2)])
+def test_what_the_workers_of_a_lost_launcher_have_saved_gets_its_line_at_the_resume(tmp_path, resumed, saves):
+    trained(tmp_path).file.close(is_eventful=False)
+    (tmp_path / resumed).mkdir()
+    later = Journal(COMMAND, JournalFile(tmp_path))
+    later.add_resume(str(tmp_path / resumed))
+    later.end(0, "done")
+    assert len(texts(tmp_path, "save")) == saves and texts(tmp_path, "save")[-1].endswith(resumed)
 
 
 def test_a_checkpoint_option_of_an_unknown_program_is_not_made_a_directory(tmp_path):
