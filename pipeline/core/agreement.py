@@ -19,7 +19,7 @@ from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from pipeline.errors import UntrustedMessage
+from pipeline.errors import UntrustedMessage, UserError
 
 Record = TypeVar("Record", bound=tuple[Any, ...])
 
@@ -37,6 +37,7 @@ class Fold(Enum):
     UNION = "union"  # of frozensets
     SAME = "same"  # the value that all ranks have, or None if they differ
     FIRST = "first"  # the lowest rank's value that is not None; a dict is taken whole
+    RECORD = "record"  # of encoded records, which travel in this one; None unless all ranks give one of the same class
 
 
 def encode_record(record: tuple[Any, ...]) -> dict[str, Any]:
@@ -76,6 +77,18 @@ def decode_record(record_class: type[Record], values: Any) -> Record:
     return record
 
 
+def decode_inner_record(record_class: type[Record], message: Any) -> Record:
+    """Return the value of a `Fold.RECORD` field as a record.
+
+    Raises:
+        UserError: not all ranks have given one of this class.
+    """
+    if message is None:
+        name = record_class.__name__
+        raise UserError(f"the ranks cannot agree: only some give {name}; all must make the same calls, in one order")
+    return decode_record(record_class, message["values"])
+
+
 @cache
 def _folds_of(record_class: type) -> list[str]:
     folds = []
@@ -94,7 +107,7 @@ def _set_as_list(value: object) -> list[Any]:
 
 
 def _fold(fold: Fold, values: Sequence[Any]) -> Any:
-    if fold is Fold.FIRST or not all(isinstance(value, dict) for value in values):
+    if fold in (Fold.FIRST, Fold.RECORD) or not all(isinstance(value, dict) for value in values):
         return _FUNCTIONS[fold](values)
     items_by_key = defaultdict(list)
     for value in values:
@@ -132,6 +145,12 @@ def _first(values: Sequence[Any]) -> Any:
     return next((value for value in values if value is not None), None)
 
 
+def _record(messages: Sequence[Any]) -> Any:
+    if None in messages or len({message["record"] for message in messages}) > 1:
+        return None
+    return {**messages[0], "values": fold_records(messages)}
+
+
 _FUNCTIONS: Mapping[Fold, Callable[[Sequence[Any]], Any]] = {
     Fold.SUM: _sum,
     Fold.ANY: any,
@@ -141,4 +160,5 @@ _FUNCTIONS: Mapping[Fold, Callable[[Sequence[Any]], Any]] = {
     Fold.UNION: _union,
     Fold.SAME: _same,
     Fold.FIRST: _first,
+    Fold.RECORD: _record,
 }

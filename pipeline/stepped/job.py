@@ -301,10 +301,14 @@ class SteppedJob:
         """Let a step have the micro-batches of this many batches."""
         self._worker.max_microbatches = self.batch.max_microbatches * batches
 
-    def before_step(self, global_batch: int) -> None:
-        """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one."""
+    def before_step(self, global_batch: int, record: Any = None) -> Any:
+        """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one.
+
+        Returns:
+            The fold of `record`; see `SteppedRank.before_step`.
+        """
         self._checkpoints.note_step(self._worker, global_batch)
-        self._rank.before_step()
+        return self._rank.before_step(record)
 
     def step(self, parts: Sequence[tuple[Any, int]], *, begins_pass: bool = False) -> dict[str, float]:
         """Train on micro-batches, each with its number of samples, after `before_step`; return the loss and metrics.
@@ -381,9 +385,9 @@ class SteppedJob:
         self._check_started(call)
         self._rank.agree(call)
 
-    def vote(self, wishes: Iterable[str]) -> Vote:
+    def vote(self, wishes: Iterable[str], record: Any = None, call: JobCall = JobCall.STEP) -> Vote:
         """Return what any rank wishes between two steps, with the job's signals and clocks; also a barrier."""
-        vote = self._rank.agree(JobCall.STEP, Vote(wishes=frozenset(wishes)))
+        vote = self._rank.agree(call, Vote(wishes=frozenset(wishes), record=record))
         self.peers.check_connected()  # else the vote is this rank's alone
         return vote
 

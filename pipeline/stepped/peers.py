@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Annotated, Any, NamedTuple
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from pipeline.checkpointing.sharing import hosts_without_marker, marker_in, report_sharing, spans_hosts
 from pipeline.core.agreement import Fold, Record
@@ -171,6 +173,26 @@ class Peers:
         shared = self.agree(_Shared(of_main, of_lowest=(value,)))
         (value,) = shared.of_chosen or shared.of_lowest
         return value
+
+    def from_all_pipelines(self, data: Tensor, lengths: Mapping[int, int]) -> list[Tensor]:
+        """Return the bytes of each pipeline of a static job, given the length of every rank's.
+
+        All stages of a pipeline give the same values.
+        """
+        world = self._world
+        collectives = self._collectives
+        assert isinstance(collectives, StaticCollectives)
+        is_rectangle = world.placement.is_rectangle
+        group: Any = collectives.column() if is_rectangle else dist.group.WORLD
+        stage = world.stage if is_rectangle else 0
+        sources = [world.rank_of(pipeline, stage) for pipeline in range(world.num_pipelines)]
+        padded = data.new_zeros(max(lengths[source] for source in sources))
+        if world.rank in sources:
+            padded[: len(data)] = data
+        gathered = [torch.empty_like(padded) for _ in range(group.size())]
+        with world.waiting("the results of other pipelines", sources):
+            dist.all_gather(gathered, padded, group=group)
+        return [gathered[dist.get_group_rank(group, source)][: lengths[source]] for source in sources]
 
     def from_pipeline(self, source: int, value: Any) -> Any:
         """Return the nested host tensors that this stage has in one pipeline of a static job."""

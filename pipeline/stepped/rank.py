@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 from typing_extensions import override
@@ -127,8 +128,11 @@ class SteppedRank:
     def _count_optimised(self) -> int:
         return sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups)
 
-    def before_step(self) -> None:
+    def before_step(self, record: Any = None) -> Any:
         """Agree on a step, and follow the loop if it has unfrozen, added or replaced parameters since the last one.
+
+        Returns:
+            The fold of the ranks' `Vote.record`; in an elastic job, which does not vote here, this rank's own.
 
         Raises:
             UserError: it has done so where the stages cannot be built again.
@@ -155,9 +159,12 @@ class SteppedRank:
                     self._check_may_change(name, is_new=id(parameter) not in known)
         if self.worker.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
-        elif self.agree(JobCall.STEP, Vote(rebuild=bool(changed))).rebuild:
+            return record
+        vote = self.agree(JobCall.STEP, Vote(rebuild=bool(changed), record=record))
+        if vote.rebuild:
             self.worker.rebuild(self._new_task)
             self._note_parameters()
+        return vote.record
 
     def _check_may_change(self, name: str, is_new: bool) -> None:
         what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first data"

@@ -99,11 +99,24 @@ def transfer(value: Any, group: dist.ProcessGroup | None, *, source: int, receiv
         return tensor
 
     if sends:
-        payload = bytearray().join(packing.pack(boundary.pack(value, STREAM)))
-        data = torch.frombuffer(payload, dtype=torch.uint8)
+        data = as_bytes(value)
         move(torch.tensor([len(data)], device="cpu"))
         move(data)
         return value
     size = int(move(torch.tensor([0], device="cpu")))
-    tensors = packing.unpack(move(torch.empty(size, dtype=torch.uint8, device="cpu")))
-    return boundary.unpack(tuple(tensors))
+    return from_bytes(move(torch.empty(size, dtype=torch.uint8, device="cpu")))
+
+
+def as_bytes(value: Any) -> torch.Tensor:
+    """Return nested host tensors as one tensor of bytes.
+
+    Raises:
+        UserError: there is an object among them that cannot be sent.
+    """
+    payload = bytearray().join(packing.pack(boundary.pack(value, STREAM)))
+    return torch.frombuffer(payload, dtype=torch.uint8)
+
+
+def from_bytes(data: torch.Tensor) -> Any:
+    """The inverse of `as_bytes`."""
+    return boundary.unpack(tuple(packing.unpack(data)))

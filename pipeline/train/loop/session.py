@@ -48,6 +48,7 @@ class Vote(NamedTuple):
         merge: whether that export merges the adapters.
         rebuild: whether the model has other trained parameters than the stage.
         wishes: what a Trainer's callbacks have asked for, such as "should_log".
+        record: an encoded record of the loop's, which thus needs no agreement of its own.
         unvalidated: whether a validation was given up because of a signal.
         signal: the one that a rank has received.
         leaving: the pipelines that were signalled.
@@ -59,6 +60,7 @@ class Vote(NamedTuple):
     merge: Annotated[bool, Fold.ANY] = False
     rebuild: Annotated[bool, Fold.ANY] = False
     wishes: Annotated[frozenset[str], Fold.UNION] = frozenset()
+    record: Annotated[Any, Fold.RECORD] = None
     unvalidated: Annotated[bool, Fold.ANY] = False
     signal: Annotated[int | None, Fold.MIN] = None
     leaving: Annotated[frozenset[int], Fold.UNION] = frozenset()

@@ -9,8 +9,8 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 import pytest
 
-from pipeline.core.agreement import Fold, decode_record, encode_record, fold_records
-from pipeline.errors import UntrustedMessage
+from pipeline.core.agreement import Fold, decode_inner_record, decode_record, encode_record, fold_records
+from pipeline.errors import UntrustedMessage, UserError
 
 
 class Place(NamedTuple):
@@ -89,3 +89,19 @@ def test_a_field_without_a_fold_is_named() -> None:
 def test_a_result_of_another_type_is_refused() -> None:
     with pytest.raises(UntrustedMessage, match="make no Other"):
         decode_record(Other, ["1"])
+
+
+class Carrier(NamedTuple):
+    record: Annotated[Any, Fold.RECORD] = None
+
+
+def test_a_record_inside_another_is_folded_by_its_own_fields():
+    carried = agreed(*(Carrier(encode_record(Everything(steps=rank, reward=-rank))) for rank in (1, 2))).record
+    assert decode_inner_record(Everything, carried) == Everything(steps=3, reward=-1.0)
+
+
+@pytest.mark.parametrize("other", [None, encode_record(Everything())], ids=["none", "another class"])
+def test_an_inner_record_that_only_some_ranks_give_is_refused(other):
+    carried = agreed(Carrier(encode_record(Other(1))), Carrier(other)).record
+    with pytest.raises(UserError, match="only some give Other"):
+        decode_inner_record(Other, carried)
