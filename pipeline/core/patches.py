@@ -204,6 +204,11 @@ WORKER_INFO = Patch(
     "worker._worker_info",
     "Data sets and default_collate ask get_worker_info() whether they run in a loader process.",
 )
+HIDDEN_RANK = Patch(
+    "torch",
+    "distributed_c10d._world _World.default_pg distributed_c10d._get_default_group _Environ.__getitem__",
+    "A stream that was written for DDP would yield only its rank's share, of which a pipeline takes only its rows.",
+)
 NCCL_TIMEOUT = Patch(
     "torch",
     "Options._timeout",

@@ -6,6 +6,8 @@
 
 Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position. A stream
 with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier.
+
+A stream never learns its rank (`core/hidden_rank.py`), since it would yield only a part of the samples.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 from typing_extensions import override
 
+from pipeline.core.hidden_rank import as_one_process, explain_answers
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
@@ -73,7 +76,8 @@ class StreamReader:
         self._stream = stream
         self._seed = seed
         try:
-            self._size = len(stream)  # type: ignore[arg-type]
+            with as_one_process():
+                self._size = len(stream)  # type: ignore[arg-type]
         except (TypeError, NotImplementedError):
             self._size = ENDLESS
         self._iterator: Iterator[Any] | None = None
@@ -102,7 +106,7 @@ class StreamReader:
             UserError: the stream ends before it, or would have to start again and cannot.
         """
         position = epoch * self._size + index
-        with generator_lock():
+        with generator_lock(), as_one_process():
             behind = self._epoch * self._size + self._next - position
             if behind > len(self._recent) and position:  # the start is read again after the first checks
                 self._most_bytes *= 2
@@ -123,6 +127,7 @@ class StreamReader:
             while self._epoch * self._size + self._next <= position:
                 self._advance()
             self._failed = False
+            explain_answers()
             return self._recent[position - self._epoch * self._size - self._next][0]
 
     def skip(self, epoch: int, index: int, *, seconds: float) -> int:
@@ -153,7 +158,7 @@ class StreamReader:
 
         A state need not be exact: that of a shuffled Hugging Face stream lacks the shuffle buffer.
         """
-        with generator_lock():
+        with generator_lock(), as_one_process():
             if self._stateful is None or self._tried_bookmark:  # workers that are threads share a reader
                 return True
             self._tried_bookmark = True
@@ -183,8 +188,11 @@ class StreamReader:
         self._loaded = None
 
     def _state(self) -> Any:
+        if self._stateful is None:
+            return None
         try:
-            return None if self._stateful is None else deepcopy(self._stateful.state_dict())
+            with as_one_process():
+                return deepcopy(self._stateful.state_dict())
         except Exception as error:  # the stream can still be skipped
             logger.warning(f"warning: the stream's state_dict fails ({error!r:.100}), so a resume reads it again")
             self._stateful = None
@@ -265,7 +273,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     """
     samples = list[Any]()
     total = 0
-    with seeded_for_sample(seed, VALIDATION, 0):
+    with seeded_for_sample(seed, VALIDATION, 0), as_one_process():
         for sample in stream:
             samples.append(_copy_of(sample))
             total += _size_bytes(sample)
@@ -274,6 +282,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
                     f"the validation stream is held in memory, and has not ended after {len(samples)} samples; give a "
                     "part of it, such as stream.take(1000), or a map-style data set"
                 )
+    explain_answers()
     return samples
 
 

@@ -7,7 +7,8 @@ reduce over it. The group's ranks are stages, though, and it exists only from th
     in such a call    False             true, for a callback that counts on torchrun
     loader and loss   False             raise as in one process, as they do before the first step
 
-At other times the group is torch's default one, so that the script's barriers work.
+At other times the group is torch's default one, so that the script's barriers work. Streams also find no rank in the
+environment (`core/hidden_rank.py`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from functools import wraps
 from typing import Any
 
 from pipeline.core import patches
+from pipeline.core.hidden_rank import streams_as_one_process
 
 _USERS_OF_THE_GROUP = ("pipeline.", "heturun.", "torch.distributed.")
 _hidings: list[bool] = []  # for each, whether it covers the ranks too; a loader's threads and forks see them as well
@@ -26,10 +28,11 @@ _hidings: list[bool] = []  # for each, whether it covers the ranks too; a loader
 
 @contextmanager
 def group_hidden(*, with_ranks: bool = False) -> Iterator[None]:
-    """Let the program find no default process group in the body. It has no effect without `adapt_queries`."""
+    """Let the program find no default process group in the body; without `adapt_queries`, only its streams."""
     _hidings.append(with_ranks)
     try:
-        yield
+        with streams_as_one_process():
+            yield
     finally:
         _hidings.remove(with_ranks)
 

@@ -15,11 +15,11 @@ import os, time, torch, heturun
 
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, delay_s):
-        self.delay_s = delay_s
+        self.delay_s = delay_s if os.environ["RANK"] == "0" else 0.0
 
     def __iter__(self):
         for index in range(10_000):
-            if 120 <= index < 200 and os.environ["RANK"] == "0":
+            if 120 <= index < 200:
                 time.sleep(self.delay_s)
             yield torch.full((4,), index / 100), index % 3
 

@@ -38,11 +38,20 @@ StoredFingerprint = list[Any]  # a `DataFingerprint` for each tensor of a sample
 COMPARED_LABELS = 100  # per split
 STORED_SAMPLES = 32  # in a checkpoint's fingerprint
 STORED_STREAM_SAMPLES = 16
+GLIMPSED_SAMPLES = 4  # of a stream, whose inputs are compared roughly
+GLIMPSED_VALUES = 16  # of each of their tensors
+ROUGH_TOLERANCE = 0.1  # of the largest of those values; hosts may decode and resize an image slightly differently
 TOLERANCE = 1e-4  # of fractional labels, which two hosts may compute with different rounding
 _REMEDY = (
     "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
     "own sort listings and sets, and seed every generator that it creates; in a script, seed what makes, splits "
-    "or shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle"
+    "or shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle; do not "
+    "divide them by rank"
+)
+_STREAM_REMEDY = (
+    "all ranks need the same stream, since heturun divides its samples: seed what shuffles it, and do not divide it by "
+    "rank, as split_dataset_by_node does; to read only a share on each pipeline, give the batches of your own loader "
+    "to Pipeline.step"
 )
 _trained: dict[str, list[StoredFingerprint]] = {}  # by run id, the data that this process has trained it on
 
@@ -136,16 +145,53 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
         splits[f"{name!r} validation"] = validation_set
     splits["test"] = task.evaluation.test
 
+    stream = task.train if task.train is not None and is_stream(task.train) else None
+    glimpse = [] if stream is None else _glimpse(stream)  # first, while the stream's start is still kept
+
     report: dict[str, Any] = {"rank": world.rank, "host": world.host}
     for name, split in splits.items():
         report[name] = list(fingerprint(split))
     reference = collectives.reference_value(report)
-    problem = collectives.first_problem(_difference(reference, report, only_sizes=collectives.joined_late))
+    difference = _difference(reference, report, only_sizes=collectives.joined_late, has_stream=stream is not None)
+    problem = collectives.first_problem(difference)
     if problem is not None:
         raise UserError(problem)
+    if stream is not None:
+        _warn_of_other_inputs(glimpse, collectives)
 
 
-def _difference(reference: dict[str, Any], mine: dict[str, Any], *, only_sizes: bool = False) -> str | None:
+def _glimpse(stream: Split) -> list[list[float]]:
+    """Return a few values of each input tensor of a stream's first samples."""
+    glimpse = []
+    for index in range(min(stream.size, GLIMPSED_SAMPLES)):
+        for tensor in stream.inputs[0, index]:
+            if tensor.layout is torch.strided and not tensor.is_complex() and tensor.numel():
+                values = tensor.detach().flatten()[:: math.ceil(tensor.numel() / GLIMPSED_VALUES)]
+                glimpse.append(values.cpu().double().nan_to_num(0.0, 0.0, 0.0).tolist())
+    return glimpse
+
+
+def _warn_of_other_inputs(glimpse: list[list[float]], collectives: Collectives) -> None:
+    """Warn if ranks have other inputs for the same labels, as two shares of a stream that is sorted by class do.
+
+    It is no error, since a stream may augment its samples with a generator of its own.
+    """
+    warning = None
+    for mine, theirs in zip(glimpse, collectives.reference_value(glimpse), strict=False):
+        tolerance = ROUGH_TOLERANCE * max(map(abs, mine + theirs))
+        if len(mine) != len(theirs) or not np.allclose(mine, theirs, rtol=0, atol=tolerance):
+            warning = (
+                f"warning: the training stream begins with other inputs on rank {collectives.world.rank}, though with "
+                f"the same labels; unless it only augments them at random, samples are missed; {_STREAM_REMEDY}"
+            )
+    warning = collectives.first_problem(warning)
+    if warning is not None and collectives.is_leader:
+        logger.warning(warning)
+
+
+def _difference(
+    reference: dict[str, Any], mine: dict[str, Any], *, only_sizes: bool = False, has_stream: bool = False
+) -> str | None:
     """Describe the first split in which two ranks' reports differ; None if they agree."""
     first_report, second_report = sorted((reference, mine), key=lambda report: report["rank"])
     first = f"rank {first_report['rank']} ({first_report['host']})"
@@ -158,10 +204,11 @@ def _difference(reference: dict[str, Any], mine: dict[str, Any], *, only_sizes: 
             continue
         one = DataFingerprint(*first_report[name])
         other = DataFingerprint(*second_report[name])
+        remedy = _STREAM_REMEDY if has_stream and name == "training" else _REMEDY
         if one.size != other.size:
-            return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {_REMEDY}"
+            return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {remedy}"
         if not only_sizes and not same_labels(one, other):
-            return f"the data differ: {first} and {second} have different labels for the same {name} samples; {_REMEDY}"
+            return f"the data differ: {first} and {second} have different labels for the same {name} samples; {remedy}"
     return None
 
 
