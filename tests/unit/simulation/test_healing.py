@@ -7,6 +7,7 @@ from pipeline.errors import GroupBroken
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.healing import Healer, Standings
+from pipeline.replicas.state_transfer import pull_state
 from pipeline.replicas.sync_driver import CommContext
 from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.simulation.events.worker import VirtualState
@@ -81,6 +82,31 @@ def test_replicas_heal_after_an_exchange_that_breaks_without_a_loss(monkeypatch)
     run = JobRun(RESTART.but(faults=()).job).run()
     assert len({worker.common_state(0) for worker in run.workers.values()}) == 1
     assert run.done == dict.fromkeys(range(75), 1)
+
+
+def test_no_stage_heals_from_a_source_that_is_lost_between_the_copies_of_two_stages(monkeypatch):
+    lost_sources = []
+    copies = {}
+    heal = Healer.heal
+
+    def pull_until_lost(group, source, *more):
+        if group.stage == 1 and not lost_sources:
+            lost_sources.append(source)
+            return f"pipeline {source} went away"
+        return pull_state(group, source, *more)
+
+    def counted_heal(healer, *arguments, **keywords):
+        step = heal(healer, *arguments, **keywords)
+        copies[healer._group.pipeline, healer._group.stage] = healer.copies
+        return step
+
+    monkeypatch.setattr("pipeline.replicas.healing.pull_state", pull_until_lost)
+    monkeypatch.setattr(Healer, "heal", counted_heal)
+    break_one_exchange(monkeypatch)
+    run = JobRun(RESTART.but(stages=2, samples=60, faults=()).job).run()
+    assert lost_sources and (copies[2, 0], copies[2, 1]) == (1, 1), "stage 0 must discard its half of the first copy"
+    for stage in (0, 1):
+        assert len({run.workers[pipeline, stage].common_state(stage) for pipeline in range(3)}) == 1
 
 
 def test_the_fuzzer_notices_replicas_that_do_not_heal(monkeypatch):
