@@ -218,7 +218,11 @@ def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str
 @thorough
 @pytest.mark.forkable(transformers=True)
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
-@pytest.mark.parametrize(("release", "options"), [("7a7ab9a0", ()), ("7ddd3acf", ("--relay",))], ids=["0.2.0", "0.3.0"])
+@pytest.mark.parametrize(
+    ("release", "options"),
+    [("7a7ab9a0", ()), ("7ddd3acf", ("--relay",)), ("adca23ca", ("--relay",))],
+    ids=["0.2.0", "0.3.0", "0.7.0"],
+)
 def test_two_hosts_continue_a_release_s_job_from_their_parts_and_no_worker_unpickles(
     release: str, options: tuple[str, ...], kind: str, tmp_path: Path
 ) -> None:

@@ -18,7 +18,6 @@ from tests.releases import lora_script
 from tests.releases.stopped_jobs import RELEASES, copy_part, stopped_job
 
 pytest.importorskip("transformers", minversion="5.27")
-pytestmark = pytest.mark.parametrize("release", ["7a7ab9a0", "7ddd3acf"])
 
 
 @pytest.fixture(autouse=True)
@@ -36,6 +35,7 @@ def logged(directory, name):
     return {entry["step"]: entry[name] for entry in history if name in entry}
 
 
+@pytest.mark.parametrize("release", ["7a7ab9a0", "7ddd3acf"])
 def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_release(release):
     run = RELEASES / release / "trainer_with_dropout"
     shutil.copytree(run / "checkpoint-4", "out/checkpoint-4")
@@ -47,6 +47,7 @@ def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_releas
         assert logged("out/checkpoint-12", name) == pytest.approx(logged(run, name), abs=1e-5)
 
 
+@pytest.mark.parametrize("release", ["7a7ab9a0", "7ddd3acf", "adca23ca"])
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
 def test_a_stopped_job_s_snapshot_on_two_hosts_resumes_to_the_adapter_of_a_plain_loop(
     release, kind, tmp_path, monkeypatch

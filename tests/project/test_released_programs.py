@@ -30,7 +30,7 @@ from tests.integration.test_api_examples import (
     validation_losses,
 )
 
-RELEASES = ("caf1492", "1cac1df", "7a7ab9a0", "7ddd3acf", "4f0b6f8c", "3738643f", "b7731d82")
+RELEASES = ("caf1492", "1cac1df", "7a7ab9a0", "7ddd3acf", "4f0b6f8c", "3738643f", "b7731d82", "adca23ca")
 PROGRAMS = ("train_resnet.py", "train_bert.py", "device_list.py", "datasets", "examples")
 
 

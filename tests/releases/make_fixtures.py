@@ -29,6 +29,11 @@ the metrics after the release has resumed the job and run it to its end. `stoppe
 the same images, and also leave the weights at that end, in finished.safetensors. Their mid_epoch/ has the journal.
 b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export, from a resume under torch 2.16.
 
+The runs `tally_stream`, `tally_trainer` and `tally_int8` of tally_script.py get SIGTERM too. They leave mid_epoch/, and
+finished.safetensors from the release's own resume.
+
+`half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials.
+
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
 """
@@ -46,6 +51,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -100,6 +106,8 @@ PRESET_JOBS = {
         "--epochs 2",
     ),
 }
+TALLY_SCRIPT = "tally_script.py"
+TALLY_VARIABLES = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_PRETEND_HOSTS": "2"}
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -152,18 +160,22 @@ TRAININGS = {
     "4f0b6f8c": {},
     "3738643f": {},
     "b7731d82": {},
+    "adca23ca": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
-IMAGE_RUNS = {
+LORA_RUNS["adca23ca"] = ("stopped_fit", "stopped_trainer")
+OTHER_STOPPED_RUNS = {
     "4f0b6f8c": ("parquet",),
     "3738643f": ("stopped_preset",),
     "b7731d82": ("stopped_zb_h1", "stopped_powersgd"),
+    "adca23ca": ("tally_stream", "tally_trainer", "tally_int8", "half_compare"),
 }
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
     "7ddd3acf": "--replan --relay --key-file job.key",
     "4f0b6f8c": "--invite job.key --public-address 127.0.0.1",
+    "adca23ca": "--replan --relay --key-file job.key",
 }
 LORA_FLAGS = "--placement 2x1 --microbatches 2"
 PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")
@@ -172,6 +184,11 @@ COMPARED_TO_A_TARGET = (
     "compare -w 2 --launcher threads --run allreduce --run preduce --target acc=40% --warmup 2 --out compared -- "
     "python3 train_resnet.py --placement 1x2 --model examples/own.py:net --dataset examples/own.py:spirals "
     "--batch-size 32 --learning-rate 0.05 --epochs 2"
+)
+HALF_COMPARED = (
+    "compare -w 2 --launcher local --env GREETING=hello --run allreduce --run local_sgd --target acc=40% --warmup 2 "
+    "--out compared -- python3 train_resnet.py --placement 1x2 --model examples/own.py:net "
+    "--dataset examples/own.py:spirals --batch-size 32 --learning-rate 0.05 --epochs 8 --no-plots"
 )
 # Name -> (the one file that is kept, the words behind `heturun` that write it).
 OTHERS = {
@@ -190,6 +207,7 @@ OTHERS = {
     "4f0b6f8c": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "3738643f": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "b7731d82": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
+    "adca23ca": {},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -202,16 +220,18 @@ def preset_command(name: str, python: str = "python3") -> list[str]:
     return ["-w", str(workers), "--launcher", "local", python, *script.split()]
 
 
+def tally_command(kind: str, python: str = "python3") -> list[str]:
+    """Return the words behind `heturun` that start or continue a job of tally_script.py."""
+    return ["-w", "2", "--launcher", "local", python, TALLY_SCRIPT, kind]
+
+
 def check_out(release: str, folder: Path) -> None:
     """Write the files of a release into a new folder."""
     folder.mkdir()
     archive = subprocess.run(["git", "archive", release], cwd=HERE.parents[1], check=True, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    shutil.copy(HERE / USER_SCRIPT, folder)
-    shutil.copy(HERE / LORA_SCRIPT, folder)
-    shutil.copy(HERE / PARQUET_SCRIPT, folder)
-    shutil.copy(HERE / PRESET_SCRIPT, folder)
-    shutil.copy(HERE / PRESET_FILE, folder)
+    for name in (USER_SCRIPT, LORA_SCRIPT, PARQUET_SCRIPT, PRESET_SCRIPT, PRESET_FILE, TALLY_SCRIPT):
+        shutil.copy(HERE / name, folder)
 
 
 def make_environment(checkout: Path, folder: Path) -> Path:
@@ -244,6 +264,19 @@ class Release:
         if status := self.start(*words, **variables).wait():
             sys.exit(f"heturun {' '.join(words)} exited with status {status}")
 
+    def stop_when(self, is_time: Callable[[], bool], *words: str, **variables: str) -> None:
+        """Start heturun, and send it SIGTERM once `is_time`. Until then, the scripts find a file `hold`."""
+        hold = self.checkout / "hold"
+        hold.touch()
+        launcher = self.start(*words, **variables)
+        while launcher.poll() is None and not is_time():
+            time.sleep(0.01)
+        launcher.terminate()
+        time.sleep(1)  # for the request to reach the workers
+        hold.unlink()
+        if launcher.wait() != 128 + signal.SIGTERM:
+            sys.exit(f"heturun {' '.join(words)} exited with status {launcher.returncode}")
+
     def save_trainer(self, kind: str, target: Path) -> None:
         """Run a Trainer to its end, and keep its first checkpoint, its adapter and its log."""
         self.heturun("-w", "2", "--launcher", "local", "python3", LORA_SCRIPT, kind, HETURUN_ARGS=LORA_FLAGS)
@@ -257,21 +290,13 @@ class Release:
         """Stop a job with --replan by SIGTERM to its launcher, and keep its key and its host's state."""
         steps = self.checkout / "steps.txt"
         steps.write_text("")
-        hold = self.checkout / "hold"
-        hold.touch()
         with socket.create_server(("127.0.0.1", 0)) as unused:
             port = unused.getsockname()[1]
         words = f"-w 2 {flags} --listen {port} python3 {LORA_SCRIPT} {kind}"
         with tempfile.TemporaryDirectory() as temporary:
-            launcher = self.start(*words.split(), TMPDIR=temporary, HETURUN_ARGS=LORA_FLAGS)
-            while launcher.poll() is None and str(STOP) not in steps.read_text().split():
-                time.sleep(0.1)
-            launcher.terminate()
-            time.sleep(1)  # for the request to reach the workers
-            hold.unlink()
-            if launcher.wait() != 128 + signal.SIGTERM:
-                sys.exit(f"heturun {words} exited with status {launcher.returncode}")
-            (stored_job,) = Path(temporary).glob("*/job.json")
+            variables = {"TMPDIR": temporary, "XDG_STATE_HOME": temporary, "HETURUN_ARGS": LORA_FLAGS}
+            self.stop_when(lambda: str(STOP) in steps.read_text().split(), *words.split(), **variables)
+            (stored_job,) = Path(temporary).rglob("job.json")
             needless = shutil.ignore_patterns("key-file", "*.lock")  # a link into the checkout, and empty files
             shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name, ignore=needless)
         for file in self.checkout.glob("job.key*"):
@@ -310,17 +335,8 @@ class Release:
         subprocess.run([self.python, "-c", write], cwd=self.checkout, check=True)
         trained = self.checkout / "trained.txt"
         trained.write_text("")
-        hold = self.checkout / "hold"
-        hold.touch()
         start = preset_command(name)
-        launcher = self.start(*start)
-        while launcher.poll() is None and len(trained.read_text().splitlines()) < HELD_AFTER:
-            time.sleep(0.1)
-        launcher.terminate()
-        time.sleep(1)  # for the request to reach the workers
-        hold.unlink()
-        if launcher.wait() != 128 + signal.SIGTERM:
-            sys.exit(f"heturun {' '.join(start)} exited with status {launcher.returncode}")
+        self.stop_when(lambda: len(trained.read_text().splitlines()) >= HELD_AFTER, *start)
         shutil.move(trained, target / "before.txt")
         shutil.copy(self.checkout / "metrics.jsonl", target / "stopped.jsonl")
         shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch")
@@ -335,6 +351,25 @@ class Release:
         else:
             self.heturun("export", "mid_epoch", str(target / "finished.safetensors"))
         shutil.rmtree(self.checkout / "mid_epoch")
+
+    def stop_tally(self, kind: str, target: Path) -> None:
+        """Stop a job of tally_script.py, keep its checkpoint, and resume it for the weights at its end."""
+        held = self.checkout / "held"
+        self.stop_when(held.exists, *tally_command(kind), **TALLY_VARIABLES)
+        held.unlink()
+        shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch", ignore=shutil.ignore_patterns(".*lock*"))
+        self.heturun(*tally_command(kind), **TALLY_VARIABLES)
+        shutil.move(self.checkout / "finished.safetensors", target)
+        shutil.rmtree(self.checkout / "mid_epoch")
+
+    def stop_comparison(self, target: Path) -> None:
+        """Stop a comparison once its second trial has validated, and keep what it needs to continue."""
+        metrics = self.checkout / "compared/trials/002/metrics.jsonl"
+        self.stop_when(lambda: metrics.exists() and '"validation"' in metrics.read_text(), *HALF_COMPARED.split())
+        report = shutil.ignore_patterns(
+            ".*lock*", "*.png", "*.pdf", "*.html", "*.csv", "*.md", "tensorboard", "trace.json", "summary.txt"
+        )
+        shutil.copytree(self.checkout / "compared", target / "compared", ignore=report)
 
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
@@ -362,7 +397,7 @@ def main() -> None:
     trainings = TRAININGS[arguments.release]
     others = OTHERS[arguments.release]
     lora_runs = LORA_RUNS.get(arguments.release, ())
-    names = [*trainings, *others, *lora_runs, *IMAGE_RUNS.get(arguments.release, ())]
+    names = [*trainings, *others, *lora_runs, *OTHER_STOPPED_RUNS.get(arguments.release, ())]
     if unknown := set(arguments.only or ()) - set(names):
         parser.error(f"--only {' '.join(sorted(unknown))}: choose from {', '.join(names)}")
     with tempfile.TemporaryDirectory() as scratch:
@@ -380,6 +415,10 @@ def main() -> None:
                 release.train(trainings[name], target)
             elif name == "parquet":
                 release.train_on_parquet(target)
+            elif name == "half_compare":
+                release.stop_comparison(target)
+            elif name.startswith("tally_"):
+                release.stop_tally(name.removeprefix("tally_"), target)
             elif name in PRESET_JOBS:
                 release.stop_preset(name, target)
             elif name.startswith("stopped_"):

@@ -18,7 +18,7 @@ RELEASE = RELEASES / "7a7ab9a0"
 class StoppedJob(NamedTuple):
     """The job `HETURUN_ARGS='--placement 2x1 --microbatches 2' heturun -w 2 --replan python3 lora_script.py KIND`.
 
-    Those of release 7ddd3acf also have --relay. That of 4f0b6f8c has --invite, whose file is `key_file`.
+    Those of releases 7ddd3acf and adca23ca also have --relay. That of 4f0b6f8c has --invite, whose file is `key_file`.
 
     Attributes:
         state: its host's state directory, whose parent is the job's TMPDIR.

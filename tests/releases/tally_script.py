@@ -1,0 +1,105 @@
+"""A user's script whose weights show which sample each update has trained, for make_fixtures.py and its tests.
+
+    python tally_script.py stream|trainer|int8      heturun's flags go into HETURUN_ARGS
+
+An update adds a share of its learning rate to the `tally` of each of its samples, and no two updates have the same
+rate. The script saves to mid_epoch/, resumes from there, and exports to finished.safetensors. From its forward pass
+number `HELD_AT`, it waits while a file `hold` exists. The stored jobs know its model, data and options, so these must
+not change.
+"""
+
+import sys
+import time
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+import heturun
+
+SAMPLES = 96
+BATCH_SIZE = 4  # of each of two pipelines
+END = 36  # updates; three epochs
+HELD_AT = 16
+FEATURES = torch.randint(-8, 9, (SAMPLES, 8), generator=torch.Generator().manual_seed(1)) / 8
+ROWS = [{"number": number, "features": features} for number, features in enumerate(FEATURES)]
+
+forward_passes = 0
+
+
+class Tallying(nn.Module):
+    def __init__(self, width):
+        super().__init__()
+        self.tally = nn.Parameter(torch.zeros(SAMPLES))
+        self.layers = nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Linear(width, width))
+        generator = torch.Generator().manual_seed(2)
+        for parameter in self.layers.parameters():
+            parameter.data.copy_(torch.randint(-32, 33, parameter.shape, generator=generator) / 256)
+
+    def forward(self, number, features):
+        wait_if_held()
+        error = self.layers(features)[:, :8] - features
+        return {"loss": error.square().mean() - self.tally[number].mean()}
+
+
+def wait_if_held():
+    global forward_passes
+    forward_passes += 1
+    while forward_passes >= HELD_AT and Path("hold").exists():
+        Path("held").touch()
+        time.sleep(0.05)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(ROWS)
+
+
+def add_noise(rows):
+    batch = default_collate(rows)
+    batch["features"] += torch.rand(batch["features"].shape) / 4
+    return batch
+
+
+def fit(model, data, **options):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
+    saving = ["--checkpoint", "mid_epoch", "--resume", "--no-plots"]
+    result = heturun.fit(
+        model, data, optimizer=optimizer, scheduler=scheduler, max_steps=END, device="cpu", argv=saving, **options
+    )
+    result.export("finished.safetensors")
+
+
+def train_with_trainer():
+    import transformers
+
+    arguments = transformers.TrainingArguments(
+        "mid_epoch",
+        per_device_train_batch_size=BATCH_SIZE,
+        max_steps=END,
+        optim="sgd",
+        learning_rate=0.1,
+        max_grad_norm=0,
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    trainer = heturun.Trainer(Tallying(8), arguments, data_collator=add_noise, train_dataset=ROWS)
+    trainer.train(resume_from_checkpoint=any(Path("mid_epoch").glob("checkpoint-*")))
+    if trainer.is_world_process_zero():
+        save_file(trainer.model.state_dict(), "finished.safetensors")
+
+
+def main(kind):
+    if kind == "stream":
+        fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
+    elif kind == "int8":
+        fit(Tallying(144), ROWS, batch_size=BATCH_SIZE, compressor="int8")  # a matrix of 81 KiB
+    else:
+        train_with_trainer()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
