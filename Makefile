@@ -4,8 +4,11 @@
 #                   PipeDream and partial reduce
 # make test         run the fast unit tests and a real job of each main feature; needs no root
 # make test-ci      also run the other unit tests, and a real job for every feature of the README
-# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under four synchronisers.
-#                   After a failure or an interruption, it leaves out the tests that have passed on the same code
+# make test-core    run the long tests of schedules, synchronisers, planning, the launcher and faults, such as 20 s
+#                   (HETURUN_CHAOS_S) of random faults under four synchronisers. After a failure or an interruption, it
+#                   leaves out the tests that have passed on the same code
+# make test-frontends  likewise run the long tests of fit, Pipeline, Trainer, --split, other systems and the manual
+# make test-all     run test-ci and both of these; it resumes in the same way
 # make test-unit    run only the tests of test-ci that start no Python process
 # make costs        run test-all, and record what its tests cost in tests/costs.tsv
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
@@ -18,7 +21,8 @@
 # make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
 #                   100,000 interleavings of HetPipe against its staleness bound; then compare 200 random training
 #                   jobs with plain PyTorch or the stock Trainer (SEEDS=200-999 draws others); then run real jobs under
-#                   random faults with the other synchronisers, and one with 20 relaunches (over an hour in all)
+#                   random faults with the other synchronisers, and one with 20 relaunches; also the whole of the sweeps
+#                   that the long tests sample, and the tests with models from the Hub (over two hours in all)
 # make compare      print which setting reaches a model soonest on 16 simulated GPUs (five minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
@@ -30,9 +34,9 @@
 # FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # TEST_ARGS='-k mpi'  further arguments for pytest
-# TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci 3, for test-all 4)
+# TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci 3, for the long tests 4)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
-# PASSED=FILE         the list of passed tests from which test-all resumes, also after an edit of the code
+# PASSED=FILE         the list of passed tests from which the long tests resume, also after an edit of the code
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/plugins/forking)
 
 PYTHON ?= python3
@@ -44,8 +48,8 @@ RECORD =
 SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
 CI_TIERS ?= quick,ci
-# The tests that have passed in an unfinished test-all, under a checksum of the code.
-PASSED = out/test-all/$(firstword $(shell find *.py bench config docs examples heturun pipeline tests -type f \
+# The tests that have passed in an unfinished run of a long target, under a checksum of the code.
+PASSED = out/$@/$(firstword $(shell find *.py bench config docs examples heturun pipeline tests -type f \
     ! -name costs.tsv ! -name '*.pyc' ! -name '*.nb[ci]' | sort | xargs cat | cksum))
 FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
@@ -69,7 +73,7 @@ STAMP := $(VENV)/.installed
 TRAIN_STAMP := $(VENV)/.installed-for-training
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
-.PHONY: train test test-ci test-all test-unit costs test-floor test-gpu check tables docs search compare references bench clean env bytecode host
+.PHONY: train test test-ci test-core test-frontends test-all test-unit costs test-floor test-gpu check tables docs search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
 # Python compiles only the modules that the job imports, and must keep them, or every process would do so again.
@@ -86,9 +90,12 @@ test-ci: bytecode host
 	$(PYTEST_JOBS) --tiers $(CI_TIERS) $(TEST_ARGS)
 
 # The long tests wait for timeouts too.
-test-all: TESTS_AT_ONCE ?= 4
-test-all: bytecode host
-	passed=$(PASSED); $(PYTEST_JOBS) --tiers quick,ci,long --resume=$$passed $(RECORD) $(TEST_ARGS) && rm -f $$passed
+test-core test-frontends test-all: TESTS_AT_ONCE ?= 4
+test-core: SELECTED = --tiers long --area core
+test-frontends: SELECTED = --tiers long --area frontends
+test-all: SELECTED = --tiers quick,ci,long
+test-core test-frontends test-all: bytecode host
+	passed=$(PASSED); $(PYTEST_JOBS) $(SELECTED) --resume=$$passed $(RECORD) $(TEST_ARGS) && rm -f $$passed
 
 test-unit: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
@@ -142,7 +149,7 @@ search: bytecode host
 	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
-	$(PYTEST_JOBS) --tiers search tests/integration $(TEST_ARGS)
+	$(PYTEST_JOBS) --tiers search $(TEST_ARGS)
 
 compare: env
 	python3 bench/comparison.py

@@ -21,6 +21,7 @@ pytest_plugins = (
     "tests.helpers.plugins.costs",
     "tests.helpers.plugins.cpu_shares",
     "tests.helpers.plugins.tiers",
+    "tests.helpers.plugins.budgets",
     "tests.helpers.plugins.skips",
     "tests.helpers.plugins.large_files",
     "tests.helpers.plugins.forking.plugin",

@@ -24,7 +24,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Exchange, ReplicaContext
 from pipeline.sync.registry import LOCAL
 from pipeline.train.lr.schedules import make_learning_rate
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.unit.datasets.test_images import with_cifar10
 from tests.unit.zoo.test_lstm import write_text
@@ -636,6 +636,7 @@ EXPERIMENTS = {  # from ChocoSGD's exps/: the remaining flags, and the message s
 
 @pytest.mark.integration
 @thorough
+@search(except_cases=["all-reduce", "choco"])
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_the_experiments_that_chocosgd_ships_run(tmp_path: Path, name: str) -> None:
     """Runs the commands for two steps, one epoch of 8 workers; a sync point costs more than both steps."""

@@ -17,7 +17,7 @@ from PIL import Image
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from tests.conftest import ROOT, large_model, thorough
+from tests.conftest import ROOT, large_model, search, thorough
 from tests.helpers import heturun_jobs
 
 pytestmark = pytest.mark.forkable(transformers=True)
@@ -193,7 +193,7 @@ def download(name, monkeypatch):
     monkeypatch.setattr(heturun_jobs, "LIMIT_S", 280.0)
 
 
-@thorough
+@search
 @large_model
 @pytest.mark.parametrize("example", ["finetune_gpt2", "finetune_lora"])
 def test_distilgpt2_from_the_hub(tmp_path, text, example, monkeypatch):
@@ -202,7 +202,7 @@ def test_distilgpt2_from_the_hub(tmp_path, text, example, monkeypatch):
     assert assert_export_confirmed(output) < 6.0  # a model without its pretrained weights has ln 50257 = 10.8
 
 
-@thorough
+@search
 @large_model
 def test_t5_small_from_the_hub(tmp_path, text, monkeypatch):
     download("google-t5/t5-small", monkeypatch)
@@ -211,7 +211,7 @@ def test_t5_small_from_the_hub(tmp_path, text, monkeypatch):
     assert re.search(r"-> .*small bird", output)
 
 
-@thorough
+@search
 @large_model
 def test_resnet_50_from_the_hub(tmp_path, images, monkeypatch):
     download("microsoft/resnet-50", monkeypatch)

@@ -14,7 +14,7 @@ import transformers
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from tests.conftest import ROOT, large_model, shared_data, thorough
+from tests.conftest import ROOT, large_model, search, shared_data
 from tests.helpers.heturun_jobs import HETURUN, RunningJob, clean_environment, end
 from tests.helpers.imagenet_forms import Photo, into_hub_cache, opened, parquet
 from tests.project.test_docs import code_lines
@@ -135,7 +135,7 @@ def train_stop_resume_and_export(script, data, folder, exported, *, partition):
     return validation
 
 
-@thorough
+@search
 @pytest.mark.forkable
 def test_resnet_50_from_the_hubs_cache_stops_resumes_and_gives_torchvision_its_loss(tmp_path):
     files = sorted(shared_data("imagenet").glob("train/*/*"))

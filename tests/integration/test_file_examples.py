@@ -14,7 +14,7 @@ import torch
 import transformers as hf
 from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
-from tests.conftest import ROOT, large_model, thorough
+from tests.conftest import ROOT, large_model, search
 from tests.helpers.heturun_jobs import heturun
 from tests.integration.test_api_examples import download
 
@@ -99,7 +99,7 @@ def test_a_csv_becomes_a_classifier_that_loads_without_heturun():
     assert accuracy_on_the_tickets(run_snippet("tuned-classifier")["classify"]) > 0.75  # a third by chance
 
 
-@thorough
+@search
 @large_model
 @pytest.mark.forkable(enabled=False)
 def test_smollm_from_the_hub_learns_the_style_of_the_answers(monkeypatch, capsys):
@@ -110,7 +110,7 @@ def test_smollm_from_the_hub_learns_the_style_of_the_answers(monkeypatch, capsys
     assert "Thanks for writing! I have passed this to our" in capsys.readouterr().out
 
 
-@thorough
+@search
 def test_distilbert_from_the_hub_learns_the_classes(monkeypatch):
     download("distilbert/distilbert-base-uncased", monkeypatch)
     run_command("finetune_classifier")

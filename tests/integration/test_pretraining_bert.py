@@ -16,7 +16,7 @@ from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.sentence_splitter import articles
 from pipeline.export.from_checkpoint import export_checkpoint
-from tests.conftest import ROOT, shared_data, thorough
+from tests.conftest import ROOT, search, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.project.test_docs import code_lines
 from tests.unit.core.test_hf_hub import BERT, fetch_or_skip
@@ -80,7 +80,7 @@ def test_the_manuals_commands_lead_from_parquet_to_a_classifier(directory):
     torch.testing.assert_close(tuned[-1], pretrained[-1], rtol=0.01, atol=0)  # of a token that no text has
 
 
-@thorough  # a download of 440 MB
+@search  # a download of 440 MB
 @pytest.mark.forkable(transformers=True)
 def test_googles_bert_on_two_stages_has_the_masked_word_loss_that_transformers_computes(directory):
     weights = fetch_or_skip(BERT, ["config.json", "vocab.txt", "model*.safetensors*"])

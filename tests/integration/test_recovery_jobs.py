@@ -15,7 +15,7 @@ import pytest
 
 from bench import all_faults
 from pipeline.checkpointing.directory import checkpoints, head_of
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun, program
 from tests.helpers.local_hosts import local_hosts
@@ -38,7 +38,7 @@ def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path
     assert job.text().count("train.py changed") == 1
 
 
-@thorough
+@search
 @pytest.mark.forkable
 @pytest.mark.timeout(1800)
 def test_two_hosts_reach_the_accuracy_of_an_undisturbed_job_through_all_faults(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import torch
 from heturun.worker.program import find_program
 from pipeline.core.python_command import SPLIT_ENTRY
 from pipeline.errors import UserError
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, ROOT, RunningJob, clean_environment, end, heturun
 from tests.helpers.netns import two_hosts
 from tests.split_programs.remedies import HABITS, unadvised
@@ -63,9 +63,11 @@ def test_programs_are_equal_or_refused():
 
 
 @thorough
+@search(except_cases=["0"])
 @pytest.mark.timeout(1800)
-def test_further_programs_are_equal_or_refused():
-    assert problems_of(LONG) == {}
+@pytest.mark.parametrize("third", range(3))
+def test_further_programs_are_equal_or_refused(third):
+    assert problems_of(LONG[third::3]) == {}
 
 
 @thorough

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from pipeline.selfcheck.scenarios import SCENARIOS
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 from tests.helpers.training_check import LIMIT_S, NO_GPUS, ON_CPUS, check_command, run_check, verdicts
@@ -28,6 +28,7 @@ def test_every_scenario_passes_on_cpus(tmp_path):
 
 
 @thorough
+@search(except_cases=["2"])
 @pytest.mark.parametrize("gpus", [1, 2])
 def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
     require_support()

@@ -172,11 +172,32 @@ def test_a_mark_that_names_no_case_is_an_error(tmp_path):
     assert "test_job has no case 'd'" in run_pytest(tmp_path, TIERED.replace("['a*'])", "['d'])")).stdout
 
 
-def test_a_tier_over_its_budget_of_launches_fails(tmp_path):
-    tests = "@pytest.mark.integration\ndef test_job(): subprocess.run([sys.executable, '-c', ''])"
-    done = run_pytest(tmp_path, tests, setup="from tests.helpers.plugins import tiers; tiers.LAUNCH_BUDGETS['ci'] = 0")
-    assert done.returncode == 1
-    assert "tier ci made 1 launches, and its budget is 0" in done.stdout
+LOADS = """
+import time
+from tests.helpers.plugins.budgets import time_reference_load
+@pytest.mark.parametrize('round', range(10))
+def test_load(round):
+    time.sleep(0.3)
+    for _ in range(5): time_reference_load()
+"""
+
+
+@pytest.mark.parametrize(("budget_s", "status"), [(0.4, 1), (2.5, 0)])
+def test_a_tier_fails_over_its_budget_of_reference_seconds_which_leave_out_waiting(tmp_path, budget_s, status):
+    """Fifty reference loads are one reference second on any machine."""
+    setup = (
+        f"from tests.helpers.plugins import budgets\nbudgets.BUDGETS_S['quick'] = {budget_s}\nbudgets.LOAD_EVERY_S = 0"
+    )
+    done = run_pytest(tmp_path, LOADS, setup=setup)
+    assert done.returncode == status, done.stdout
+    assert (f"reference seconds, and its budget is {budget_s};" in done.stdout) == bool(status)
+
+
+def test_every_test_is_in_one_area(tmp_path):
+    (tmp_path / "test_schedules.py").write_text("def test_order(): pass")
+    for area, file in (("core", "test_schedules.py"), ("frontends", "test_example.py")):
+        done = run_pytest(tmp_path, "def test_script(): pass", "--area", area)
+        assert re.findall(r"(?m)^PASSED (\S+)::", done.stdout) == [file]
 
 
 def test_a_resumed_run_repeats_only_failures(tmp_path):

@@ -76,7 +76,7 @@ class Costs:
     """Collects the costs of a run, in the process that reports it."""
 
     def __init__(self, events: Path) -> None:
-        self.cpu_s: dict[str, float] = defaultdict(float)
+        self._reported_cpu_s: dict[str, float] = defaultdict(float)
         self.wall_s: dict[str, float] = defaultdict(float)
         self.launches: Counter[str] = Counter()
         self._events = events
@@ -89,7 +89,7 @@ class Costs:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         test = plain_id(report.nodeid)
         self.wall_s[test] += report.duration
-        self.cpu_s[test] += getattr(report, "cpu_s", 0.0)
+        self._reported_cpu_s[test] += getattr(report, "cpu_s", 0.0)
         self.launches[test] += getattr(report, "launches", 0)
         if not report.passed:
             self._outcomes[test] = report.outcome
@@ -97,13 +97,22 @@ class Costs:
             self._finished[report.cost_row].append(test)
             self._num_cases[report.cost_row] = report.cases_in_row
 
+    def cpu_seconds_by_test(self) -> dict[str, float]:
+        """Return the CPU time of each test, with that of the scripts that a fork server has run for it."""
+        cpu_s = dict(self._reported_cpu_s)
+        for kind, test, value in cost_events.read(self._events):
+            if kind == cost_events.CPU_SECONDS and test in cpu_s:
+                cpu_s[test] += float(value)
+        return cpu_s
+
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node) -> None:
         self._workers_cpu_s += getattr(node, "workeroutput", {}).get("cpu_s", 0.0)
         self._num_workers += 1
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-        if not self.cpu_s:
+        cpu_s = self.cpu_seconds_by_test()
+        if not cpu_s:
             return
         if self._num_workers:
             total_s = time.process_time() + self._workers_cpu_s
@@ -116,25 +125,23 @@ class Costs:
                 imports[test] += 1
             elif kind == cost_events.CPU_SECONDS:
                 total_s += float(value)
-                if test in self.cpu_s:
-                    self.cpu_s[test] += float(value)
 
         write = terminalreporter.line
         terminalreporter.section("costs")
         write(f"{total_s:.0f} CPU seconds, {self.launches.total()} launches, {imports.total()} fresh imports of torch")
         write("  CPU s  wall s  launches  imports  the dearest tests")
-        for test in sorted(self.cpu_s, key=self.cpu_s.get, reverse=True)[: config.getoption("dearest")]:
-            write(f"{self.cpu_s[test]:7.1f} {self.wall_s[test]:7.1f} {self.launches[test]:9} {imports[test]:8}  {test}")
+        for test in sorted(cpu_s, key=cpu_s.get, reverse=True)[: config.getoption("dearest")]:
+            write(f"{cpu_s[test]:7.1f} {self.wall_s[test]:7.1f} {self.launches[test]:9} {imports[test]:8}  {test}")
         if path := config.getoption("record_costs"):
-            self._record(Path(path))
+            self._record(Path(path), cpu_s)
 
-    def _record(self, path: Path) -> None:
+    def _record(self, path: Path, cpu_s: dict[str, float]) -> None:
         """Update the rows of which every case has run and none has failed. Keep the others while their tests exist."""
         rows = read_recorded_costs(path) if path.exists() else {}
         for row, tests in self._finished.items():
             outcomes = {self._outcomes.get(test, "passed") for test in tests}
             if len(tests) == self._num_cases[row] and outcomes - {"skipped"} == {"passed"}:
-                rows[row] = sum(self.cpu_s[test] for test in tests)
+                rows[row] = sum(cpu_s[test] for test in tests)
         lines = ["# CPU seconds of a test function; its long cases have a row of their own. Written by `make costs`."]
         for row, seconds in sorted(rows.items()):
             if seconds >= MIN_RECORDED_S and _is_defined(row):
@@ -142,6 +149,7 @@ class Costs:
         path.write_text("\n".join(lines) + "\n")
 
 
+COSTS = pytest.StashKey[Costs]()
 _CPU_S_AT_START = pytest.StashKey[float]()
 
 
@@ -156,7 +164,8 @@ def pytest_configure(config: pytest.Config) -> None:
     events = tempfile.NamedTemporaryFile(prefix="costs-", dir="/tmp")  # noqa: SIM115
     config.add_cleanup(events.close)
     os.environ[cost_events.EVENTS_FILE] = events.name
-    config.pluginmanager.register(Costs(Path(events.name)))
+    config.stash[COSTS] = Costs(Path(events.name))
+    config.pluginmanager.register(config.stash[COSTS])
     if config.getoption("record_costs"):
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that times out still records
 

@@ -3,14 +3,14 @@
     tier    has                                                                          run by
     quick   the cheap tests that start no process, and the tests marked `@quick`         make test
     ci      all other tests that are not marked for a later tier                         also make test-ci
-    long    the tests marked `@thorough`                                                 also make test-all
+    long    the tests marked `@thorough`                                                 make test-core, test-frontends
     search  the tests marked `@search`                                                   make search
 
 `tests/costs.tsv` says which tests are cheap; one that it does not list counts as cheap. On a parametrised test,
 `@quick(cases=["gpt2", "3-*"])` marks only the cases with these ids, and `@thorough(except_cases=[...])` all others.
 `@search` also takes `except_cases`.
 
-A run fails if a tier makes more launches than its budget. `--resume` continues an interrupted run.
+`--area` selects the tests of the front ends and the manual, or all others. `--resume` continues an interrupted run.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import functools
 import math
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -28,7 +27,14 @@ import pytest
 from tests.helpers.plugins.costs import function_id, plain_id, read_recorded_costs
 
 TIERS = ("quick", "ci", "long", "search")
-LAUNCH_BUDGETS = {"quick": 30, "ci": 450, "long": 1300}
+AREAS = ("core", "frontends")
+# The area `frontends` has the files whose path below tests/ contains one of these, and `core` has all others.
+FRONTEND_WORDS = (
+    *("api", "fit", "own_loop", "stepped", "frontend", "trainer", "trl", "split", "unchanged", "ddp"),
+    *("after_training", "export", "generation", "habit", "framework", "sentence", "lora", "short_relaunch"),
+    *("manual", "readme", "example", "installed", "cluster_commands", "pretraining", "training_check"),
+    *("compat/", "project/", "datasets/", "models/"),
+)
 CHEAP_S = 0.5  # CPU seconds of the cases of a test function in the first two tiers
 RECORDED_COSTS = Path(__file__).resolve().parents[2] / "costs.tsv"
 CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases", "search": "except_cases"}
@@ -76,40 +82,16 @@ def tier_of(test: pytest.Item) -> str:
     return "quick"
 
 
+def area_of(test: pytest.Item) -> str:
+    path = test.nodeid.partition("::")[0]
+    return "frontends" if any(word in path for word in FRONTEND_WORDS) else "core"
+
+
 def _urgency(test: pytest.Item) -> float:
     """Tests with processes start first, the unmeasured and the dearest in front, so that the workers end together."""
     if not test.get_closest_marker("integration"):
         return 0.0
     return _recorded_costs().get(_cost_row(test), math.inf)
-
-
-class LaunchBudget:
-    """Fails a run in which a tier has made too many launches."""
-
-    def __init__(self, budgets: dict[str, int]) -> None:
-        self._budgets = budgets
-        self._launches: Counter[str] = Counter()
-
-    def _exceeded(self) -> list[str]:
-        return [tier for tier, budget in self._budgets.items() if self._launches[tier] > budget]
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if hasattr(report, "launches"):
-            self._launches[report.tier] += report.launches
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if self._exceeded() and session.exitstatus == pytest.ExitCode.OK:
-            session.exitstatus = pytest.ExitCode.TESTS_FAILED
-
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        if counts := [f"{tier} {self._launches[tier]}" for tier in TIERS if self._launches[tier]]:
-            terminalreporter.line(f"launches by tier: {', '.join(counts)}")
-        for tier in self._exceeded():
-            terminalreporter.line(
-                f"FAILED: tier {tier} made {self._launches[tier]} launches, and its budget is {self._budgets[tier]}; "
-                "turn tests into scenarios of a shared launch",
-                red=True,
-            )
 
 
 class PassedTests:
@@ -140,16 +122,16 @@ def _parse_tiers(text: str) -> list[str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tiers", type=_parse_tiers, default="quick,ci", help="of quick,ci,long,search (quick,ci)")
+    parser.addoption("--area", choices=AREAS, help="run only the tests of this area")
     parser.addoption("--resume", type=Path, metavar="FILE", help="list passed tests in FILE, and leave out those in it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "quick(cases=None): `make test` runs it, although it starts processes")
-    config.addinivalue_line("markers", "thorough(except_cases=()): long; only `make test-all` runs it")
+    config.addinivalue_line("markers", "thorough(except_cases=()): long; only the long targets run it")
     config.addinivalue_line("markers", "search(except_cases=()): only `make search` runs it")
     if hasattr(config, "workerinput"):
         return
-    config.pluginmanager.register(LaunchBudget(LAUNCH_BUDGETS))
     if path := config.getoption("resume"):
         path.parent.mkdir(parents=True, exist_ok=True)
         config.pluginmanager.register(PassedTests(path))
@@ -179,7 +161,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = []
     deselected = []
     for test in items:
-        if tier_of(test) in config.getoption("tiers") and plain_id(test.nodeid) not in passed:
+        is_in_area = config.getoption("area") in (None, area_of(test))
+        if is_in_area and tier_of(test) in config.getoption("tiers") and plain_id(test.nodeid) not in passed:
             selected.append(test)
         else:
             deselected.append(test)

@@ -14,7 +14,7 @@ from pipeline.analysis.stage_costs import emulated_costs
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import BlockCost, save_profile
 from pipeline.placement import load_placement
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, search, thorough
 
 LAYOUT = load_placement("pipe_4_4", directory=ROOT)
 MERGED = (2, 1, 1, 1, 3, 1, 5, 1, 1, 2)  # of the 18 blocks, so that there are 84 cuts
@@ -76,6 +76,7 @@ def simulated_speeds(path, profile, flags):
 
 
 @thorough(except_cases=["overlapped-10", "allreduce-100"])
+@search(except_cases=["overlapped-*", "allreduce-*", "1f1b-10", "hetpipe-10"])
 @pytest.mark.parametrize(("job", "gbit"), [*product(JOBS, [10, 100]), ("allreduce", 7)])
 def test_no_cut_is_more_than_5_percent_faster_than_the_balanced_one(tmp_path, job, gbit):
     profile = coarse_profile(gbit)

@@ -27,7 +27,7 @@ from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decisions
 from pipeline.train.plan import Task, plan_run
 from pipeline.zoo import make_model
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, search, thorough
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.scripts.tiny_task import tiny_task
 from tests.helpers.threaded_jobs import train_here, train_in_threads
@@ -88,6 +88,7 @@ def accuracy(folder: Path, options: str, *, model: str = "batchnorm") -> float:
 
 
 @thorough
+@search(except_cases=["allreduce", "preduce", "adpsgd", "local_sgd", "hetpipe", "powersgd", "d_psgd", "ef_sign_sgd"])
 @pytest.mark.parametrize("options", [*SYNCHRONISERS, "ef_sign_sgd", "dist_sync --gc-type 2bit"])
 def test_every_synchroniser_learns_the_digits_with_its_defaults(tmp_path: Path, options: str) -> None:
     assert accuracy(tmp_path, f"--sync {options}") >= 0.8
