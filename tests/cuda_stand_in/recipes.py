@@ -1,6 +1,7 @@
 """Run train_resnet.py or train_bert.py at full size on the stand-in, and measure each stage.
 
-The data have the shapes of ImageNet and of Wikipedia's shards. They cost nothing to read.
+The data have the shapes of ImageNet and of Wikipedia's shards. Unless a job has loader processes, they cost nothing
+to read.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch
 from pipeline import datasets
 from pipeline.api import recipe
 from pipeline.datasets import synthetic
-from pipeline.datasets.base import Options, Splits
+from pipeline.datasets.base import Options, Split, Splits
 from pipeline.models.profile_file import Profile
 from pipeline.stage.stage import Stage
 from pipeline.train import startup
@@ -42,6 +43,7 @@ class Job:
         samples: of the epoch; a tenth as many are validated.
         measured: the micro-batches over which times and counts are averaged; one more must follow them.
         profile: the blocks' times; without it they take none.
+        workers: the loader processes of the first stage, which then make and stack every sample.
         delayed: the micro-batches whose forward takes `DELAY_S` longer on the device. The hosts then get as far
             ahead as they may, even on busy cores, and hold the memory of all their queued sends.
     """
@@ -52,6 +54,7 @@ class Job:
     samples: int
     measured: range
     profile: Profile | None = None
+    workers: int = 0
     delayed: range = range(0)
     estimates_memory: bool = False
 
@@ -124,11 +127,13 @@ def _data(job: Job) -> Splits:
     else:
         splits = synthetic.load_tokens(Options(samples=job.samples))
         changes = {"max_predictions": MASKED_TOKENS}
-    train, val = (
-        replace(split, inputs=_Repeated(split.inputs), targets=_Repeated(split.targets), **changes)
-        for split in (splits.train, splits.val)
-    )
-    return Splits(train, val)
+
+    def prepared(split: Split) -> Split:
+        if not job.workers:
+            split = replace(split, inputs=_Repeated(split.inputs), targets=_Repeated(split.targets))
+        return replace(split, **changes)
+
+    return Splits(prepared(splits.train), prepared(splits.val))
 
 
 class _Snapshot:
@@ -155,7 +160,7 @@ class Rank:
             recipe.make_model = lambda *args, **options: with_block_times(make_model(*args, **options), job.profile)
             time_optimizers(job.profile)
         self._observe()
-        layout = ("--placement", f"{job.stages}x1", "--device", "cuda", "--workers", "0")
+        layout = ("--placement", f"{job.stages}x1", "--device", "cuda", "--workers", str(job.workers))
         files = [word for flag in ("--data", "--out", "--runs") for word in (flag, str(self.folder))]
         sys.argv = [f"train_{job.script}.py", *layout, *files, "--epochs", "1", *job.flags]
         importlib.import_module(f"train_{job.script}").main()

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import runpy
+from typing import NamedTuple
 
 import pytest
 
 from pipeline.checkpointing.directory import checkpoints
 from tests.conftest import ROOT, thorough
 from tests.cuda_stand_in import Hardware
-from tests.cuda_stand_in.recipes import Job, train
+from tests.cuda_stand_in.recipes import Job, Rank, StageReport, train
 from tests.simulated_gpu.jobs import read_events
 
 CARD_BYTES = 16 * 10**9
@@ -49,3 +51,36 @@ def test_a_preset_fits_a_16_gb_card_as_estimated(tmp_path, preset, script, model
     assert [stage.counts.synchronisations for stage in stages] == [0] * 4  # between two updates
     assert max(stage.reserved_bytes for stage in stages) <= (1 - WORKSPACE_SHARE) * CARD_BYTES
     assert estimates == pytest.approx([stage.peak_bytes for stage in stages], rel=0.15)
+
+
+class FedReport(NamedTuple):
+    stage: StageReport
+    loaders: int
+    inputs_are_pinned: bool
+
+
+class FedRank(Rank):
+    def first_forward(self, stage, inputs, targets, counts):
+        self.loaders = sum(child.name.startswith("loader") for child in multiprocessing.active_children())
+        self.inputs_are_pinned = all(tensor.is_cuda or tensor.is_pinned() for tensor in inputs)
+
+    def run(self):
+        return FedReport(super().run(), self.loaders, self.inputs_are_pinned)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.xdist_group("cuda_stand_in")
+@pytest.mark.parametrize(
+    ("preset", "script", "batch_size"), [("resnet50-imagenet", "resnet", 64), ("bert-wikipedia", "bert", 128)]
+)
+def test_loader_processes_feed_a_preset_without_a_wait_for_the_device(tmp_path, preset, script, batch_size):
+    flags = ["--preset", preset, "--pipeline", "pipedream", "--metrics", str(tmp_path / "metrics.jsonl")]
+    job = Job(script=script, flags=flags, stages=2, samples=12 * batch_size, measured=range(4, 8), workers=2)
+    first, last = train(job, tmp_path, rank_type=FedRank, hardware=Hardware(link_bytes_per_s=12e9))
+
+    assert "validation" in {event["event"] for event in read_events(tmp_path)}
+    assert (first.loaders, last.loaders) == (2, 0)
+    assert first.inputs_are_pinned
+    assert [first.stage.devices, last.stage.devices] == [[0], [1]]  # the pinning threads use no other
+    assert [first.stage.counts.synchronisations, last.stage.counts.synchronisations] == [0, 0]
