@@ -1,7 +1,7 @@
 """Gather and broadcast of JSON values over a process group, so that nothing from the network is unpickled.
 
-    every rank ── payload length (negative for an error) ──► all ranks
-               ── payload, padded to the longest ──────────► all ranks, or only the receiver if there is no error
+    every rank ── payload length (negative for an error), and the payload if it is short ──► all ranks
+               ── if any is long: payload, padded to the longest ──► all ranks; or one receiver, if there is no error
 
 A `UserError` passed as a value is raised on every rank, and so is the error for a value that cannot be serialised: a
 rank that failed alone would leave the others waiting.
@@ -10,6 +10,7 @@ rank that failed alone would leave the others waiting.
 from __future__ import annotations
 
 import json
+import struct
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,6 +22,8 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UntrustedMessage, UserError, one_line
 
 MAX_BYTES = 64 << 20  # per value
+SHORT_BYTES = 1024  # a value up to this size travels with its length, so that a vote takes one collective
+_HEAD = struct.Struct(f"<q{SHORT_BYTES}s")
 _CPU = torch.device("cpu")
 _VALUE = b'["value",'
 
@@ -55,6 +58,8 @@ def gather_values_at(
     payloads = _exchange_lengths(mine, group, device)
     if payloads.errors:
         return payloads.gathered(group)
+    if payloads.are_short:
+        return payloads.gathered(group) if dist.get_rank(group) == receiver else None
     root = dist.get_global_rank(group, receiver)
     buffers = payloads.empty() if dist.get_rank(group) == receiver else None
     dist.gather(payloads.mine, buffers, dst=root, group=group)
@@ -80,33 +85,45 @@ def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int,
 class _Payloads:
     """Buffers for the payloads of all ranks, padded to a common length."""
 
-    def __init__(self, mine: bytes, lengths: Sequence[int], device: torch.device) -> None:
+    def __init__(self, mine: bytes, heads: Sequence[tuple[int, bytes]], device: torch.device) -> None:
+        lengths = [length for length, _ in heads]
+        self._starts = [start for _, start in heads]
         self.errors = any(length < 0 for length in lengths)
         self._lengths = [_checked(abs(length), rank) for rank, length in enumerate(lengths)]
         self._longest = max(self._lengths)
+        self.are_short = self._longest <= SHORT_BYTES
         self._device = device
-        self.mine = _tensor(mine.ljust(self._longest), device)
+        self._mine = mine
+
+    @property
+    def mine(self) -> Tensor:
+        return _tensor(self._mine.ljust(self._longest), self._device)
 
     def empty(self) -> list[Tensor]:
         """Allocate one receive buffer per rank."""
         return [torch.empty(self._longest, dtype=torch.uint8, device=self._device) for _ in self._lengths]
 
     def gathered(self, group: dist.ProcessGroup) -> list[Any]:
+        if self.are_short:
+            return self._decoded_texts(self._starts)
         buffers = self.empty()
         dist.all_gather(buffers, self.mine, group=group)
         return self.decoded(buffers)
 
     def decoded(self, found: Sequence[Tensor]) -> list[Any]:
-        pairs = zip(found, self._lengths, strict=True)
-        return [_decoded(_bytes(text[:length]), rank) for rank, (text, length) in enumerate(pairs)]
+        return self._decoded_texts([_bytes(text) for text in found])
+
+    def _decoded_texts(self, texts: Sequence[bytes]) -> list[Any]:
+        pairs = zip(texts, self._lengths, strict=True)
+        return [_decoded(text[:length], rank) for rank, (text, length) in enumerate(pairs)]
 
 
 def _exchange_lengths(mine: bytes, group: dist.ProcessGroup, device: torch.device) -> _Payloads:
-    """All-gather the payload lengths."""
-    lengths = [torch.zeros(1, dtype=torch.int64, device=device) for _ in range(dist.get_world_size(group))]
+    """All-gather the payloads' lengths and first bytes."""
+    heads = torch.empty(dist.get_world_size(group), _HEAD.size, dtype=torch.uint8, device=device)
     length = len(mine) if mine.startswith(_VALUE) else -len(mine)
-    dist.all_gather(lengths, torch.tensor([length], dtype=torch.int64, device=device), group=group)
-    return _Payloads(mine, [int(length) for length in lengths], device)
+    dist.all_gather(list(heads), _tensor(_HEAD.pack(length, mine), device), group=group)
+    return _Payloads(mine, list(_HEAD.iter_unpack(_bytes(heads))), device)
 
 
 def _tensor(data: bytes, device: torch.device) -> Tensor:
