@@ -12,6 +12,7 @@ timed, and each of the others counts as busy as the last one that was.
 
 Some kernels, such as cuDNN's channels-last BatchNorm, wait for a running all-reduce, and so for the slowest replica.
 A backward that overlaps one counts as computation only for as long as other backwards take, relative to their forwards.
+A job whose every backward overlaps one runs an update without that overlap now and then, to renew that reference.
 """
 
 from __future__ import annotations
@@ -19,9 +20,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from statistics import median_high
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 
@@ -32,6 +32,11 @@ FIRST_TIMED_STEPS = 16  # of a program: the pipeline fills, and kernels are sele
 MAX_UNTIMED_STEPS = 6  # in a row; one step in seven stays out of phase with the usual intervals of mixing and logging
 MAX_UNTIMED_S = 1.0  # of computation in a row, so that a slowdown shows soon
 REFERENCE_BACKWARDS = 3
+RENEWAL_GROWTH = 1.25  # from the step of one renewal of the reference to that of the next
+LEAST_RENEWAL_STEPS = 8  # between two renewals
+MOST_RENEWAL_STEPS = 200
+
+T = TypeVar("T")
 
 
 class StreamEvent(Protocol):
@@ -45,12 +50,15 @@ class StreamEvent(Protocol):
 
 
 class _BackwardTimes:
-    """How long a backward takes while no all-reduce runs, as a multiple of its forward."""
+    """How long a backward takes while no all-reduce runs, as a multiple of its forward.
+
+    A busy host only lengthens spans, so the multiple is that of the shortest recent backward and forward.
+    """
 
     def __init__(self) -> None:
         self._forwards_s: dict[tuple[int | None, int], float] = {}  # of this step, by stage and micro-batch
         self._last_forward_s: dict[int | None, float] = {}  # by stage; it stands for a forward of an earlier step
-        self._multiples: dict[int | None, deque[float]] = {}
+        self._references_s: dict[int | None, deque[tuple[float, float]]] = {}  # by stage: (forward, backward)
 
     def computed_s(self, action: Action, span_s: float, *, overlaps_reduce: bool) -> float:
         """Take the span of an action that computes, and return the part of it that is no wait for an all-reduce."""
@@ -61,11 +69,12 @@ class _BackwardTimes:
         forward_s = self._forwards_s.get((stage, microbatch), self._last_forward_s.get(stage))
         if not op.traits.ends_graph or not forward_s:
             return span_s
-        multiples = self._multiples.setdefault(stage, deque(maxlen=REFERENCE_BACKWARDS))
+        references_s = self._references_s.setdefault(stage, deque(maxlen=REFERENCE_BACKWARDS))
         if not overlaps_reduce:
-            multiples.append(span_s / forward_s)
-        elif multiples:
-            return min(span_s, forward_s * median_high(multiples))
+            references_s.append((forward_s, span_s))
+        elif references_s:
+            shortest_forward_s, shortest_backward_s = map(min, zip(*references_s, strict=True))
+            return min(span_s, forward_s * shortest_backward_s / shortest_forward_s)
         return span_s
 
     def end_step(self) -> None:
@@ -82,6 +91,7 @@ class CudaTimer:
         end_step: called for each `end_step()`, in order with the spans.
         reduced: takes the seconds for which each timed step has waited for the replicas' gradients.
         reduces_early: whether the reduction that has just been opened runs during the backward.
+        delay_reduce: makes the next one wait for the end of the backward; None if each update has other backwards.
     """
 
     def __init__(
@@ -93,6 +103,7 @@ class CudaTimer:
         end_step: Callable[[], object],
         reduced: Callable[[float], object] = lambda seconds: None,
         reduces_early: Callable[[], bool] = lambda: True,
+        delay_reduce: Callable[[], object] | None = None,
         now: Callable[[], float] = perf_counter,
     ) -> None:
         self._stamp = stamp
@@ -102,6 +113,9 @@ class CudaTimer:
         self._end_step = end_step
         self._reduced = reduced
         self._reduces_early = reduces_early
+        self._delay_reduce = delay_reduce
+        self._all_steps = 0
+        self._renewal_step = 1 + REFERENCE_BACKWARDS + LEAST_RENEWAL_STEPS
         self._is_reducing = False  # during the action being queued
         self._backwards = _BackwardTimes()
         self._waiting: deque[tuple[StreamEvent | None, Callable[[], None]]] = deque()  # what to do after each event
@@ -162,11 +176,35 @@ class CudaTimer:
         self._is_recorded = records_next or self._steps < FIRST_TIMED_STEPS
         self._untimed_steps += 1
         is_due = self._untimed_steps > MAX_UNTIMED_STEPS or self._untimed_steps * self._step_busy_s > MAX_UNTIMED_S
-        if self._is_recorded or is_due:
+        renews_reference = self._renew_reference()
+        if self._is_recorded or is_due or renews_reference:
             self._untimed_steps = 0
             if not was_timed:
                 start = self._stamp()
                 self._waiting.append((start, partial(self._advance_to, start)))
+
+    def _renew_reference(self) -> bool:
+        """Keep the all-reduce out of the next step's backward, if that is due; return whether it is."""
+        self._all_steps += 1
+        if self._delay_reduce is None or self._all_steps < self._renewal_step:
+            return False
+        gap = round((RENEWAL_GROWTH - 1) * self._all_steps)
+        self._renewal_step += min(max(LEAST_RENEWAL_STEPS, gap), MOST_RENEWAL_STEPS)
+        self._delay_reduce()
+        return True
+
+    def waiting_for_replicas(self, exchange: Callable[[], T]) -> T:
+        """Return the result of an exchange inside an action that does not compute, and count its span as a wait."""
+        if self._untimed_steps:
+            return exchange()
+        start = self._stamp()
+        result = exchange()
+        end = self._stamp()
+        self._waiting.append((end, partial(self._add_wait, start, end)))
+        return result
+
+    def _add_wait(self, start: StreamEvent, end: StreamEvent) -> None:
+        self._reduce_s += start.elapsed_time(end) / 1e3
 
     def busy_s(self) -> float:
         """Return the seconds of completed forwards, backwards and updates."""
@@ -174,7 +212,7 @@ class CudaTimer:
         return self._busy_s
 
     def reduce_s(self) -> float:
-        """Return the seconds for which the device has waited for the mean of the replicas' gradients."""
+        """Return the seconds for which the device has waited for the mean of the replicas' counts and gradients."""
         self._collect()
         return self._reduce_s
 
@@ -231,6 +269,7 @@ def make_cuda_timer(
     end_step: Callable[[], object],
     reduced: Callable[[float], object] = lambda seconds: None,
     reduces_early: Callable[[], bool] = lambda: True,
+    delay_reduce: Callable[[], object] | None = None,
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> CudaTimer:
     """Return a timer for the current stream of `device`, on which the stages compute."""
@@ -249,4 +288,5 @@ def make_cuda_timer(
         end_step=end_step,
         reduced=reduced,
         reduces_early=reduces_early,
+        delay_reduce=delay_reduce,
     )

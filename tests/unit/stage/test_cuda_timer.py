@@ -222,3 +222,44 @@ def test_a_backward_that_waits_for_the_all_reduce_counts_only_as_long_as_the_oth
     bench.clock.settle()
     assert bench.clock.busy_s() == pytest.approx(7 + computed_s)
     assert bench.clock.reduce_s() == pytest.approx(0.5 + backward_s - computed_s)
+
+
+@pytest.mark.parametrize("busy_steps", [4, 300])
+@pytest.mark.parametrize("busy_pass", ["F", "B"])
+def test_a_busy_start_does_not_skew_the_later_compute_time(busy_pass, busy_steps) -> None:
+    bench = Bench()
+    device = bench.device
+    delayed = {0, 1, 2, 3}
+    bench.clock = CudaTimer(
+        stamp=device.stamp, synchronize=device.synchronize, record=lambda *_: None, end_step=lambda: None,
+        reduces_early=lambda: step not in delayed, delay_reduce=lambda: delayed.add(step + 1),
+    )  # fmt: skip
+    bench.clock.begin()
+    busy_s = []
+    for step in range(3 * busy_steps + 20):
+        seconds = {"F": 0.01, "RO": 0.0, "B": 0.02 if step in delayed else 0.07, "U": 0.0}
+        if step < busy_steps:
+            seconds[busy_pass] += 0.04
+        for op, span_s in seconds.items():
+            bench.act(f"{op}{step}", span_s)
+        bench.clock.end_step(records_next=False)
+        device.run(1.0)
+        busy_s.append(bench.clock.busy_s())
+    first = round(1.25 * busy_steps) + 15
+    assert (busy_s[-1] - busy_s[first]) / (len(busy_s) - 1 - first) == pytest.approx(0.03)
+    assert len(delayed) < 30
+
+
+def test_the_exchange_of_counts_is_a_wait_for_the_replicas_and_the_wait_for_data_is_not() -> None:
+    bench = Bench()
+    bench.clock.begin()
+
+    def load(action):
+        bench.device.launch(5.0)
+        bench.clock.waiting_for_replicas(lambda: bench.device.launch(2.0))
+
+    bench.clock.timed({Op.LOAD: load})[Op.LOAD](Action(Op.LOAD, 0))
+    bench.act("F0", 1.0)
+    bench.clock.end_step()
+    bench.clock.settle()
+    assert (bench.clock.busy_s(), bench.clock.reduce_s()) == (1.0, 2.0)
