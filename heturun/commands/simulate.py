@@ -58,7 +58,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.process_plan import layout_of
     from heturun.launch.script_options import ScriptOptions, script_flags
     from heturun.replan.policy import MIN_GAIN
-    from heturun.replan.slowdowns import OFF
+    from heturun.replan.slowdowns import MILD
     from pipeline.placement import check
 
     cluster = cluster_from_options(options, most_workers=MAX_WORKERS)
@@ -81,6 +81,6 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     predicted: str = load(SIMULATOR)(
         script, flags, placement, servers=servers, profile=options.profile,
         as_json=options.json, plot=options.plot, offers=() if cluster is None else available_devices(cluster),
-        replan=(OFF, MIN_GAIN) if options.replan else None,
+        replan=(MILD, MIN_GAIN) if options.replan else None,
     )  # fmt: skip
     return predicted

@@ -29,7 +29,16 @@ from typing import NamedTuple
 
 from heturun.launch.supervisor.faults import Cause, Fault
 from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Recovery
-from heturun.replan.slowdowns import SlowDevices, Speeds, Spell, break_even_s
+from heturun.replan.slowdowns import (
+    CLEAR,
+    Backoff,
+    Estimates,
+    SlowDevices,
+    SpeedChange,
+    SpeedMonitor,
+    Timing,
+    break_even_s,
+)
 from pipeline.placement import Device
 
 MIN_GAIN = 1.1
@@ -37,7 +46,8 @@ HORIZON_S = 600.0  # a relaunch that the job does not need must repay its pause 
 WORKER_LOSSES = 5  # attempts in a row that may lose a worker without saving; the script may be what kills it
 HOST_LOSSES = 20  # the same for any cause
 RESTORING_GAIN = 1.01  # suffices to take back devices that a fault has cost, which would otherwise stay idle for good
-RESTORING_HORIZON_S = 6 * 3600.0
+LONG_HORIZON_S = 6 * 3600.0  # for those devices, and for a difference in speed that has lasted
+REPEATED_SETUP_S = 10.0  # of a host's first start before it reports its device, what a relaunch is taken to repeat
 
 
 class ReplanRules(NamedTuple):
@@ -47,13 +57,14 @@ class ReplanRules(NamedTuple):
         wait_s: how long a job that cannot go on waits for hosts.
         patience_s: how long a worker must stay off its predicted speed.
         max_restarts: how often a script that fails by itself starts again.
-        weighs_spells: a change of speed must also have cost about as much as answering it does.
+        is_wait_fixed: the patience is the whole wait, since the user has typed it. Otherwise a change of speed must
+            also have cost about as much as answering it does.
     """
 
     wait_s: float = WAIT_S
     patience_s: float = 30.0
     max_restarts: int = 0
-    weighs_spells: bool = True
+    is_wait_fixed: bool = False
 
 
 class Step(Enum):
@@ -76,7 +87,8 @@ class Decision(NamedTuple):
     Attributes:
         restores: for PLAN, whether devices do less than they have done before.
         delay_s: how long to wait before the next attempt.
-        spell: for PLAN, the change of speed that is the reason.
+        change: for PLAN, the change of speed that is the reason.
+        lasts: for PLAN, whether the reason is a difference in speed that is expected to stay.
         retries: for PLAN, the devices that were left out as slow, and are to count as healthy.
     """
 
@@ -84,7 +96,8 @@ class Decision(NamedTuple):
     reason: str = ""
     restores: bool = False
     delay_s: float = 0.0
-    spell: Spell | None = None
+    change: SpeedChange | None = None
+    lasts: bool = False
     retries: frozenset[Device] = frozenset()
 
 
@@ -164,7 +177,7 @@ class ReplanState:
 
     Attributes:
         paused_at: when training last stopped; None while the job trains.
-        pause_s: the length of the last pause, or of the first start-up.
+        pause_s: the length of the last pause, or an estimate from the first start-up.
         transfer_s: how much of that pause the transfer of state was predicted to take.
         training_since: when the running attempt began to train.
         considered: the situation that was last planned for; None if the layout is a guess.
@@ -180,7 +193,8 @@ class ReplanState:
     transfer_s: float = 0.0
     training_since: float = inf
     considered: Situation | None = None
-    speeds: Speeds = field(default_factory=Speeds)
+    monitor: SpeedMonitor = field(default_factory=SpeedMonitor)
+    backoff: Backoff = field(default_factory=Backoff)
     slow_devices: SlowDevices = field(default_factory=SlowDevices)
     optional: int = 0
     proven: frozenset[str] = frozenset()
@@ -208,30 +222,40 @@ class ReplanState:
             hosts &= self.considered.hosts
             left_out |= self.considered.left_out
         considered = None if hosts is None else Situation(hosts, left_out=left_out)
-        return replace(self, training_since=inf, considered=considered, speeds=self.speeds.afresh())
+        return replace(self, training_since=inf, considered=considered).planned()
 
     def waited(self, now: float) -> ReplanState:
         """Return the state after a wait for hosts, which is no part of a relaunch's cost."""
         return replace(self, paused_at=now)
 
-    def training(self, used: frozenset[str], now: float) -> ReplanState:
-        """Return the state once the workers on the hosts `used` have made an update."""
+    def training(self, used: frozenset[str], now: float, *, reported_at: float | None = None) -> ReplanState:
+        """Return the state once the workers on the hosts `used` have made an update.
+
+        Args:
+            reported_at: when the last of them has reported its device, and so had its model and its data.
+        """
         if self.training_since < inf or self.paused_at is None:
             return self
+        pause_s = now - self.paused_at
+        if reported_at is not None and not used <= self.proven:  # only a host's first start downloads and tokenises
+            setup_s = max(REPEATED_SETUP_S, self.pause_s) + self.transfer_s
+            pause_s = min(pause_s, setup_s + now - reported_at)
         return replace(
             self,
             paused_at=None,
-            pause_s=now - self.paused_at,
+            pause_s=pause_s,
             training_since=now,
-            speeds=self.speeds.resumed(now, now - self.paused_at),
+            backoff=self.backoff.resumed(now, pause_s),
             proven=self.proven | used,
             history=self.recovery.trains(*(Part(Kind.HOST, host) for host in used)),
         )
 
-    def measured(self, times: Mapping[str, float], now: float) -> ReplanState:
-        """Return the state with each worker's ratio of measured to predicted compute time since the last call."""
-        speeds = replace(self.speeds, patience_s=self.rules.patience_s)
-        return replace(self, speeds=speeds.measured(times, now))
+    def measured(self, timings: Mapping[str, Timing], now: float) -> ReplanState:
+        """Return the state with each worker's timing since the last call."""
+        monitor = self.monitor.measured(timings, now)
+        has_left_out = self.considered is not None and bool(self.considered.slow)
+        backoff = self.backoff.observed(self.monitor, monitor, now, has_left_out=has_left_out)
+        return replace(self, monitor=monitor, backoff=backoff)
 
     def decide(self, situation: Situation, now: float) -> tuple[ReplanState, Decision | None]:
         """Return the new state and what to do about a running attempt. After PLAN, call it only once that is done."""
@@ -246,13 +270,18 @@ class ReplanState:
         if now < self.training_since + self._rest_s:
             if before is not None:  # a host that goes and comes back meanwhile counts as having joined
                 before = before._replace(hosts=before.hosts & situation.hosts)
-            return replace(self, considered=before), None
-        slow = self.slow_devices.observed(situation.idle_share, self.speeds, now, training_since=self.training_since)
+            decision = self._plan_for_speed(now) if self.rules.is_wait_fixed else None
+            return replace(self, considered=before), decision
+        slow_devices = self.slow_devices.observed(
+            situation.idle_share,
+            self.monitor,
+            now,
+            training_since=self.training_since,
+            workers=self._workers_on_trial(situation),
+        )
         state = self
-        if slow != self.slow_devices or slow.on_trial or situation.slow:
-            suspects = frozenset(name for name, device in situation.workers if device in slow.on_trial)
-            speeds = replace(self.speeds, suspects=suspects, has_left_out=bool(situation.slow))
-            state = replace(self, slow_devices=slow, speeds=speeds)
+        if slow_devices != self.slow_devices:
+            state = replace(self, slow_devices=slow_devices)
         return replace(state, considered=situation), state._why_plan(situation, now)
 
     def _why_plan(self, situation: Situation, now: float) -> Decision | None:
@@ -268,52 +297,116 @@ class ReplanState:
         recovered = [part for part in self.considered.left_out - situation.left_out if part.host in situation.hosts]
         if recovered:
             return Decision(Step.PLAN, f"{', '.join(sorted(map(str, recovered)))} can be tried again", restores=True)
-        spell = self.speeds.due(now)
-        if spell is not None:
-            return Decision(Step.PLAN, spell.describe(), restores=not spell.is_slower, spell=spell)
-        if situation.is_uneven and self.speeds.confirm_predictions:
-            return Decision(Step.PLAN, "the devices differ in speed")
-        if now >= self.slow_devices.retry_at(situation.idle_share, self.pause_s, short_s=self.speeds.least_s):
+        decision = self._plan_for_speed(now)
+        if decision is not None:
+            return decision
+        if situation.is_uneven and self.monitor.confirms_predictions:
+            return Decision(Step.PLAN, "the devices differ in speed", lasts=True)
+        if now >= self.slow_devices.retry_at(situation.idle_share, self.pause_s, short_s=self.backoff.wait_s):
             devices = ", ".join(sorted(map(str, situation.slow)))
             return Decision(Step.PLAN, f"{devices} may no longer be slow", restores=True, retries=situation.slow)
         return None
 
+    def _plan_for_speed(self, now: float) -> Decision | None:
+        """Return the decision to plan for the slowest worker, or else for the fastest, if a change is due."""
+        changes = [change for change in self._lasting_changes(now) if self.monitor.still_shows(change)]
+        if all(now < change.postponed_until for change in changes):
+            return None
+        change = changes[0]
+        restores = not change.is_slower and change.size >= CLEAR
+        return Decision(Step.PLAN, self.monitor.describe(change), restores=restores, change=change, lasts=True)
+
+    def _workers_on_trial(self, situation: Situation | None) -> list[str]:
+        """Return the workers whose devices have just been taken back, so that a slowdown of theirs is an old one."""
+        if situation is None or not self.slow_devices.on_trial:
+            return []
+        return [name for name, device in situation.workers if device in self.slow_devices.on_trial]
+
+    def _backoff_ends_at(self, change: SpeedChange) -> float:
+        """Return when a change will have outlasted the short slowdowns. Only a new slowdown has to."""
+        if self.rules.is_wait_fixed or not change.is_slower or change.worker in self._workers_on_trial(self.considered):
+            return -inf
+        return change.since + self.backoff.wait_s
+
+    def _lasting_changes(self, now: float) -> list[SpeedChange]:
+        return [change for change in self.monitor.confirmed if now >= self._backoff_ends_at(change)]
+
+    def _briefly_slow(self, now: float) -> set[str]:
+        """Return the workers that are slow, but may be so for no longer than others have been."""
+        if self.rules.is_wait_fixed or not self.backoff.wait_s:
+            return set()
+        return self.monitor.clearly_slow() - {change.worker for change in self._lasting_changes(now)}
+
+    def estimates(self) -> Estimates:
+        """Return the workers' times to plan with, as of the newest measurement."""
+        now = max((measurement.time for measurement in self.monitor.window), default=-inf)
+        return self.monitor.estimates(without=self._briefly_slow(now))
+
+    def awaited(self, now: float) -> tuple[SpeedChange, float] | None:
+        """Return the largest change that has outlasted the patience but must last longer, and until when."""
+        if self.rules.is_wait_fixed:
+            return None
+        for change in self.monitor.confirmed:
+            due_at = max(change.postponed_until, self._backoff_ends_at(change), self.training_since + self._rest_s)
+            if now < due_at:
+                return change, due_at
+        return None
+
     def planned(self) -> ReplanState:
-        """Return the state after planning, whose predictions account for all that was measured."""
-        return replace(self, speeds=self.speeds.afresh())
+        """Return the state for new predictions, to which the measurements so far do not refer."""
+        return replace(self, monitor=SpeedMonitor(patience_s=self.rules.patience_s, is_calibrated=self.optional > 0))
 
     def retried(self, devices: frozenset[Device]) -> ReplanState:
         """Return the state after planning with the devices that were left out as slow."""
-        return replace(self, slow_devices=self.slow_devices.tried(devices), speeds=replace(self.speeds, answered=None))
+        backoff = replace(self.backoff, answered=None)
+        return replace(self, slow_devices=self.slow_devices.tried(devices), backoff=backoff)
 
-    def weighed(self, spell: Spell, gain: float, now: float, *, transfer_s: float = 0.0) -> tuple[ReplanState, bool]:
-        """Return the new state, and whether to relaunch now for a spell, with a layout that `repays`."""
-        is_new = spell.worker not in self.speeds.suspects
-        if self.rules.weighs_spells and is_new:
-            due_at = spell.since + break_even_s(self._next_pause_s(transfer_s), gain)
-            if gain < MIN_GAIN and self.speeds.is_restless(now):  # the next spell may suit the running layout again
-                due_at = max(due_at, now + self.speeds.least_s)
+    def weighed(
+        self, change: SpeedChange, gain: float, now: float, *, transfer_s: float = 0.0
+    ) -> tuple[ReplanState, bool]:
+        """Return the new state, and whether to relaunch now for a change of speed, with a layout that `repays`."""
+        is_new = change.worker not in self._workers_on_trial(self.considered)
+        if is_new and not self.rules.is_wait_fixed:
+            due_at = change.since + break_even_s(self._next_pause_s(transfer_s), gain)
+            if gain < MIN_GAIN:  # while slowdowns come and go, the next may suit the running layout again
+                due_at = max(due_at, self.backoff.calm_at(self.rules.patience_s))
+                if self._briefly_slow(now):
+                    due_at = max(due_at, now + self.backoff.wait_s)
             if now < due_at:
-                return replace(self, speeds=self.speeds.postponing(due_at)), False
-        # A small gain is taken only after a long wait, which says nothing about the length of spells.
-        speeds = replace(self.speeds, answered=spell if is_new and gain >= MIN_GAIN else None)
-        slow_devices = replace(self.slow_devices, measuring_s=speeds.span_s)
-        return replace(self, speeds=speeds, slow_devices=slow_devices), True
+                return replace(self, monitor=self.monitor.postponing(self._lasting_changes(now), due_at)), False
+        # A mild change or a small gain is answered after a long wait, which says nothing about the length of slowdowns.
+        is_prompt = is_new and gain >= MIN_GAIN and change.size >= CLEAR
+        backoff = replace(self.backoff, answered=change if is_prompt else None)
+        slow_devices = replace(self.slow_devices, measuring_s=self.monitor.span_s)
+        return replace(self, backoff=backoff, slow_devices=slow_devices), True
 
     def _next_pause_s(self, transfer_s: float) -> float:
         """Return the last pause, with `transfer_s` for the next relaunch's state in place of that one's transfer."""
         return max(0.0, self.pause_s - self.transfer_s) + transfer_s
 
     def repays(
-        self, current: float, proposed: float, *, left_s: float = inf, transfer_s: float = 0.0, restores: bool = False
+        self,
+        current: float,
+        proposed: float,
+        *,
+        left_s: float = inf,
+        transfer_s: float = 0.0,
+        restores: bool = False,
+        lasts: bool = False,
     ) -> bool:
-        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`."""
+        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`.
+
+        Args:
+            restores, lasts: as in a `Decision`.
+        """
         pause_s = self._next_pause_s(transfer_s)
-        if restores and proposed >= RESTORING_GAIN * current:
-            remaining_s = min(left_s, RESTORING_HORIZON_S)
-            if proposed * (remaining_s - pause_s) > current * remaining_s:
-                return True
+        remaining_s = min(left_s, LONG_HORIZON_S)
+        gains_in_the_end = proposed * (remaining_s - pause_s) > current * remaining_s
+        if restores and proposed >= RESTORING_GAIN * current and gains_in_the_end:
+            return True
         horizon_s = max(HORIZON_S, 2 * pause_s)
+        if lasts:
+            horizon_s = max(horizon_s, remaining_s)
         catches_up = proposed * (horizon_s - pause_s) > current * horizon_s
         if proposed < MIN_GAIN * current or not catches_up:
             return False

@@ -616,7 +616,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     overrides = {
         "wait_s": options.wait_for_hosts,
         "patience_s": options.replan_after,
-        "weighs_spells": options.replan_after is None,
+        "is_wait_fixed": options.replan_after is not None,
         "max_restarts": options.max_restarts,
     }
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})

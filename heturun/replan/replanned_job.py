@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
@@ -17,8 +18,9 @@ from heturun.launch.supervisor.job_view import SILENT_S, WorkerReport
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS, RootCause
 from heturun.replan.policy import Decision, Ending, Situation, Step
 from heturun.replan.speed_trial import Reading
+from pipeline.core.loading_time import Loading, slowest_loading
 from pipeline.placement import Device
-from pipeline.replan.workload import WORKLOAD
+from pipeline.replan.workload import DEVICE, WORKLOAD
 
 REVIEW_S = 0.25  # between two looks at the hosts
 
@@ -35,6 +37,7 @@ class ReplannedJob(Job):
 
     Attributes:
         decision: the one that `review` has made.
+        reported_at: when a worker has last reported its device.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class ReplannedJob(Job):
         self._counted_losses = 0
         self._has_workload = is_restart
         self.decision: Decision | None = None
+        self.reported_at: float | None = None
 
     def situation(self, hosts: Collection[str], leaving: Collection[str]) -> Situation:
         """Describe this attempt to the policy, given the hosts that stay and those that leave."""
@@ -95,6 +99,17 @@ class ReplannedJob(Job):
             updates_before, seconds_before = before[rank]
             seconds_per_update[rank] = (seconds - seconds_before) / (updates - updates_before)
         return seconds_per_update
+
+    def loading_times(self, statuses: Mapping[int, WorkerReport]) -> dict[int, Loading]:
+        """Return the loading time of each pipeline that has one, by the rank of its first stage."""
+        times = {}
+        for rank, first in statuses.items():
+            if first["stage"] == 0:
+                stages = [row for row in statuses.values() if row["pipeline"] == first["pipeline"]]
+                loading = slowest_loading(row.get("loading") for row in stages)
+                if loading is not None:
+                    times[rank] = loading
+        return times
 
     def readings(self, statuses: Mapping[int, WorkerReport]) -> dict[int, Reading]:
         """Return how much each pipeline has trained; empty unless all are live and have said so."""
@@ -195,6 +210,8 @@ class ReplannedJob(Job):
         super()._handle_event(event)
         if isinstance(event, Published) and event.key == WORKLOAD:
             self._has_workload = True
+        elif isinstance(event, Published) and event.key == DEVICE:
+            self.reported_at = time.monotonic()
         self._observe(event)
 
     @override

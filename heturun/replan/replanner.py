@@ -1,7 +1,7 @@
 """What the launcher knows of a job's model and devices under --replan, and the layouts that it derives from that.
 
 workers publish the workload and their devices ─┐
-their measured compute times ───────────────────┼──► offers ──► `pipeline.replan.planner` ──► `Launch`
+their measured compute and loading times ───────┼──► offers ──► `pipeline.replan.planner` ──► `Launch`
 the hosts that are there now ───────────────────┘
 """
 
@@ -18,13 +18,14 @@ from typing import Any
 
 from heturun.launch.events import JobEvent, Published
 from heturun.replan.admission import Member
-from heturun.replan.slowdowns import OFF
+from heturun.replan.slowdowns import CLEAR, MILD
 from pipeline.core.io.formatting import human_bytes
+from pipeline.core.loading_time import Loading
 from pipeline.core.sections import format_partitions
 from pipeline.models.profile_file import LinkCost
 from pipeline.placement import Device, Placement, of_depths, rcpu
 from pipeline.replan import state_transfer
-from pipeline.replan.planner import Forecast, Offer, least_bytes, needed_bytes, predict, replan
+from pipeline.replan.planner import Forecast, Offer, divide_in_place, least_bytes, needed_bytes, predict, replan
 from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 
 NAME = "replanned"
@@ -170,21 +171,22 @@ class Replanner:
             )
         return self._forecast
 
-    def calibrate(self, ratios: Mapping[int, float]) -> None:
-        """Correct the devices' speeds, given each rank's ratio of measured to predicted compute time."""
+    def calibrate(self, ratios: Mapping[int, float], loading: Mapping[int, Loading]) -> None:
+        """Correct the devices' speeds, given each rank's measured over its predicted compute time, and its loading."""
         forecast = self.forecast()
         if forecast is None:
             return
         for rank, ratio in ratios.items():
             device = self._running[rank]
             slowdown = ratio * forecast.slowdowns[rank]
-            self._offers[device] = self._offers.get(device, Offer(device))._replace(slowdown=slowdown)
+            offer = self._offers.get(device, Offer(device))
+            self._offers[device] = offer._replace(slowdown=slowdown, loading=loading.get(rank, offer.loading))
         self._forecast = None
 
     def has_uneven_devices(self) -> bool:
         """Return whether the running devices are predicted to differ in speed, so that none seems a straggler."""
         forecast = self.forecast()
-        return forecast is not None and forecast.speed_range >= OFF
+        return forecast is not None and forecast.speed_range >= MILD
 
     def draft(self) -> Replanner:
         """Return a copy with which to plan for speeds that may not last."""
@@ -202,7 +204,7 @@ class Replanner:
         """Return the devices of these hosts that have no worker, and were slower than the others when they had one."""
         slowdowns = {device: offer.slowdown for device, offer in self._offers.items() if offer.slowdown}
         running = [slowdowns.pop(device) for device in set(self._running) if device in slowdowns]
-        least = OFF * median_low(running or [1.0])
+        least = CLEAR * median_low(running or [1.0])
         return frozenset(device for device, slowdown in slowdowns.items() if device.host in hosts and slowdown >= least)
 
     def forget_slowdowns(self, devices: Collection[Device]) -> None:
@@ -276,6 +278,15 @@ class Replanner:
         choices = [[offer for offer in choice if offer.device not in without] for choice in choices]
         return partial(self._propose, workload, members, choices, None if afresh else self.launch.layout)
 
+    def share_proposer(self, members: Sequence[Member]) -> Callable[[], Launch | None]:
+        """Return the slow call that finds the best shares for the running layout, whose cuts and devices stay."""
+        assert self.workload is not None and self.launch.layout is not None
+        workload = self._with_links(Workload.from_json(self.workload), self._links)
+        offers = self._offers_of_all(members, workload, members)
+        layout = self.launch.layout
+        first_host = self._running[0].host
+        return lambda: _launch_of(divide_in_place(workload, offers, layout), first_host)
+
     def _offers_of_all(
         self, members: Sequence[Member], workload: Workload | None, limited: Collection[Member]
     ) -> list[Offer]:
@@ -310,7 +321,7 @@ class Replanner:
         return replace(workload, profile=replace(profile, links=(*profile.links, *new)), relay_host=self._relay_host)
 
     def to_values(self) -> dict[str, Any]:
-        """Return what another launcher needs to go on, as JSON values. It measures the devices again."""
+        """Return what another launcher needs to go on, as JSON values, but for the devices' speeds."""
         on_gpus = any(device.kind == "gpu" for device in self._running)
         return {"workload": self.workload, "on_gpus": on_gpus}
 
@@ -320,6 +331,23 @@ class Replanner:
         if self.workload is not None:
             Workload.from_json(self.workload)
         self._running = [Device(NAME, "gpu" if values["on_gpus"] else "cpu", 0)]  # of no host, so only its kind counts
+
+    def speeds_to_values(self) -> list[Any]:
+        """Return what has been measured of every device, as JSON values."""
+        values = []
+        for device, offer in self._offers.items():
+            measured = [offer.memory_bytes, offer.speed, offer.slowdown, offer.loading and list(offer.loading)]
+            values.append([device.host, device.kind, device.index, *measured])
+        return values
+
+    def restore_speeds(self, values: Any) -> None:
+        """Plan with an earlier launcher's `speeds_to_values`; raise `ValueError` if they are malformed."""
+        try:
+            offers = {offer.device: offer for offer in map(_stored_offer, values)}
+        except TypeError as error:
+            raise ValueError(f"the devices' speeds are malformed: {error}") from None
+        self._offers = offers | self._offers
+        self._forecast = None
 
     def _running_offers(self) -> list[Offer]:
         return [
@@ -360,6 +388,15 @@ class Replanner:
         return limited
 
 
+def _stored_offer(values: Any) -> Offer:
+    host, kind, index, memory_bytes, speed, slowdown, loading = values
+    numbers = [number for number in (memory_bytes, speed, slowdown) if number is not None]
+    if kind not in ("cpu", "gpu") or not all(0 < number < inf for number in numbers):
+        raise ValueError(f"the measurements of a device on {host} are not valid")
+    loading = None if loading is None else Loading.from_values(loading)
+    return Offer(Device(str(host), kind, int(index)), memory_bytes, speed, slowdown, loading=loading)
+
+
 def _unmeasured(device: Device, member: Member, workload: Workload | None) -> Offer:
     """Return the offer of a device that has had no worker, from its host's benchmark or from the cluster file."""
     node = member.node
@@ -374,13 +411,15 @@ def _unmeasured(device: Device, member: Member, workload: Workload | None) -> Of
 
 
 def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -> Launch | None:
-    """Plan, and number first a pipeline that begins on the first offer's host, since rank 0 writes the reports."""
     best = replan(workload, offers, current)
-    if best is None:
-        return None
+    return None if best is None else _launch_of(best, offers[0].device.host)
+
+
+def _launch_of(best: Forecast, first_host: str) -> Launch:
+    """Number first a pipeline that begins on `first_host`, since rank 0 writes the reports."""
     pipelines = best.placement.pipelines
     layout = best.layout
-    order = sorted(range(len(pipelines)), key=lambda pipeline: pipelines[pipeline][0].host != offers[0].device.host)
+    order = sorted(range(len(pipelines)), key=lambda pipeline: pipelines[pipeline][0].host != first_host)
     partitions = tuple(layout.partitions[pipeline] for pipeline in order)
     shares = tuple(layout.microbatches[pipeline] for pipeline in order)
     placement = Placement.of_pipelines(NAME, [pipelines[pipeline] for pipeline in order])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from math import inf
 from typing import NamedTuple
@@ -15,13 +15,16 @@ from heturun.replan.policy import (
 )
 from heturun.replan.replanned_job import ReplannedJob
 from heturun.replan.replanner import NAME, Launch, Replanner
+from heturun.replan.slowdowns import CLEAR, MILD, Estimates, SpeedChange, Timing
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 from heturun.replan.speed_trial import SpeedMeter, SpeedTrials, corrected_proposer
 from heturun.replan.waiting import in_background
+from pipeline.core.loading_time import Loading
+from pipeline.replan.planner import Forecast
 from pipeline.sync.registry import ASYNCHRONOUS
 
 MEASURE_S = 1.0  # between two polls of the workers' speeds
-SHORT_SPELLS = 2  # after which partial reduce is advised
+SHORT_SLOWDOWNS = 2  # after which partial reduce is advised
 
 
 class _Proposal(NamedTuple):
@@ -39,7 +42,7 @@ class _Planning(NamedTuple):
     proposal: Future[_Proposal]
 
 
-class _Change(NamedTuple):
+class _Improvement(NamedTuple):
     """A layout, its gain in progress as predicted and as corrected by trials, and the time to transfer the state."""
 
     launch: Launch
@@ -57,6 +60,22 @@ def _compared(speed: float, launch: Launch, other_speed: float, other: Launch) -
         return f"{text} (sample efficiency {launch.efficiency:.2f} in place of {other.efficiency:.2f})"
     direction = "higher" if launch.efficiency > other.efficiency else "lower"
     return f"{text} (probably at a {direction} sample efficiency)"
+
+
+def _timing(forecast: Forecast, rank: int, compute_s: float, loading: Loading | None) -> Timing:
+    """Compare a worker's compute seconds per update, and its loading time, with the prediction."""
+    compute_ratio = forecast.slowdown(rank, compute_s) / forecast.slowdowns[rank]
+    predicted_s = forecast.own_s(rank)
+    if loading is None or not predicted_s:
+        return Timing(compute_ratio, compute_ratio)
+    own_s = loading.with_compute(compute_ratio * forecast.busy_s[rank], forecast.samples[rank])
+    return Timing(own_s / predicted_s or 1.0, compute_ratio, loading)
+
+
+def _calibrate(replanner: Replanner, job: ReplannedJob, estimates: Estimates) -> None:
+    ranks = {str(process): process.rank for process in job.plan.processes}
+    compute_ratios = {ranks[worker]: ratio for worker, ratio in estimates.compute_ratios.items()}
+    replanner.calibrate(compute_ratios, {ranks[worker]: loading for worker, loading in estimates.loading.items()})
 
 
 class Review:
@@ -99,6 +118,8 @@ class Review:
         self._is_planned = replanner.launch.placement.name == NAME  # else the layout is the user's
         self._devices = replanner.launch.devices
         self._has_advised = False
+        self._announced: set[tuple[bool, bool]] = set()  # kinds of waits, since speeds were last steady
+        self._loads_slowly = 0  # measurements in a row in which all pipelines have
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
 
@@ -139,15 +160,35 @@ class Review:
         if self._planning is not None:
             return self._judge(job, situation.lost, now)
         self.state = state
-        if decision is not None and self._replanner.forecast() is not None:
-            self._plan(job, decision)
+        if decision is None:
+            self._announce_wait(job, now)
+        elif self._replanner.forecast() is not None:
+            self._plan(job, decision, situation.lost)
         return None
 
-    def _plan(self, job: ReplannedJob, decision: Decision) -> None:
-        """Start planning. New speeds stay in a draft, so that the measurements go on showing how long a spell lasts."""
-        if decision.spell is not None:
+    def _announce_wait(self, job: ReplannedJob, now: float) -> None:
+        """Say that a change of speed has been seen, and how long it must last; not for each of many short ones."""
+        monitor = self.state.monitor
+        if not monitor.changes and self.state.backoff.short_count < SHORT_SLOWDOWNS:
+            self._announced.clear()
+        awaited = self.state.awaited(now)
+        if awaited is None:
+            return
+        change, due_at = awaited
+        kind = (change.is_slower, due_at == change.postponed_until)
+        if kind not in self._announced:
+            self._announced.add(kind)
+            wait = f"the job waits until that has lasted {due_at - change.since:.0f} s (--replan-after)"
+            job.console.note(f"{monitor.describe(change)}; {wait}")
+
+    def _plan(self, job: ReplannedJob, decision: Decision, lost: frozenset[int]) -> None:
+        """Start planning. New speeds stay in a draft, so that the measurements still show how long a change lasts."""
+        monitor = self.state.monitor
+        if decision.change is not None:
             replanner = self._replanner.draft()
-            replanner.calibrate(self._ratios_by_rank(job))
+            _calibrate(replanner, job, self.state.estimates())
+            if self._ends_mild_slowdown(job, decision.change):
+                decision = decision._replace(restores=True)
         elif decision.retries:
             replanner = self._replanner.draft()
             replanner.forget_slowdowns(decision.retries)
@@ -158,9 +199,19 @@ class Review:
         propose = corrected_proposer(
             replanner, self.trials, self._hosts.working(), afresh=self.guessed, without=self._hosts.failed_devices()
         )
+        if decision.change is not None and not lost and all(map(monitor.is_of_loading, monitor.confirmed)):
+            propose = replanner.share_proposer(self._hosts.working())
         first_host = job.plan.who(0).host
         proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
         self._planning = _Planning(decision, replanner, proposal)
+
+    def _ends_mild_slowdown(self, job: ReplannedJob, change: SpeedChange) -> bool:
+        """Return whether a change is the recovery of a worker that is planned as slow, however small the change is."""
+        forecast = self._replanner.forecast()
+        if forecast is None or change.is_slower:
+            return False
+        rank = next(process.rank for process in job.plan.processes if str(process) == change.worker)
+        return MILD <= forecast.lag(rank) < MILD / change.factor
 
     def _count_losses(self, job: ReplannedJob, now: float) -> None:
         """Keep a device or a joined host out of the next layouts if an elastic job loses pipelines through it."""
@@ -185,7 +236,7 @@ class Review:
         is_same_shape = set(baseline.launch.placement.depths) == set(running.placement.depths)
         is_same_hosts = set(running.placement.hosts) <= set(baseline.launch.placement.hosts)
         is_comparable = self.state.slow_devices.on_trial or (is_same_shape and is_same_hosts)
-        if is_comparable and self._meter.spans(self._meter.window_s) and self.state.speeds.off:
+        if is_comparable and self._meter.spans(self._meter.window_s) and self.state.monitor.has_clear_difference:
             self.trials = self.trials.ended()  # a device is to blame, and the planner will learn of that
             return None
         self.trials, faster = self.trials.judge(running, self._meter)
@@ -207,7 +258,7 @@ class Review:
         if not job.grace.saves or not any(row["updates"] for row in rows.values()):
             return
         forecast = self._replanner.forecast()
-        self.state = self.state.training(used, now)
+        self.state = self.state.training(used, now, reported_at=job.reported_at)
         self.trained = self._replanner.launch
         readings = job.readings(rows)
         if readings:
@@ -218,12 +269,37 @@ class Review:
         if forecast is None:
             return
         compute_s = job.compute_times(rows)
-        if compute_s:
-            ratios = {rank: forecast.slowdown(rank, compute_s[rank]) / forecast.slowdowns[rank] for rank in compute_s}
-            self.state = self.state.measured({str(job.plan.who(rank)): ratios[rank] for rank in ratios}, now)
-        if not self._has_advised and self.state.speeds.short_spells >= SHORT_SPELLS:
+        if not compute_s:
+            return
+        loading = job.loading_times(rows)
+        names = {process.rank: str(process) for process in job.plan.processes}
+        timings = {}
+        for rank, seconds in compute_s.items():
+            timings[names[rank]] = _timing(forecast, rank, seconds, loading.get(rank))
+        self.state = self.state.measured(timings, now)
+        self._watch_loading(job, forecast, compute_s, loading)
+        if not self._has_advised and self.state.backoff.short_count >= SHORT_SLOWDOWNS:
             self._has_advised = True
             self._advise_partial_reduce(job)
+
+    def _watch_loading(
+        self, job: ReplannedJob, forecast: Forecast, compute_s: Mapping[int, float], loading: Mapping[int, Loading]
+    ) -> None:
+        """Advise once if loading holds back every pipeline, since no layout helps against that."""
+        factors = []
+        for pipeline in range(forecast.placement.num_pipelines if loading else 0):
+            ranks = forecast.placement.ranks_of(pipeline)
+            busiest_s = max(compute_s.get(rank, 0.0) for rank in ranks)
+            if busiest_s:
+                own_s = loading.get(ranks[0], Loading()).with_compute(busiest_s, forecast.samples[ranks[0]])
+                factors.append(own_s / busiest_s)
+        least = min(factors, default=1.0)
+        self._loads_slowly = self._loads_slowly + 1 if least >= CLEAR else 0
+        monitor = self.state.monitor
+        if monitor.is_full and self._loads_slowly >= len(monitor.window):
+            problem = f"every replica loads its data slowly, and takes at least {least:.1f} times its compute time"
+            remedy = "give more loader processes (--workers), or use faster storage"
+            job.console.advise("--workers for all", f"{problem}; a relaunch cannot mend that, so {remedy}")
 
     def _advise_partial_reduce(self, job: ReplannedJob) -> None:
         script = job.plan.training_script
@@ -233,13 +309,9 @@ class Review:
             problem = "slowdowns come and go faster than relaunches can follow"
             job.console.advise("--preduce", f"{problem}; under partial reduce (--preduce), no replica waits for them")
 
-    def _ratios_by_rank(self, job: ReplannedJob) -> dict[int, float]:
-        ratios = self.state.speeds.trusted_ratios
-        return {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
-
     def calibrate(self, job: ReplannedJob) -> None:
         """Correct the planner's speeds of the devices by what has been measured."""
-        self._replanner.calibrate(self._ratios_by_rank(job))
+        _calibrate(self._replanner, job, self.state.estimates())
         self.state = self.state.planned()
 
     def _judge(self, job: ReplannedJob, lost: frozenset[int], now: float) -> Decision | None:
@@ -252,31 +324,28 @@ class Review:
         self.guessed = False
         if decision.retries:
             self.state = self.state.retried(decision.retries)
-        change = self._worthwhile_change(job, planning, lost)
-        if decision.spell is not None:
-            if change is not None:
-                self.state, is_due = self.state.weighed(decision.spell, change.gain, now, transfer_s=change.transfer_s)
+        better = self._worthwhile_layout(job, planning, lost)
+        if decision.change is not None:
+            if better is not None:
+                self.state, is_due = self.state.weighed(decision.change, better.gain, now, transfer_s=better.transfer_s)
                 if not is_due:
-                    lasted_s = self.state.speeds.due_at - decision.spell.since
-                    waiting = f"{decision.reason}; a relaunch follows once such a change has lasted {lasted_s:.0f} s"
-                    job.console.advise("--replan-after", f"{waiting} (--replan-after)")
                     return None
             self._replanner.accept(planning.replanner)
             self.state = self.state.planned()
-        if change is None:
+        if better is None:
             return None
         if decision.retries:
             self._replanner.accept(planning.replanner)
 
-        self.state = self.state.draining(now, optional=True, transfer_s=change.transfer_s)
-        self.proposal = change.launch
-        if lost or change.predicted_gain == inf:  # a layout with a lost pipeline is none to go back to
+        self.state = self.state.draining(now, optional=True, transfer_s=better.transfer_s)
+        self.proposal = better.launch
+        if lost or better.predicted_gain == inf:  # a layout with a lost pipeline is none to go back to
             self.trials = self.trials.ended()
         else:
-            self.trials = self.trials.begun(planning.replanner.launch, self._meter, gain=change.predicted_gain)
+            self.trials = self.trials.begun(planning.replanner.launch, self._meter, gain=better.predicted_gain)
         return Decision(Step.DRAIN, decision.reason)
 
-    def _worthwhile_change(self, job: ReplannedJob, planning: _Planning, lost: frozenset[int]) -> _Change | None:
+    def _worthwhile_layout(self, job: ReplannedJob, planning: _Planning, lost: frozenset[int]) -> _Improvement | None:
         """Return the proposal if it would repay its pause, or else say why the layout stays."""
         decision, replanner, future = planning
         reason = decision.reason
@@ -298,7 +367,10 @@ class Review:
         proposed = self.trials.expected(launch, running)
         transfer_s = replanner.transfer_s(launch, lacking_frozen, lost)
         left_s = self._left_s()
-        if not self.state.repays(current, proposed, left_s=left_s, transfer_s=transfer_s, restores=decision.restores):
+        repays = self.state.repays(
+            current, proposed, left_s=left_s, transfer_s=transfer_s, restores=decision.restores, lasts=decision.lasts
+        )
+        if not repays:
             why = f"{_compared(proposed / launch.efficiency, launch, current_speed, running)} would not repay the pause"
             if proposed < predicted:
                 why = "the job was measured to be slower with the other one"
@@ -307,11 +379,14 @@ class Review:
             elif transfer_s >= 1:
                 why += f", with {transfer_s:.0f} s to transfer the state"
             self.why_unchanged = f"the layout stays, since {why}"
-            job.console.note(f"{reason}; {self.why_unchanged}")
+            if decision.change is not None and decision.change.size < CLEAR:  # a busy host has many of these
+                job.console.advise(f"a mild change of {decision.change.worker}", f"{reason}; {self.why_unchanged}")
+            else:
+                job.console.note(f"{reason}; {self.why_unchanged}")
             return None
         if not current:
-            return _Change(launch, inf, inf, transfer_s)
-        return _Change(launch, predicted / current, proposed / current, transfer_s)
+            return _Improvement(launch, inf, inf, transfer_s)
+        return _Improvement(launch, predicted / current, proposed / current, transfer_s)
 
     def _left_s(self) -> float:
         """Estimate how much longer the running attempt would train."""

@@ -1,60 +1,105 @@
 """When --replan answers a change of speed, and when it tries a slow device again. It is pure.
 
-A *spell* is a time in which a worker is off its predicted speed. Nobody knows how long one will last, so:
+A worker's speed is its time per sample, with loading and without its waits for others, relative to the prediction.
+Nobody knows how long a slowdown will last, so:
 
-    a spell lasts for the patience   plan; relaunch once waiting has cost about as much as the pauses (`break_even_s`)
-    speeds change again soon after   the spell was short: later ones must last twice as long
-    a device is left out as slow     try it again, at growing intervals (`SlowDevices`)
+    `SpeedMonitor`   a change counts once it has lasted for the patience, and stands out from the noise
+    `break_even_s`   the job relaunches once waiting has cost about as much as the pauses
+    `Backoff`        if speeds change again soon after that, later slowdowns must last twice as long
+    `SlowDevices`    a device that is left out as slow is tried again, at growing intervals
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from math import inf
+from functools import cached_property
+from math import exp, inf, log, sqrt
 from statistics import median, median_low
 from typing import NamedTuple
 
+from pipeline.core.loading_time import Loading
 from pipeline.placement import Device
 
-OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
-CLEARLY_OFF = 1.8  # the same for a short measurement, which a busy moment on one host can distort
-MOSTLY = 0.8  # the share of its recent measurements that must be off
+# Factors between a worker's time and its prediction, relative to the other workers'.
+MILD = 1.1  # the smallest that counts as a change
+CLEAR = 1.25  # the smallest that is no error of the prediction
+LARGE = 1.8  # the smallest that a short measurement shows, since a busy moment on one host can distort that
+
+MOSTLY = 0.8  # the share of the recent measurements that must show a change
 LEAST_MEASUREMENTS = 3
-PAUSES_PER_SPELL = 1.9  # one to answer it, and nearly always another once it has ended
-SHORT_PAUSES = 5  # a spell was short if the layout for it has suited for less than this many pauses
-MEMORY = 30  # short spells are forgotten after a calm of this many times the wait that they have caused
+MOST_MEASUREMENTS = 300  # over which the size of a change is estimated
+OUTLIER_SIGMAS = 3.0  # a measurement that is closer to a change does not contradict it
+CHANGE_SIGMAS = 6.0  # standard errors that confirm a change; every worker is tested every second, for days
+ESTIMATE_SIGMAS = 4.5  # those within which the planner takes workers to be equal
+MEDIAN_STEP_SIGMAS = 0.954  # the median distance between two draws of a normal distribution
+
+PAUSES_PER_CHANGE = 1.9  # one to answer it, and nearly always another once it has ended
+SHORT_PAUSES = 5  # a change was short if the layout for it has suited for less than this many pauses
+MEMORY = 30  # short slowdowns are forgotten after a calm of this many times the wait that they have caused
 RETRY_GROWTH = 4
 LEAST_RETRY_SHARE = 0.005  # the intervals grow until the trials take this share of the time
 
 
 def break_even_s(pause_s: float, gain: float) -> float:
-    """Return how long a spell must have lasted before a relaunch that makes the job `gain` times as fast.
+    """Return how long a change must have lasted before a relaunch that makes the job `gain` times as fast.
 
-    By then the new layout would have made up for the pauses. However large the gain, a spell must also have outlasted
+    By then the new layout would have made up for the pauses. However large the gain, a change must also have outlasted
     them, or it will probably end before the new layout trains.
 
     >>> [round(break_even_s(10.0, gain)) for gain in (1.1, 2.0, 8.0)]
     [190, 19, 19]
     """
-    return PAUSES_PER_SPELL * pause_s / min(1.0, gain - 1)
+    return PAUSES_PER_CHANGE * pause_s / min(1.0, gain - 1)
+
+
+class Timing(NamedTuple):
+    """A worker's measured over its predicted time, with loading and without.
+
+    Attributes:
+        loading: as measured; only a pipeline's first stage has it.
+    """
+
+    ratio: float
+    compute_ratio: float
+    loading: Loading | None = None
+
+
+class Estimates(NamedTuple):
+    """What to plan with, by worker: its measured over its predicted compute time, and its loading time."""
+
+    compute_ratios: dict[str, float]
+    loading: dict[str, Loading]
 
 
 class Measurement(NamedTuple):
-    """Each worker's ratio of measured to predicted compute time, and that ratio relative to the other workers'."""
+    """All workers' timings over about a second, or one update.
+
+    Attributes:
+        deviations: the logarithm of each worker's ratio over the other workers'.
+        step: how far the median worker's deviation is from its last one.
+    """
 
     time: float
-    ratios: Mapping[str, float]
-    factors: Mapping[str, float]
+    timings: Mapping[str, Timing]
+    deviations: Mapping[str, float]
+    step: float
 
 
-class Spell(NamedTuple):
-    """A worker that has taken `factor` times as long as predicted since some time."""
+class SpeedChange(NamedTuple):
+    """A worker that has taken `factor` times as long as predicted since some time.
+
+    Attributes:
+        measurements: how many of the newest give the factor.
+        postponed_until: planning has found that it justifies no relaunch before this time.
+    """
 
     worker: str
     since: float
     factor: float
+    measurements: int
+    postponed_until: float = -inf
 
     @property
     def is_slower(self) -> bool:
@@ -64,175 +109,207 @@ class Spell(NamedTuple):
     def size(self) -> float:
         return max(self.factor, 1 / self.factor)
 
-    def is_shown_by(self, measurement: Measurement) -> bool:
-        factor = measurement.factors.get(self.worker, 1.0)
-        return factor >= OFF if self.is_slower else factor <= 1 / OFF
-
-    def describe(self) -> str:
-        return f"{self.worker} is {self.size:.1f} times {'slower' if self.is_slower else 'faster'} than predicted"
-
 
 @dataclass(frozen=True, kw_only=True)
-class Speeds:
-    """The workers' recent speeds, and what the job has learnt about spells over all attempts.
+class SpeedMonitor:
+    """Finds changes of speed in the measurements that refer to one prediction.
 
     Attributes:
-        patience_s: how long a worker must be off before that counts as a spell.
-        postponed: the workers whose spells have been planned for, but do not justify a relaunch before `due_at`.
-        answered: the spell for which the job was last relaunched, until it is known whether that was short.
-        short_until: it was, if another spell begins before this time.
-        least_s: how long a spell must last, after short ones.
-        history: the typical ratios of some windows in that time, each with its start.
-        suspects: the workers whose devices have just been taken back, so that a spell of theirs is an old one.
-        has_left_out: whether a device is left out as slow, so that the end of its spell cannot be seen.
-        short_spells, last_short_at: how many have ended too soon for a relaunch, and when the last has.
+        patience_s: how long a change must last before it counts.
+        is_calibrated: whether the prediction rests on earlier measurements.
+        changes: by worker; also those that may still be noise.
     """
 
     patience_s: float = 0.0
-    recent: tuple[Measurement, ...] = ()
-    spells: Mapping[str, Spell] = field(default_factory=dict)
-    postponed: frozenset[str] = frozenset()
-    due_at: float = -inf
-    answered: Spell | None = None
-    short_until: float = -inf
-    least_s: float = 0.0
-    history: tuple[tuple[float, Mapping[str, float]], ...] = ()
-    suspects: frozenset[str] = frozenset()
-    has_left_out: bool = False
-    short_spells: int = 0
-    last_short_at: float = -inf
+    is_calibrated: bool = False
+    measurements: tuple[Measurement, ...] = ()
+    changes: Mapping[str, SpeedChange] = field(default_factory=dict)
 
-    def afresh(self) -> Speeds:
-        """Return the state for new predictions, to which the measurements so far do not refer."""
-        return replace(self, recent=(), history=(), spells={}, postponed=frozenset())
+    def measured(self, timings: Mapping[str, Timing], now: float) -> SpeedMonitor:
+        """Return the state with each worker's timing since the last call."""
+        factors = _relative({worker: timing.ratio for worker, timing in timings.items()})
+        deviations = {worker: log(factor) for worker, factor in factors.items()}
+        before = self.measurements[-1].deviations if self.measurements else deviations
+        step = median(abs(deviation - before.get(worker, deviation)) for worker, deviation in deviations.items())
+        kept = max([len(self.window), *(change.measurements for change in self.changes.values())])
+        measurements = (*self.measurements[-kept:], Measurement(now, timings, deviations, step))
+        monitor = SpeedMonitor(patience_s=self.patience_s, is_calibrated=self.is_calibrated, measurements=measurements)
+        if not monitor.is_full:
+            return monitor
 
-    def resumed(self, now: float, pause_s: float) -> Speeds:
-        """Return the state once the job trains again."""
-        return replace(self, short_until=now + SHORT_PAUSES * pause_s)
+        changes = {}
+        for worker in timings:
+            earlier = self.changes.get(worker)
+            change = monitor._new_change(worker) if earlier is None else monitor._continued(earlier)
+            if change is not None:
+                changes[worker] = change
+        return replace(monitor, changes=changes) if changes else monitor
 
-    def measured(self, ratios: Mapping[str, float], now: float) -> Speeds:
-        """Return the state with each worker's ratio of measured to predicted compute time since the last call."""
-        # The newest of the old measurements stays, so that those kept span the whole of `patience_s`.
-        old = [entry for entry in self.recent if entry.time <= now - self.patience_s]
-        first = min(len(old) - 1, len(self.recent) + 1 - LEAST_MEASUREMENTS)
-        newest = Measurement(now, ratios, _relative(ratios))
-        state = replace(self, recent=(*self.recent[max(0, first) :], newest))
-        if not state._spans_patience:
-            return state
-
-        spells = {spell.worker: spell for spell in filter(None, map(state._spell_of, ratios))}
-        state = replace(state, spells=spells, postponed=self.postponed.intersection(spells))
-        ended = [spell for worker, spell in self.spells.items() if worker in ratios and worker not in spells]
-        if ended:
-            is_clear = any(spell.size >= CLEARLY_OFF for spell in ended)
-            is_another = now > self.last_short_at + self.patience_s  # the workers of one host end theirs together
-            state = replace(state, short_spells=self.short_spells + (is_clear and is_another), last_short_at=now)
-        elif self.least_s and now > self.last_short_at + MEMORY * self.least_s:
-            state = replace(state, least_s=0.0)
-        return state._judging_answer(now)._with_history(now)
-
-    def _with_history(self, now: float) -> Speeds:
-        if not self.least_s and not self.history:
-            return self
-        history = [(start, ratios) for start, ratios in self.history if start >= now - self.least_s]
-        window_start = self.recent[0].time
-        if self.least_s and (not history or window_start >= history[-1][0] + self.span_s / 2):
-            history.append((window_start, self._ratios))
-        return replace(self, history=tuple(history))
-
-    def _spell_of(self, worker: str) -> Spell | None:
-        """Return a worker's spell. Most recent measurements show it, and at its start the oldest and the newest."""
-        if worker not in self.spells and 1 / OFF < self.recent[-1].factors[worker] < OFF:
-            return None
-        factor = median(entry.factors.get(worker, 1.0) for entry in self.recent)
-        spell = Spell(worker, self.recent[0].time, factor)
-        shown = list(map(spell.is_shown_by, self.recent))
-        if sum(shown) < MOSTLY * len(shown):
-            return None
-        if worker in self.spells:
-            return spell._replace(since=self.spells[worker].since)
-        return spell if shown[0] and shown[-1] else None
-
-    def _judging_answer(self, now: float) -> Speeds:
-        """Return the state that knows whether the answered spell was short, if that has become clear."""
-        answered = self.answered
-        if answered is None:
-            return self
-        if self.recent[0].time > self.short_until and not self.has_left_out:
-            return replace(self, answered=None)
-        same_worker = self.spells.get(answered.worker)
-        has_deepened = same_worker is not None and same_worker.is_slower == answered.is_slower
-        if self.has_left_out:  # another device may have its rank now
-            has_deepened = False
-        if not self.spells or has_deepened:
-            return self
-        lasted_s = min(self.short_until, *(spell.since for spell in self.spells.values())) - answered.since
-        return replace(self, answered=None, least_s=2 * lasted_s, short_spells=self.short_spells + 1, last_short_at=now)
+    @cached_property
+    def window(self) -> tuple[Measurement, ...]:
+        """The fewest of the newest measurements that span the patience, or else all."""
+        if not self.measurements:
+            return ()
+        start = self.measurements[-1].time - self.patience_s
+        first = bisect_right(self.measurements, start, key=lambda measurement: measurement.time) - 1
+        first = min(first, len(self.measurements) - LEAST_MEASUREMENTS)
+        return self.measurements[max(0, first) :]
 
     @property
     def span_s(self) -> float:
-        return self.recent[-1].time - self.recent[0].time if self.recent else 0.0
+        return self.window[-1].time - self.window[0].time if self.window else 0.0
 
     @property
-    def _spans_patience(self) -> bool:
-        return len(self.recent) >= LEAST_MEASUREMENTS and self.recent[0].time <= self.recent[-1].time - self.patience_s
+    def is_full(self) -> bool:
+        """Whether the window spans the patience."""
+        window = self.window
+        return len(window) >= LEAST_MEASUREMENTS and window[0].time <= window[-1].time - self.patience_s
 
-    @property
-    def _lasting(self) -> list[Spell]:
-        return [
-            spell
-            for spell in self.spells.values()
-            if spell.since <= self.recent[-1].time - self.least_s or spell.worker in self.suspects
-        ]
+    @cached_property
+    def _noise(self) -> float:
+        """The standard deviation of a measurement. It comes from their steps, which a lasting change does not widen."""
+        return median(measurement.step for measurement in self.window[1:]) / MEDIAN_STEP_SIGMAS
 
-    def due(self, now: float) -> Spell | None:
-        """Return the spell to plan for now, if any: that of the slowest worker, or else of the fastest."""
-        spells = [spell for spell in self._lasting if spell.is_shown_by(self.recent[-1])]
-        if now < self.due_at and self.postponed.issuperset(spell.worker for spell in spells):
+    def _deviation(self, worker: str, count: int) -> float:
+        """Return a worker's median deviation in the newest `count` measurements."""
+        return median([measurement.deviations.get(worker, 0.0) for measurement in self.measurements[-count:]])
+
+    def _showing(self, worker: str, factor: float) -> list[bool]:
+        """Return whether each measurement of the window is nearer to this factor than to 1, or within its noise."""
+        size = abs(log(factor))
+        least = min(size / 2, size - OUTLIER_SIGMAS * self._noise)
+        sign = 1 if factor > 1 else -1
+        return [sign * measurement.deviations.get(worker, 0.0) >= least for measurement in self.window]
+
+    def _new_change(self, worker: str) -> SpeedChange | None:
+        """Return the change that most of the window shows, including its oldest and its newest measurement."""
+        window = self.window
+        if abs(window[-1].deviations[worker]) < log(MILD):
             return None
-        return max(spells, key=lambda spell: (spell.is_slower, spell.size), default=None)
+        change = SpeedChange(worker, window[0].time, exp(self._deviation(worker, len(window))), len(window))
+        if change.size < MILD:
+            return None
+        showing = self._showing(worker, change.factor)
+        if showing[0] and showing[-1] and sum(showing) >= MOSTLY * len(showing):
+            return change
+        return None
 
-    def postponing(self, until: float) -> Speeds:
-        """Return the state in which the present spells are not due before this time."""
-        workers = frozenset(spell.worker for spell in self._lasting)
-        return replace(self, postponed=workers, due_at=until)
+    def _continued(self, change: SpeedChange) -> SpeedChange | None:
+        """Return a change with the newest measurement, or None if it has ended."""
+        showing = self._showing(change.worker, change.factor)
+        if sum(showing) < MOSTLY * len(showing):
+            return None
+        count = min(change.measurements + 1, MOST_MEASUREMENTS)
+        has_jumped = abs(self._deviation(change.worker, len(showing)) - log(change.factor)) >= log(CLEAR)
+        if has_jumped:  # neither its older measurements nor its plan still hold
+            count = len(showing)
+            change = change._replace(postponed_until=-inf)
+        continued = change._replace(factor=exp(self._deviation(change.worker, count)), measurements=count)
+        if continued.size < MILD or continued.is_slower != change.is_slower:
+            return None
+        return continued
 
-    @property
-    def _ratios(self) -> dict[str, float]:
-        workers = self.recent[-1].ratios if self.recent else {}
-        return {name: median(entry.ratios[name] for entry in self.recent if name in entry.ratios) for name in workers}
+    @cached_property
+    def confirmed(self) -> list[SpeedChange]:
+        """The changes that are no noise: slowdowns first, and the largest first."""
+        changes = [
+            change
+            for change in self.changes.values()
+            if log(change.size) >= CHANGE_SIGMAS * self._noise / sqrt(change.measurements)
+        ]
+        # When half of the workers recover, the other half seem to have turned slow, and the other way round.
+        if len({change.is_slower for change in changes}) == 2:
+            changes = [change for change in changes if self._has_itself_changed(change.worker, change.factor)]
+        return sorted(changes, key=lambda change: (change.is_slower, change.size), reverse=True)
 
-    @property
-    def off(self) -> set[str]:
-        """The workers that are typically off in the recent measurements, however few those are."""
-        return {name for name, factor in _relative(self._ratios).items() if not 1 / OFF < factor < OFF}
-
-    @property
-    def confirm_predictions(self) -> bool:
-        return self._spans_patience and not self.off
-
-    @property
-    def trusted_ratios(self) -> dict[str, float]:
-        """Each worker's typical ratio, for planning.
-
-        Until the measurements span the patience, those that do not clearly differ count as equal. After short spells,
-        a worker counts only as slow as it has been throughout `least_s`.
-        """
-        ratios = self._ratios
-        if ratios and not self._spans_patience:
-            usual = median_low(ratios.values())
-            similar = [name for name, ratio in ratios.items() if usual / CLEARLY_OFF < ratio < usual * CLEARLY_OFF]
-            ratios |= dict.fromkeys(similar, usual)
-        for _, earlier in self.history:
-            ratios = {name: min(ratio, earlier.get(name, ratio)) for name, ratio in ratios.items()}
-        return ratios
-
-    def is_restless(self, now: float) -> bool:
-        """Whether a short spell is under way, or the calm since the last has been no longer than such a spell."""
-        if self.least_s and now < self.last_short_at + self.least_s / 2 + self.patience_s:
+    def _has_itself_changed(self, worker: str, factor: float) -> bool:
+        """Return whether a worker's own time, rather than the others', makes up at least half of its factor."""
+        if not self.is_calibrated:  # all predictions may share an error
             return True
-        trusted = self.trusted_ratios
-        return any(ratio >= OFF * trusted[name] for name, ratio in self._ratios.items())
+        ratio = median(
+            measurement.timings[worker].ratio for measurement in self.window if worker in measurement.timings
+        )
+        return log(ratio) / log(factor) >= 0.5
+
+    def still_shows(self, change: SpeedChange) -> bool:
+        """Return whether the newest measurement shows a change."""
+        return self._showing(change.worker, change.factor)[-1]
+
+    def postponing(self, changes: Collection[SpeedChange], until: float) -> SpeedMonitor:
+        """Return the state in which these changes justify no relaunch before that time."""
+        postponed = {change.worker: change._replace(postponed_until=until) for change in changes}
+        return replace(self, changes={**self.changes, **postponed})
+
+    def _factors(self) -> dict[str, float]:
+        """Return each worker's median factor in the window, however short that is."""
+        workers = self.window[-1].timings if self.window else {}
+        return {worker: exp(self._deviation(worker, len(self.window))) for worker in workers}
+
+    @property
+    def has_clear_difference(self) -> bool:
+        """Whether a worker is clearly off its prediction in the window, however short that is."""
+        return any(not 1 / CLEAR < factor < CLEAR for factor in self._factors().values())
+
+    def clearly_slow(self) -> set[str]:
+        """Return the workers that are clearly slower than predicted in the window, however short that is."""
+        factors = self._factors()
+        return {
+            worker for worker, factor in factors.items() if factor >= CLEAR and self._has_itself_changed(worker, factor)
+        }
+
+    @property
+    def confirms_predictions(self) -> bool:
+        return self.is_full and not self.changes and not self.has_clear_difference
+
+    def _medians(self, count: int) -> Estimates:
+        """Return each worker's medians in the newest `count` measurements."""
+        medians = Estimates({}, {})
+        recent = self.measurements[-count:]
+        for worker in recent[-1].timings if recent else ():
+            timings = [measurement.timings[worker] for measurement in recent if worker in measurement.timings]
+            medians.compute_ratios[worker] = median(timing.compute_ratio for timing in timings)
+            loading = [timing.loading for timing in timings if timing.loading is not None]
+            if loading:
+                medians.loading[worker] = median_low(loading)
+        return medians
+
+    def estimates(self, *, without: Collection[str] = ()) -> Estimates:
+        """Return the times to plan with. Workers that differ by no more than the noise count as equal."""
+        count = min((change.measurements for change in self.confirmed), default=len(self.window))
+        compute_ratios, loading = self._medians(count)
+        tolerance = LARGE
+        if self.is_full:
+            tolerance = exp(ESTIMATE_SIGMAS * self._noise / sqrt(count))
+        compute_ratios = _levelled(compute_ratios, tolerance)
+        samples_s = _levelled({worker: time.sample_s for worker, time in loading.items()}, tolerance)
+
+        estimates = Estimates({}, {})
+        for worker in compute_ratios.keys() - without:
+            estimates.compute_ratios[worker] = compute_ratios[worker]
+            if worker in loading:
+                estimates.loading[worker] = loading[worker]._replace(sample_s=samples_s[worker])
+        return estimates
+
+    def is_of_loading(self, change: SpeedChange) -> bool:
+        """Return whether a worker's compute time explains less than half of its change."""
+        compute_factor = _relative(self._medians(change.measurements).compute_ratios)[change.worker]
+        return log(compute_factor) / log(change.factor) < 0.5
+
+    def describe(self, change: SpeedChange) -> str:
+        difference = f"{change.size:.1f} times {'slower' if change.is_slower else 'faster'} than predicted"
+        if self.is_of_loading(change):
+            return f"{change.worker} loads its data {'slowly' if change.is_slower else 'quickly'}, and is {difference}"
+        return f"{change.worker} computes {difference}"
+
+
+def _levelled(values: Mapping[str, float], tolerance: float) -> dict[str, float]:
+    """Return the values, with their median in place of those that are within the factor `tolerance` of it."""
+    levelled = dict(values)
+    usual = median_low(values.values() or [0.0])
+    for worker, value in values.items():
+        if usual / tolerance < value < usual * tolerance:
+            levelled[worker] = usual
+    return levelled
 
 
 def _relative(ratios: Mapping[str, float]) -> dict[str, float]:
@@ -246,6 +323,69 @@ def _relative(ratios: Mapping[str, float]) -> dict[str, float]:
         high_median = others[len(others) // 2]
         factors[name] = ratio / min(max(ratio, low_median), high_median)
     return factors
+
+
+@dataclass(frozen=True, kw_only=True)
+class Backoff:
+    """What a job has learnt from short slowdowns, over all its attempts.
+
+    Attributes:
+        wait_s: how long a slowdown must last, after one for which a relaunch has proved too hasty.
+        answered: the change for which the job was last relaunched, until it is known whether that was short.
+        short_until: it was, if another change begins before this time.
+        short_count, last_short_at: how many changes have ended too soon for a relaunch, and when the last has.
+    """
+
+    wait_s: float = 0.0
+    answered: SpeedChange | None = None
+    short_until: float = -inf
+    short_count: int = 0
+    last_short_at: float = -inf
+
+    def resumed(self, now: float, pause_s: float) -> Backoff:
+        """Return the state once the job trains again."""
+        return replace(self, short_until=now + SHORT_PAUSES * pause_s)
+
+    def observed(self, before: SpeedMonitor, after: SpeedMonitor, now: float, *, has_left_out: bool) -> Backoff:
+        """Return the state after a measurement, which has turned the monitor `before` into `after`.
+
+        Args:
+            has_left_out: whether a device is left out as slow, so that the end of its slowdown cannot be seen.
+        """
+        if not after.is_full:
+            return self
+        steady = after.window[-1].timings.keys() - after.changes.keys()
+        largest = max((change.size for change in before.confirmed if change.worker in steady), default=1.0)
+        backoff = self
+        if largest >= CLEAR:
+            is_another = now > self.last_short_at + after.patience_s  # the workers of one host recover together
+            backoff = replace(self, short_count=self.short_count + (largest >= LARGE and is_another), last_short_at=now)
+        elif self.wait_s and now > self.last_short_at + MEMORY * self.wait_s:
+            backoff = replace(self, wait_s=0.0)
+        return backoff._judging_answer(after, now, has_left_out=has_left_out)
+
+    def _judging_answer(self, monitor: SpeedMonitor, now: float, *, has_left_out: bool) -> Backoff:
+        """Return the state that knows whether the answered change was short, if that has become clear."""
+        answered = self.answered
+        if answered is None:
+            return self
+        if monitor.window[0].time > self.short_until and not has_left_out:
+            return replace(self, answered=None)
+        changes = [change for change in monitor.confirmed if change.size >= CLEAR]
+        has_grown = any(
+            change.worker == answered.worker and change.is_slower == answered.is_slower for change in changes
+        )
+        if has_left_out:  # another device may have its rank now
+            has_grown = False
+        if not changes or has_grown:
+            return self
+        lasted_s = min(self.short_until, *(change.since for change in changes)) - answered.since
+        wait_s = max(self.wait_s, 2 * lasted_s)
+        return replace(self, answered=None, wait_s=wait_s, short_count=self.short_count + 1, last_short_at=now)
+
+    def calm_at(self, patience_s: float) -> float:
+        """Return when the calm since the last short slowdown will have been longer than such a slowdown."""
+        return self.last_short_at + self.wait_s / 2 + patience_s if self.wait_s else -inf
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -264,22 +404,28 @@ class SlowDevices:
     on_trial: frozenset[Device] = frozenset()
     measuring_s: float = 0.0
 
-    def observed(self, idle_share: float, speeds: Speeds, now: float, *, training_since: float) -> SlowDevices:
-        """Return the state of a training job, of whose devices `idle_share` are left out as slow."""
+    def observed(
+        self, idle_share: float, monitor: SpeedMonitor, now: float, *, training_since: float, workers: Collection[str]
+    ) -> SlowDevices:
+        """Return the state of a training job, of whose devices `idle_share` are left out as slow.
+
+        Args:
+            workers: those of the devices that are on trial.
+        """
         if idle_share:
             return replace(self, idle_since=min(self.idle_since, now), on_trial=frozenset())
-        is_measured = bool(speeds.recent) and speeds.recent[0].time >= training_since + speeds.span_s
-        if self.on_trial and (
-            speeds.suspects.intersection(speeds.spells) or not is_measured or len(speeds.recent) < LEAST_MEASUREMENTS
-        ):
-            return self
+        if self.on_trial:
+            window = monitor.window
+            is_measured = len(window) >= LEAST_MEASUREMENTS and window[0].time >= training_since + monitor.span_s
+            if not is_measured or any(change.worker in workers for change in monitor.confirmed):
+                return self
         return SlowDevices(measuring_s=self.measuring_s)
 
     def retry_at(self, idle_share: float, pause_s: float, *, short_s: float) -> float:
         """Return the time of the next trial. The first is when healthy devices would have done as much as it costs.
 
         Args:
-            short_s: if spells have proved short, a time that they do not last; else 0.
+            short_s: if slowdowns have proved short, a time that they do not last; else 0.
         """
         cost_s = 2 * pause_s + self.measuring_s
         share = max(LEAST_RETRY_SHARE, idle_share * pow(1 / RETRY_GROWTH, self.trials))

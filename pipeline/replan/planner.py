@@ -5,6 +5,8 @@ The search divides the batch into micro-batches, which keep their size unless th
 do not fit. They are never halved under BatchNorm, or under a loss that may compare samples. The shares of the layouts
 that it finds are then counted again in samples; see `Workload.least_samples` and `Workload.least_share`.
 
+Devices and cuts are chosen by compute times alone. Slow loading changes only the shares; see `divide_in_place`.
+
 Memory is judged by a bound per block, which is looser than the estimate that start-up checks. So a layout is also
 accepted if its bound is no higher than that of the job's first layout, which has run.
 """
@@ -12,12 +14,13 @@ accepted if its bound is no higher than that of the job's first layout, which ha
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from math import ceil, inf
 from statistics import median_low
 from typing import NamedTuple
 
+from pipeline.core.loading_time import Loading
 from pipeline.placement import Device, Placement, cpu, depths_text
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import SAME_BENCHMARK, resized
@@ -41,6 +44,7 @@ MAX_HALVINGS = 2  # of the size of micro-batches, for speed alone
 PER_PIPELINE = 4  # micro-batches to start from, if the job's first schedule did not split batches
 LOAD_MARGIN = 1.001  # so that rounding does not refuse the layout that is known to fit
 ROUNDING = 1.001  # a smaller gain counts as none
+DIVISIONS = 3  # of the batch in a row, since loading takes another part of a pipeline's time under each new share
 PER_DEVICE = 4  # smaller micro-batches are tried for speed only up to this many per device
 
 
@@ -51,6 +55,7 @@ class Offer(NamedTuple):
         memory_bytes, speed: as in its `DeviceReport`; None: like the device on which the workload was measured.
         slowdown: the last result of `Forecast.slowdown`; None if it has not been observed.
         rank: its rank in the running or last attempt, if it has one.
+        loading: that of the last pipeline that began on it; None: like its host's other devices, or else like most.
     """
 
     device: Device
@@ -58,6 +63,7 @@ class Offer(NamedTuple):
     speed: float | None = None
     slowdown: float | None = None
     rank: int | None = None
+    loading: Loading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +74,8 @@ class Forecast:
         offers: the index of each worker's offer.
         busy_s: the seconds for which each worker computes in an update.
         slowdowns: those that `busy_s` includes.
+        samples: those of each worker's pipeline in an update.
+        loading: each pipeline's, at its first stage; only `predict` and `replan` count it.
         schedule: what replaces --pipeline; None if the user has chosen that.
         efficiency: the estimate of its sample efficiency; only a guess, unless it `is_measured`.
         merit: what ranks it among other layouts; see `packing.merit`.
@@ -80,6 +88,8 @@ class Forecast:
     samples_per_s: float
     busy_s: tuple[float, ...]
     slowdowns: tuple[float, ...]
+    samples: tuple[float, ...]
+    loading: Mapping[int, Loading] = field(default_factory=dict)
     schedule: str | None = None
     efficiency: float = 1.0
     is_measured: bool = True
@@ -90,6 +100,18 @@ class Forecast:
     def progress(self) -> float:
         """The samples per second with which synchronous training would learn as fast."""
         return self.samples_per_s * self.efficiency
+
+    def own_s(self, rank: int) -> float:
+        """Return the seconds that a worker needs for an update, with loading and without its waits for others."""
+        return self.loading.get(rank, Loading()).with_compute(self.busy_s[rank], self.samples[rank])
+
+    def lag(self, rank: int) -> float:
+        """Return how many times as long a worker takes as it would with the usual slowdown and the usual loading."""
+        if not self.busy_s[rank]:
+            return 1.0
+        usual_busy_s = self.busy_s[rank] * median_low(self.slowdowns) / self.slowdowns[rank]
+        usual_loading = median_low(self.loading.values()) if rank in self.loading else Loading()
+        return self.own_s(rank) / usual_loading.with_compute(usual_busy_s, self.samples[rank])
 
     def slowdown(self, rank: int, own_s: float) -> float:
         """Return how many times slower than its benchmark a worker is, if it computes for `own_s` in an update."""
@@ -109,7 +131,44 @@ def predict(workload: Workload, offers: Sequence[Offer], layout: Layout) -> Fore
     running = _on_offers(offers, layout)
     if not running:
         raise ValueError(f"the layout has {sum(layout.depths)} ranks, and not all of them are offered")
-    return _CostModel(workload, offers, layout).forecast(running)
+    forecast = _CostModel(workload, offers, layout).forecast(running)
+    return _with_loading(forecast, offers, shares_batch=workload.strategy.shared)
+
+
+def _with_loading(forecast: Forecast, offers: Sequence[Offer], *, shares_batch: bool) -> Forecast:
+    """Return a forecast that is of computation alone, slowed down by the loading times of these offers."""
+    measured = [offer.loading for offer in offers if offer.loading is not None]
+    if not measured:
+        return forecast
+    loading = {}
+    compute_s = {}  # of each pipeline's busiest worker, by the rank of its first
+    for pipeline in range(forecast.placement.num_pipelines):
+        ranks = forecast.placement.ranks_of(pipeline)
+        reader = offers[forecast.offers[ranks[0]]]
+        on_host = [offer.loading for offer in offers if offer.loading and offer.device.host == reader.device.host]
+        loading[ranks[0]] = reader.loading or median_low(on_host or measured)
+        compute_s[ranks[0]] = max(SHORTEST_S, *(forecast.busy_s[rank] for rank in ranks))
+
+    samples = forecast.samples
+    if shares_batch:
+        update_s = sum(samples[rank] for rank in loading) / forecast.samples_per_s
+        waits_s = max(0.0, update_s - max(compute_s.values()))  # loader processes go on reading meanwhile
+        slowest_s = max(loading[rank].with_compute(compute_s[rank] + waits_s, samples[rank]) for rank in loading)
+        share_of_speed = update_s / max(update_s, slowest_s)
+    else:
+        rate = sum(samples[rank] / loading[rank].with_compute(compute_s[rank], samples[rank]) for rank in loading)
+        share_of_speed = rate / sum(samples[rank] / compute_s[rank] for rank in loading)
+    return replace(forecast, loading=loading, samples_per_s=share_of_speed * forecast.samples_per_s)
+
+
+def _without_loading(offers: Sequence[Offer]) -> list[Offer]:
+    return [offer._replace(loading=None) for offer in offers]
+
+
+def _ranked_as(offers: Sequence[Offer], chosen: Sequence[int]) -> list[Offer]:
+    """Return the offers with the ranks of a layout, given the index of each rank's offer."""
+    rank_of = {index: rank for rank, index in enumerate(chosen)}
+    return [offer._replace(rank=rank_of.get(index)) for index, offer in enumerate(offers)]
 
 
 def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None = None) -> Forecast | None:
@@ -121,9 +180,8 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
     if not offers:
         return None
     order = sorted(range(len(offers)), key=lambda index: _rank_or_last(offers[index]))
-    ordered = [offers[index] for index in order]
-    # The estimate of memory is not tight, so a layout that has run may have a load above 1.
-    most_room = max(1.0, _load_known_to_fit(workload) * LOAD_MARGIN)
+    ordered = _without_loading([offers[index] for index in order])
+    most_room = _most_room(workload)
 
     # The reserve of memory is given up first, and only then a replica.
     wanted_pipelines = min(workload.min_replicas, len(offers))
@@ -134,8 +192,23 @@ def replan(workload: Workload, offers: Sequence[Offer], current: Layout | None =
                 continue
             if current is not None:
                 best = _prefer_in_place(workload, ordered, current, best, room=most_room)
-            return replace(best, offers=tuple(order[index] for index in best.offers))
+            best = replace(best, offers=tuple(order[index] for index in best.offers))
+            return divided_for_loading(workload, offers, best)
     return None
+
+
+def divided_for_loading(workload: Workload, offers: Sequence[Offer], best: Forecast) -> Forecast:
+    """Return a layout that was chosen for its compute times with its loading, and with other shares if those pay."""
+    best = _with_loading(best, offers, shares_batch=workload.strategy.shared)
+    if not best.loading:
+        return best
+    divided = divide_in_place(workload, _ranked_as(offers, best.offers), best.layout)
+    return divided if divided.progress >= RESIZE_GAIN * best.progress else best
+
+
+def _most_room(workload: Workload) -> float:
+    """Return the highest load of memory. Its estimate is not tight, so a layout that has run may have one above 1."""
+    return max(1.0, _load_known_to_fit(workload) * LOAD_MARGIN)
 
 
 def _rank_or_last(offer: Offer) -> float:
@@ -257,8 +330,55 @@ def _prefer_in_place(
 
 
 def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout, *, room: float = 1.0) -> Forecast:
-    """Return the best cuts and shares for the devices of a layout, which keep their places; raises as `predict`."""
+    """Return the best cuts and shares for the compute times of a layout's devices, which keep their places.
+
+    Raises:
+        ValueError: as `predict`.
+    """
+    offers = _without_loading(offers)
     unchanged = predict(workload, offers, current)
+    model = _model_in_place(workload, offers, current, room=room)
+    recuts = list(model.recuts(_on_offers(offers, current)))
+    recut = model.best_of(recuts, to_resize=recuts)
+    if recut is None:
+        return unchanged
+    return max(unchanged, recut, key=lambda option: option.progress)
+
+
+def divide_in_place(workload: Workload, offers: Sequence[Offer], current: Layout) -> Forecast:
+    """Return the best shares for a layout whose cuts and devices all stay, with loading; raises as `predict`."""
+    best = predict(workload, offers, current)
+    if not workload.strategy.shared or len(current.partitions) == 1:
+        return best
+    room = _most_room(workload)
+    for _ in range(DIVISIONS):
+        slowed = _with_loading_as_slowdowns(offers, best)
+        model = _model_in_place(workload, slowed, current, room=room)
+        before = best
+        for layout in model.divisions(_on_offers(offers, current)):
+            option = predict(workload, offers, layout)
+            if option.progress > ROUNDING * best.progress:
+                best = option
+        if best is before:
+            break
+    return best
+
+
+def _with_loading_as_slowdowns(offers: Sequence[Offer], forecast: Forecast) -> list[Offer]:
+    """Return offers on which each pipeline computes for as long as it takes with loading under this forecast."""
+    slowed = _without_loading(offers)
+    for pipeline in range(forecast.placement.num_pipelines):
+        ranks = forecast.placement.ranks_of(pipeline)
+        compute_s = max(SHORTEST_S, *(forecast.busy_s[rank] for rank in ranks))
+        own_s = forecast.loading.get(ranks[0], Loading()).with_compute(compute_s, forecast.samples[ranks[0]])
+        for rank in ranks:
+            index = forecast.offers[rank]
+            slowed[index] = slowed[index]._replace(slowdown=forecast.slowdowns[rank] * own_s / compute_s)
+    return slowed
+
+
+def _model_in_place(workload: Workload, offers: Sequence[Offer], current: Layout, *, room: float) -> _CostModel:
+    """Return the cost model with which to cut and divide a running layout again."""
     count = _microbatch_count(workload, current)
     if not SCHEDULES[current.schedule].splits_batches:
         (count,) = _microbatch_counts(workload, current)
@@ -267,12 +387,7 @@ def recut_in_place(workload: Workload, offers: Sequence[Offer], current: Layout,
         count = min(usual_counts, key=lambda usual: abs(usual - sum(current.microbatches)))
     template = current._replace(microbatches=(count,), batch_sizes=())
     min_pipelines = min(workload.min_replicas, len(current.partitions))
-    model = _CostModel(workload, offers, template, room=room, min_pipelines=min_pipelines)
-    recuts = list(model.recuts(_on_offers(offers, current)))
-    recut = model.best_of(recuts, to_resize=recuts)
-    if recut is None:
-        return unchanged
-    return max(unchanged, recut, key=lambda option: option.progress)
+    return _CostModel(workload, offers, template, room=room, min_pipelines=min_pipelines)
 
 
 def _on_offers(offers: Sequence[Offer], layout: Layout) -> Pipelines:
@@ -546,9 +661,16 @@ class _CostModel:
             microbatches=tuple(pipeline.microbatches for pipeline in holding),
             batch_sizes=tuple(sizes),
         )
-        rank_of = {device: rank for rank, device in enumerate(_devices_of(holding))}
-        offers = [offer._replace(rank=rank_of.get(index)) for index, offer in enumerate(self._offers)]
-        return predict(self._workload, offers, layout)
+        return predict(self._workload, _ranked_as(self._offers, _devices_of(holding)), layout)
+
+    def divisions(self, running: Pipelines) -> Iterator[Layout]:
+        """Yield these pipelines, with their cuts, under the best shares in micro-batches and in samples."""
+        divided = self.times.with_shares(running)
+        if divided is not None and self.load(divided) <= 1:
+            yield self.forecast(divided).layout
+        in_samples = next(self._by_samples(running), None)
+        if in_samples is not None and len(in_samples.layout.partitions) == len(running):
+            yield in_samples.layout
 
     def recuts(self, running: Pipelines) -> Iterator[Pipelines]:
         """Yield the running devices with their partitions, with the best common one, and with the best of each."""
@@ -595,7 +717,12 @@ class _CostModel:
             name += f"x{len(pipelines)}"
 
         busy_s = []
-        for pipeline in pipelines:
+        samples = []
+        for number, pipeline in enumerate(pipelines):
+            batch_size = (
+                layout.batch_sizes[number] if layout.batch_sizes else pipeline.microbatches * self.microbatch_size
+            )
+            samples += [batch_size * self._workload.accumulate] * len(pipeline.devices)
             for work in self.times.work(pipeline.devices, pipeline.counts):
                 busy_s.append(work.seconds(pipeline.microbatches) * self._workload.accumulate)
 
@@ -608,6 +735,7 @@ class _CostModel:
             offers=offers,
             samples_per_s=self.times.speed(pipelines) * self.microbatch_size,
             busy_s=tuple(busy_s),
+            samples=tuple(samples),
             slowdowns=tuple(self._slowdowns[offer] for offer in offers),
             schedule=layout.schedule if self._workload.other_schedule else None,
             efficiency=efficiency.value,

@@ -2,6 +2,8 @@
 
 replica 0   [ compute ][ waits for replica 1 ][ link ]       The replica that arrives last waits only for the link.
 replica 1   [ compute                        ][ link ]       If that is always the same one, it is slow.
+
+The exchange of a loss's counts, before the first forward, is part of the wait.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.job_view import WorkerReport
 from pipeline.core.all_reduce_codecs import BF16, INT8
 from pipeline.core.attempt import AllReduceOptions
+from pipeline.core.loading_time import Loading, slowest_loading
 
 LONG_WAIT = 0.25  # of an update's time
 LEAST_UPDATES = 3
@@ -31,11 +34,16 @@ class Cause(Enum):
 
 
 class _Replica(NamedTuple):
-    """A pipeline: the recent waits of its stage that waits most, and its stage that computes most."""
+    """A pipeline: the recent waits of its stage that waits most, and its stage that computes most.
+
+    Attributes:
+        compute_s, own_s: that stage's seconds per update, without loading and with it.
+    """
 
     waits_s: Sequence[float]
     waiting: Process
     compute_s: float
+    own_s: float
     busiest: Process
     update_s: float
 
@@ -69,7 +77,11 @@ def explain_wait(
         reasons[Cause.STALLS] = _stalls(options)
     elif lateness_s >= worth_saying_s:
         usual_compute_s = median_low(replica.compute_s for replica in replicas)
-        if last.compute_s - usual_compute_s < lateness_s / 2:
+        usual_own_s = median_low(replica.own_s for replica in replicas)
+        computes_no_longer = last.compute_s - usual_compute_s < lateness_s / 2
+        if computes_no_longer and last.own_s - usual_own_s >= lateness_s / 2:
+            reasons[Cause.LATE_REPLICA] = _slow_loader(last, usual_own_s, options)
+        elif computes_no_longer:
             late = f"pipeline {last.busiest.pipeline} on {last.busiest.host} is late, though it computes no longer"
             reasons[Cause.LATE_REPLICA] = f"a slow replica is the cause: {late}; check its data loading (--workers)"
         elif not options.replans:
@@ -96,7 +108,10 @@ def _replicas(processes: Sequence[Process], rows: Mapping[int, WorkerReport]) ->
         busiest = max(stages, key=lambda process: rows[process.rank]["pace"]["own_s"])
         pace = rows[busiest.rank]["pace"]
         waits_s = rows[waiting.rank]["reduce_waits"]
-        replicas.append(_Replica(waits_s, waiting, pace["own_s"], busiest, update_s=pace["own_s"] / pace["busy"]))
+        update_s = pace["own_s"] / pace["busy"]
+        loading = slowest_loading(rows[process.rank].get("loading") for process in stages) or Loading()
+        own_s = loading.with_compute(pace["own_s"], samples=pace["samples_per_s"] * update_s)
+        replicas.append(_Replica(waits_s, waiting, pace["own_s"], own_s, busiest, update_s))
     return replicas
 
 
@@ -105,6 +120,15 @@ def _slow_replica(replica: _Replica, usual_compute_s: float, options: AllReduceO
     remedy = "--replan would move work away from it"
     if not options.could_replan:
         remedy = "give it smaller batches, or leave it out of --placement"
+    return f"a slow replica is the cause: {slow}; {remedy}"
+
+
+def _slow_loader(replica: _Replica, usual_own_s: float, options: AllReduceOptions) -> str:
+    name = f"pipeline {replica.busiest.pipeline} on {replica.busiest.host}"
+    slow = f"{name} loads its data slowly, and takes {replica.own_s / usual_own_s:.1f} times as long as the others"
+    remedy = "check its data loading: give more loader processes (--workers), or use faster storage"
+    if options.could_replan and not options.replans:
+        remedy += "; --replan would give it fewer samples"
     return f"a slow replica is the cause: {slow}; {remedy}"
 
 

@@ -11,6 +11,7 @@ from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.all_reduce_wait import LEAST_UPDATES, Cause, explain_wait
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions
+from pipeline.core.loading_time import Loading, slowest_loading
 
 MEASURE_S = 10.0
 MAX_NAMED = 4
@@ -68,20 +69,24 @@ class StragglerWatch:
 
     def _watch_speeds(self, outline: str) -> None:
         search = None
-        for compute_s in compute_times(self._polls(), ranks=len(self._processes)):
+        for compute_s, loading in own_times(self._polls(), ranks=len(self._processes)):
             if search is None:  # a short job need not import NumPy
                 from pipeline.replan.stragglers import StragglerSearch
                 from pipeline.replan.workload import Workload
 
                 search = StragglerSearch(Workload.from_json(outline), [process.host for process in self._processes])
-            stragglers = search.measured(compute_s)
+            stragglers = search.measured(compute_s, loading)
             if stragglers is not None and not self._closed.is_set():
-                self._advise(Cause.SLOW_REPLICA.value, self._describe(stragglers.slowdowns, stragglers.gain))
+                cause = Cause.LATE_REPLICA if stragglers.loading == stragglers.slowdowns.keys() else Cause.SLOW_REPLICA
+                self._advise(cause.value, self._describe(stragglers.slowdowns, stragglers.gain, stragglers.loading))
                 return
 
-    def _describe(self, slowdowns: Mapping[int, float], gain: float) -> str:
+    def _describe(self, slowdowns: Mapping[int, float], gain: float, loading: Collection[int]) -> str:
         ranks = sorted(slowdowns, key=slowdowns.__getitem__, reverse=True)
-        names = [f"{self._processes[rank]} is {slowdowns[rank]:.1f} times slower" for rank in ranks[:MAX_NAMED]]
+        names = []
+        for rank in ranks[:MAX_NAMED]:
+            how = "loads its data slowly, and is" if rank in loading else "computes"
+            names.append(f"{self._processes[rank]} {how} {slowdowns[rank]:.1f} times slower")
         if len(ranks) > MAX_NAMED:
             names.append(f"and {len(ranks) - MAX_NAMED} more")
         return (
@@ -90,8 +95,10 @@ class StragglerWatch:
         )
 
 
-def compute_times(polls: Iterable[Mapping[int, StatusReply]], *, ranks: int) -> Iterator[list[float]]:
-    """Yield each rank's compute seconds per update, whenever all have made another update."""
+def own_times(
+    polls: Iterable[Mapping[int, StatusReply]], *, ranks: int
+) -> Iterator[tuple[list[float], list[Loading | None]]]:
+    """Yield each rank's compute seconds per update and its loading time, whenever all have made another update."""
     before: list[tuple[int, float]] = []
     for replies in polls:
         rows = [replies[rank].rows[-1] for rank in range(ranks) if rank in replies and replies[rank].rows]
@@ -104,4 +111,5 @@ def compute_times(polls: Iterable[Mapping[int, StatusReply]], *, ranks: int) -> 
             continue
         before = now
         if progress and all(updates > 0 and seconds > 0 for updates, seconds in progress):  # else one has restarted
-            yield [seconds / updates for updates, seconds in progress]
+            compute_s = [seconds / updates for updates, seconds in progress]
+            yield compute_s, [slowest_loading([row.get("loading")]) for row in rows]

@@ -37,7 +37,7 @@ def statuses(*, link_s=0.05, slow=(1, 1, 1, 1), loading_s=(0, 0, 0, 0), stall_s=
     rows = {}
     for rank in range(4):
         own_s = fmean(update[rank] for update in computed)
-        pace = {"own_s": own_s, "busy": own_s / fmean(lengths)}
+        pace = {"own_s": own_s, "busy": own_s / fmean(lengths), "samples_per_s": 8 / fmean(lengths)}
         waits = [update[rank] for update in waited]
         rows[rank] = {"rank": rank, "updates": updates, "device": "cuda:0", "pace": pace, "reduce_waits": waits}
     return rows
@@ -71,6 +71,14 @@ def test_replan_is_advised_only_to_a_job_that_lacks_it_and_can_have_it():
     rows = statuses(slow=(1, 1, 3, 1))
     assert not explain_wait(processes(), rows, AllReduceOptions(replans=True))
     assert "--replan" not in explain_wait(processes(), rows, AllReduceOptions(could_replan=False))[Cause.SLOW_REPLICA]
+
+
+@pytest.mark.parametrize("loading", [[2 / 8, False], [3 / 8, True]], ids=["in the training process", "in processes"])
+def test_a_replica_that_loads_slowly_is_named_as_such(loading):
+    rows = statuses(loading_s=(0, 2, 0, 0))
+    rows[1]["loading"] = loading
+    (line,) = explain_wait(processes(), rows, AllReduceOptions()).values()
+    assert "pipeline 1 on a loads its data slowly, and takes 3.0 times as long" in line and "--replan would" in line
 
 
 def test_the_launcher_ignores_a_passing_wait_and_names_a_lasting_one(monkeypatch):

@@ -20,7 +20,7 @@ from heturun.replan.policy import (
     Situation,
     Step,
 )
-from heturun.replan.slowdowns import Spell
+from heturun.replan.slowdowns import SpeedChange, Timing
 from pipeline.cluster.snapshots.plan import SnapshotId, copies, newest_complete, obsolete
 from tests.conftest import thorough
 
@@ -33,11 +33,15 @@ def training(*, pause_s: float = 10.0, max_restarts: int = 0) -> ReplanState:
     return ReplanState(rules=ReplanRules(max_restarts=max_restarts), paused_at=-pause_s).launched(AB).training(AB, 0.0)
 
 
+def computing(ratios: dict[str, float]) -> dict[str, Timing]:
+    return {worker: Timing(ratio, ratio) for worker, ratio in ratios.items()}
+
+
 def decisions(state: ReplanState, times: list[dict[str, float]]) -> list[tuple[int, Decision]]:
     """Return what is decided while one measurement arrives each second."""
     found = []
     for now, each in enumerate(times):
-        state, decision = state.measured(each, now).decide(STEADY, now)
+        state, decision = state.measured(computing(each), now).decide(STEADY, now)
         if decision is not None:
             state = state.planned()
             found.append((now, decision))
@@ -48,26 +52,26 @@ def decisions(state: ReplanState, times: list[dict[str, float]]) -> list[tuple[i
 def test_a_short_measurement_moves_work_only_on_a_clear_difference(seconds, slower, planned) -> None:
     state = training()
     for now in range(seconds):
-        state = state.measured({"x": 2.0, "y": 2.0 * slower}, now)
-    assert state.speeds.trusted_ratios == {"x": 2.0, "y": 2.0 * planned}
+        state = state.measured(computing({"x": 2.0, "y": 2.0 * slower}), now)
+    assert state.estimates().compute_ratios == {"x": 2.0, "y": 2.0 * planned}
 
 
 def test_a_worker_that_stays_slow_is_named_once_the_patience_is_over() -> None:
     even = {"x": 1.0, "y": 1.0, "z": 1.0}
     slow = {"x": 1.0, "y": 3.0, "z": 1.0}
-    assert decisions(training(), [even] * 20 + [slow] * 40) == [
-        (50, Decision(Step.PLAN, "y is 3.0 times slower than predicted", spell=Spell("y", 20, 3.0)))
-    ]
-    assert decisions(training(), [{"x": 1.0, "y": 3.0}] * 40)[0][1].reason == "y is 3.0 times slower than predicted"
+    ((now, decision),) = decisions(training(), [even] * 20 + [slow] * 40)
+    assert (now, decision.step, decision.reason) == (50, Step.PLAN, "y computes 3.0 times slower than predicted")
+    assert decision.change == SpeedChange("y", since=20, factor=pytest.approx(3.0), measurements=31)
+    assert decisions(training(), [{"x": 1.0, "y": 3.0}] * 40)[0][1].reason == decision.reason
     assert decisions(training(), ([slow] * 9 + [{**slow, "x": 3.0, "z": 3.0}]) * 4)[0][0] == 30
-    assert decisions(training(), [{**even, "y": 0.5}] * 40)[0][1].reason == "y is 2.0 times faster than predicted"
+    assert decisions(training(), [{**even, "y": 0.5}] * 40)[0][1].reason == "y computes 2.0 times faster than predicted"
 
 
 def test_passing_slowdowns_and_errors_that_all_workers_share_start_no_planning() -> None:
     even = {"x": 1.0, "y": 1.0, "z": 1.0}
     assert not decisions(training(), ([{**even, "y": 3.0}] * 20 + [even] * 10) * 10)
     assert not decisions(training(), [{**even, "xyz"[second // 20 % 3]: 3.0} for second in range(300)])
-    assert not decisions(training(), [{"x": 4.0, "y": 4.4, "z": 3.8}] * 300)
+    assert not decisions(training(), [{"x": 4.0, "y": 4.3, "z": 3.8}] * 300)
 
 
 @pytest.mark.parametrize(("planned_earlier", "expected"), [(True, Decision(Step.PLAN, "host d joined")), (False, None)])
@@ -128,6 +132,28 @@ def test_a_relaunch_must_repay_its_pause(pause_s: float, proposed: float, left_s
 )
 def test_a_relaunch_must_also_repay_its_transfer(proposed: float, transfer_s: float, left_s: float, pays: bool) -> None:
     assert training(pause_s=30).repays(100, proposed, left_s=left_s, transfer_s=transfer_s) is pays
+
+
+def test_a_lasting_difference_may_repay_a_long_pause_later_but_still_needs_the_least_gain() -> None:
+    state = training(pause_s=200)
+    assert not state.repays(100, 115)
+    assert state.repays(100, 115, lasts=True)
+    assert not state.repays(100, 115, lasts=True, left_s=1000)
+    assert not state.repays(100, 109, lasts=True)
+
+
+def test_a_hosts_first_start_counts_as_a_pause_without_its_downloads() -> None:
+    def started(state: ReplanState, hosts: str, *, setup_s: float) -> ReplanState:
+        state = state.draining(1000, optional=True).launched(frozenset(hosts))
+        return state.training(frozenset(hosts), 1000 + setup_s + 5, reported_at=1000 + setup_s)
+
+    new = ReplanState(rules=ReplanRules(), paused_at=None)
+    assert started(new, "ab", setup_s=4).pause_s == 9
+    first = started(new, "ab", setup_s=600)
+    assert first.pause_s == 15
+    relaunched = started(first, "ab", setup_s=40)
+    assert relaunched.pause_s == 45, "what the same hosts repeat is part of every pause"
+    assert started(relaunched, "abc", setup_s=600).pause_s == 50
 
 
 def test_the_last_relaunch_s_transfer_is_not_charged_to_the_next() -> None:
@@ -296,7 +322,7 @@ class Simulation:
                 if self.step >= 30 and self.flaw in ("raises", "is killed"):
                     return Cause.SCRIPT_FAILED if self.flaw == "raises" else Cause.WORKER_LOST, "a"
                 slow = 3.0 if self.flaw == "never as predicted" else self.random.uniform(0.9, 1.1)
-                self.state = self.state.measured({"x": 1.0, "y": slow}, self.now)
+                self.state = self.state.measured(computing({"x": 1.0, "y": slow}), self.now)
             failure = self.fault(used) if self.now < self.FAULTY_S else None
             if self.now >= begins and self.step % self.EVERY == 0:
                 self.save(used, interrupted=failure is not None)

@@ -7,11 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from pipeline.core.loading_time import Loading
 from pipeline.core.shares import proportional_shares
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, TiedSize
 from pipeline.placement import rgpu
 from pipeline.planning.problem import Strategy
-from pipeline.replan.planner import Offer, least_bytes, needed_bytes, predict, recut_in_place, replan
+from pipeline.replan.planner import Offer, divide_in_place, least_bytes, needed_bytes, predict, recut_in_place, replan
 from pipeline.replan.workload import DeviceReport, Layout, Workload
 
 ALLREDUCE = Strategy("1f1b", 1, "allreduce", True, allows_shares=True, allows_unequal=True)
@@ -257,3 +258,31 @@ def test_a_flushed_pipeline_of_gpus_waits_for_every_round_trip_over_a_slow_link(
     costs = tuple(replace(cost, output_bytes=MB) for cost in job.profile.costs)
     job = replace(job, profile=replace(job.profile, costs=costs))
     assert predict(job, offers(2, ranks=2), layout).samples_per_s == pytest.approx(2 / 0.056, rel=0.02)
+
+
+@pytest.mark.parametrize("in_processes", [False, True])
+@pytest.mark.parametrize("least_share", [0, 1], ids=["micro-batches", "samples"])
+def test_slow_loading_changes_the_shares_and_moves_no_cut(in_processes, least_share):
+    layout = Layout(((14, 10),) * 2, (24, 24), "1f1b")
+    job = workload(layout, least_share=least_share)
+    sample_s = 14 * 0.003 / 2  # of the busier stage
+    slow = Loading((3 if in_processes else 2) * sample_s, in_processes)
+    devices = offers(4, ranks=4, loading=[Loading(0.0, in_processes), None, slow, None])
+    running = predict(job, devices, layout)
+    assert running.samples_per_s == pytest.approx(2 / (3 * sample_s), rel=0.02)
+
+    divided = divide_in_place(job, devices, layout)
+    assert divided.layout.partitions == layout.partitions
+    assert proportional_shares(96, divided.layout.shares) == pytest.approx((72, 24), abs=2)
+    assert divided.samples_per_s > 1.85 * running.samples_per_s
+
+    by_compute_alone = replan(job, offers(4, ranks=4), layout)
+    assert replan(job, devices, layout).layout.partitions == by_compute_alone.layout.partitions
+
+
+def test_a_device_that_has_not_read_yet_loads_like_the_others_of_its_host():
+    job = data_parallel(replicas=4)
+    hosts = ["fast", "fast", "slow", "slow"]
+    loading = [Loading(0.001, True), None, Loading(3 * 24 * 0.003 / 2, True), None]
+    devices = [Offer(rgpu(hosts[rank], rank), rank=rank, loading=loading[rank]) for rank in range(4)]
+    assert proportional_shares(256, divide_in_place(job, devices, job.layout).layout.shares) == (96, 96, 32, 32)

@@ -16,6 +16,7 @@ from heturun.launch.supervisor import straggler_watch
 from heturun.launch.supervisor.status_poll import StatusReply
 from pipeline.analysis.simulate import settings_of
 from pipeline.core.attempt import WORKLOAD_OUTLINE
+from pipeline.core.loading_time import Loading
 from pipeline.models.profile_file import save_profile
 from pipeline.placement import grid
 from pipeline.replan.planner import Offer, recut_in_place
@@ -76,13 +77,34 @@ def test_stragglers_are_found_if_they_last_and_new_cuts_would_help(measurements,
     assert last.gain == pytest.approx(2, rel=0.01), "4 and 12 blocks in place of 8 and 8"
 
 
+ALL_REDUCED = "--emulate 1,2 --emulate-blocks 16 --pipeline dp"
+
+
+def test_a_mild_straggler_is_found_after_a_longer_time():
+    search = StragglerSearch(outline(ALL_REDUCED, (16,), 4)[1], ["w0"] * 4)
+    *earlier, last = (search.measured([1, 1.3, 1, 1]) for _ in range(30))
+    assert not any(earlier) and last.slowdowns == pytest.approx({1: 1.3}) and not last.loading
+
+
+def test_a_replica_that_loads_slowly_is_a_straggler_unless_all_do():
+    def found(*loading_s):
+        workload = outline(ALL_REDUCED, (16,), 2)[1]
+        search = StragglerSearch(workload, ["w0"] * 2)
+        loading = [Loading(seconds / (workload.samples / 2), in_processes=True) for seconds in loading_s]
+        return [search.measured([1, 1], loading) for _ in range(3)][-1]
+
+    slowdowns, gain, loading = found(0.5, 3)
+    assert slowdowns == pytest.approx({1: 3}) and gain == pytest.approx(2, rel=0.1) and loading == {1}
+    assert found(3, 3) is None
+
+
 def replies(updates, seconds):
     return {rank: StatusReply(0.0, [{"computed": (updates, updates * each)}]) for rank, each in enumerate(seconds)}
 
 
 def test_a_pause_a_lost_worker_and_a_restart_give_no_measurement():
     polls = [replies(1, [1, 2]), replies(1, [1, 2]), replies(9, [1, 2]), replies(2, [5, 5]), replies(3, [5])]
-    assert list(straggler_watch.compute_times(polls, ranks=2)) == [[1, 2]]
+    assert list(straggler_watch.own_times(polls, ranks=2)) == [([1, 2], [None, None])]
 
 
 def test_the_launcher_names_them_with_the_gain(monkeypatch):
@@ -98,4 +120,4 @@ def test_the_launcher_names_them_with_the_gain(monkeypatch):
         line = notes.get(timeout=60)
     finally:
         watch.close()
-    assert "rank=3) is 3.0 times slower" in line and "rank=1" not in line and "about 2.0 times as fast" in line
+    assert "rank=3) computes 3.0 times slower" in line and "rank=1" not in line and "about 2.0 times as fast" in line
