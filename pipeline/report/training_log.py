@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from types import MappingProxyType
@@ -24,7 +25,6 @@ from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
 from pipeline.core.io.file_format import METRICS_FILE
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
@@ -35,7 +35,7 @@ from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.skipped_updates import OVERFLOWS, all_samples, for_means, set_aside
 from pipeline.report.step_lines import StepLines
-from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
+from pipeline.report.writers import GROUPS, JsonLines, RetryingWriter, ScalarWriter, TensorBoard, group_sizes
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
@@ -237,19 +237,27 @@ class TrainingLog:
         self._mixed: Mapping[str, float] = {}  # the mixing statistics at the end of the last epoch
 
     def _open_writers(self, is_first_event: bool) -> tuple[ScalarWriter, ...]:
-        settings = self._settings
-        purge_step = self._purge_step if is_first_event else None  # a later logging rank keeps its predecessor's points
-        board = TensorBoard(Path(settings.runs) / self._run_name, means=tuple(self._means({})), purge_step=purge_step)
+        """Return TensorBoard's writer and that of the metrics file. Only the run's start may fail for their paths."""
+        directory = Path(self._settings.runs) / self._run_name
+        open_board = partial(TensorBoard, directory, means=tuple(self._means({})))
+        board = None
+        if is_first_event:  # a later logging rank keeps its predecessor's points
+            board = open_board(purge_step=self._purge_step)
+        writers = [RetryingWriter(f"TensorBoard's {directory}", open_board, board)]
+
         path = self._metrics_path
-        if path is None:
-            return (board,)
-        try:
-            return board, JsonLines(path, append=self._resumed or not is_first_event)
-        except UserError as error:
-            if settings.metrics is not None:
-                raise
-            logger.warning(f"warning: {error}")  # nobody has asked for the file
-            return (board,)
+        if path is not None:
+            appends = self._resumed or not is_first_event
+
+            def open_file() -> JsonLines:
+                nonlocal appends
+                file = JsonLines(path, append=appends)
+                appends = True
+                return file
+
+            was_asked_for = is_first_event and self._settings.metrics is not None
+            writers.append(RetryingWriter(str(path), open_file, open_file() if was_asked_for else None))
+        return tuple(writers)
 
     @property
     def _metrics_path(self) -> Path | None:
@@ -653,6 +661,7 @@ class LoggingRankWriter:
         self._open = open_writers
         self._events = 0
         self._writers: tuple[ScalarWriter, ...] | None = None
+        self._has_warned = False
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         self._events += 1
@@ -663,13 +672,13 @@ class LoggingRankWriter:
                 self._guarded(writer, lambda writer=writer: writer.write(event, values))  # type: ignore[misc]
 
     def _guarded(self, writer: ScalarWriter, act: Callable[[], object]) -> None:
-        """Run `act`; drop a writer that fails with a warning, since a log must not end the training."""
+        """Run `act`, and warn once if a script's own writer fails, since a log must not end the training."""
         try:
             act()
         except OSError as error:
-            self._writers = tuple(other for other in self._writers or () if other is not writer)
-            message = f"warning: {type(writer).__name__} of this run ends here: {error.strerror or error}"
-            logger.warning(message)
+            if not self._has_warned:
+                logger.warning(f"warning: {type(writer).__name__} has failed to write: {error.strerror or error}")
+            self._has_warned = True
 
     def close(self) -> None:
         for writer in self._writers or ():

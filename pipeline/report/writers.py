@@ -1,17 +1,27 @@
-"""Metric writers: JSON lines and TensorBoard."""
+"""Metric writers: JSON lines and TensorBoard, and one that keeps their records while a disk is full."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from time import monotonic
 from types import MappingProxyType
-from typing import IO, Any, Protocol
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.markdown import escape_markdown
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+
+logger = get_logger(__name__)
+
+MAX_WAITING_RECORDS = 100_000
+MAX_RETRY_S = 60.0
 
 
 class ScalarWriter(Protocol):
@@ -24,8 +34,81 @@ class ScalarWriter(Protocol):
         """Flush and close."""
 
 
+class RetryingWriter:
+    """A writer whose records wait while the real one fails, and which then opens that anew. It never raises for a disk.
+
+    The first retry comes with the next record, and the pauses then double. `close` makes a last attempt.
+
+    Args:
+        name: of the destination, for the warnings.
+        reopen: returns a writer that continues the destination.
+        writer: the one to begin with, if it is open already.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        reopen: Callable[[], ScalarWriter],
+        writer: ScalarWriter | None = None,
+        *,
+        clock: Callable[[], float] = monotonic,
+    ) -> None:
+        self._name = name
+        self._reopen = reopen
+        self._writer = writer
+        self._clock = clock
+        self._waiting = deque[tuple[str, Mapping[str, Any]]](maxlen=MAX_WAITING_RECORDS)
+        self._pause_s = 0.0  # after the next failure; 0 while all is well
+        self._retry_at = 0.0
+
+    def write(self, event: str, values: Mapping[str, Any]) -> None:
+        self._waiting.append((event, values))
+        if self._clock() < self._retry_at:
+            return
+        try:
+            self._write_waiting()
+        except (OSError, UserError) as error:
+            if not self._pause_s:
+                reason = _reason(error)
+                logger.warning(f"warning: {self._name} cannot be written for now ({reason}); its records are kept")
+            self._retry_at = self._clock() + self._pause_s
+            self._pause_s = min(MAX_RETRY_S, max(1.0, 2 * self._pause_s))
+        else:
+            self._pause_s = 0.0
+
+    def _write_waiting(self) -> None:
+        while self._waiting:
+            if self._writer is None:
+                self._writer = self._reopen()
+            try:
+                self._writer.write(*self._waiting[0])
+            except OSError:
+                with suppress(OSError):  # it has failed already
+                    self._writer.close()
+                self._writer = None
+                raise
+            self._waiting.popleft()
+
+    def close(self) -> None:
+        try:
+            self._write_waiting()
+            if self._writer is not None:
+                self._writer.close()
+        except (OSError, UserError) as error:
+            logger.warning(f"warning: {self._name} cannot be written ({_reason(error)}); its last records are lost")
+        self._waiting.clear()
+        self._writer = None
+
+
+def _reason(error: BaseException) -> str:
+    """Return the system's words for a failed write, or for what kept a writer from opening."""
+    if isinstance(error, UserError) and error.__context__ is not None:
+        error = error.__context__
+    return getattr(error, "strerror", None) or str(error)
+
+
 class JsonLines:
-    """Writes one flat JSON object per line, unbuffered; NaN and infinity become null.
+    """Writes one flat JSON object per line, unbuffered; NaN and infinity become null. A failed write leaves nothing.
 
     Raises:
         UserError: the file cannot be written.
@@ -34,16 +117,36 @@ class JsonLines:
     def __init__(self, path: str | Path, *, append: bool = False) -> None:
         try:
             Path(path).parent.mkdir(parents=True, exist_ok=True)
-            self._file: IO[str] = open(path, "a" if append else "w", encoding="utf-8", buffering=1)  # noqa: SIM115
+            self._line_break = b"\n" if append and _ends_in_mid_line(Path(path)) else b""
+            self._file = open(path, "ab" if append else "wb", buffering=0)  # noqa: SIM115
         except OSError as error:
             raise UserError(f"--metrics {path}: cannot be written ({error.strerror})") from None
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         plain = {name: value.item() if isinstance(value, Tensor) else value for name, value in values.items()}
-        self._file.write(to_json({"event": event, **plain}) + "\n")
+        line = self._line_break + to_json({"event": event, **plain}).encode() + b"\n"
+        written = 0
+        try:
+            while written < len(line):  # a full disk may take only the beginning
+                written += os.write(self._file.fileno(), line[written:])
+        except OSError:
+            if written:
+                with suppress(OSError):  # a pipe cannot take it back
+                    self._file.truncate(self._file.seek(-written, os.SEEK_CUR))
+            raise
+        self._line_break = b""
 
     def close(self) -> None:
         self._file.close()
+
+
+def _ends_in_mid_line(path: Path) -> bool:
+    """Return whether a killed worker has left half a line, which would spoil the next one."""
+    if not path.is_file() or not path.stat().st_size:
+        return False
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read() != b"\n"
 
 
 class TensorBoard:

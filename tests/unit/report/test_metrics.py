@@ -18,7 +18,7 @@ from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.report.log_format import add_sums, io_line, speed_line, training_line
 from pipeline.report.metrics_logger import Losses, MetricsLogger, Window, WindowValues, run_name
 from pipeline.report.training_log import mixed_since
-from pipeline.report.writers import JsonLines, TensorBoard
+from pipeline.report.writers import JsonLines, RetryingWriter, TensorBoard
 from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 
@@ -221,6 +221,36 @@ def test_json_lines_are_flushed_immediately_and_contain_no_nan(tmp_path: Path) -
     assert [json.loads(line)["event"] for line in path.read_text().splitlines()] == ["window", "train"]
     JsonLines(path)
     assert path.read_text() == ""
+
+
+def test_half_a_line_of_a_killed_worker_does_not_spoil_the_next_record(tmp_path: Path) -> None:
+    path = tmp_path / "metrics.jsonl"
+    path.write_text('{"event": "win')
+    JsonLines(path, append=True).write("settings", {})
+    assert path.read_text().splitlines() == ['{"event": "win', '{"event": "settings"}']
+
+
+def test_a_failed_writer_is_tried_again_while_the_job_runs_and_at_its_end(tmp_path: Path) -> None:
+    path = tmp_path / "out" / "metrics.jsonl"
+    path.parent.write_text("in the way")
+    now_s = 0.0
+    writer = RetryingWriter("the file", lambda: JsonLines(path, append=True), clock=lambda: now_s)
+    with logged_lines() as said:
+        for update in range(3):
+            writer.write("window", {"update": update})
+        path.parent.unlink()
+        now_s = 60.0
+        writer.write("window", {"update": 3})
+        assert [json.loads(line)["update"] for line in path.read_text().splitlines()] == [0, 1, 2, 3]
+
+        hopeless = RetryingWriter("a file", lambda: JsonLines(tmp_path))
+        hopeless.write("window", {})
+        hopeless.close()
+    assert said == [
+        "warning: the file cannot be written for now (File exists); its records are kept",
+        "warning: a file cannot be written for now (Is a directory); its records are kept",
+        "warning: a file cannot be written (Is a directory); its last records are lost",
+    ]
 
 
 def test_unwritable_metrics_file_is_a_usage_error(tmp_path: Path) -> None:

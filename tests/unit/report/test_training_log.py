@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
@@ -231,3 +233,35 @@ def test_script_writer_gets_its_pipelines_metrics_on_a_non_logging_rank(tmp_path
     for batch in range(10):
         harness.journal.updated(batch + 1, batch, sums())
     assert Script.heard[-2:] == [("pipeline", 0.5), ("train", 0.375)]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # TensorBoard's thread raises
+def test_records_wait_while_the_disk_is_full_and_none_is_lost_or_broken(tmp_path: Path, capsys: Any) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def validate(updates: range) -> None:
+        for update in updates:
+            log.validated(update, {"loss": 8.0, "samples": 8.0, "correct": 4.0}, {"eval_score": update})
+
+    harness = Harness(tmp_path, elastic=False)
+    log = harness.journal
+    log.begin(0, 0)
+    validate(range(1, 4))
+    (metrics,) = tmp_path.rglob("metrics.jsonl")
+    before = metrics.read_text()
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (len(before) + 20, limits[1]))  # room for a part of a line
+    try:
+        validate(range(4, 8))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert metrics.read_text() == before
+    validate(range(8, 11))
+    log.close()
+
+    records = [json.loads(line) for line in metrics.read_text().splitlines()]
+    assert [record["update"] for record in records if record["event"] == "validation"] == list(range(1, 11))
+    board = EventAccumulator(str(tmp_path / "runs/run"))
+    board.Reload()
+    assert {point.step for point in board.Scalars("eval/score")} == set(range(1, 11))
+    assert sum("cannot be written for now (File too large)" in line for line in harness.said) == 2
