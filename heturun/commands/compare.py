@@ -59,6 +59,7 @@ of each preset compressed into 30 seconds. It takes about two hours, or ten minu
 
 The output directory gets index.html (the report), table.md, the charts, their data as CSV, and results.json.
 Repeating the command resumes an interrupted comparison, retries failed runs and adds new runs or rounds.
+You may then also change options that affect no measurement, such as --max-restarts and --grace.
 With --target, an interrupted trial saves a checkpoint, and continues from it.
 `heturun report DIR` rebuilds the report.
 """
@@ -108,11 +109,12 @@ def _path(text: str) -> Path:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the trials that have no results yet and write the report; return 0, or 1 if a trial failed."""
+    """Run the trials that have no results yet and write the report; return 0, or 1 if a trial has no result."""
     if _names_directories(argv):
         return _compare_jobs(argv)
     options, launcher, command = _parse(argv)
 
+    from heturun.compare.launcher_options import without_env_values
     from heturun.compare.results import Comparison, Trial, plan_trials, resume_comparison
     from heturun.compare.storage import lock_directory, read_comparison
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
@@ -156,12 +158,14 @@ def main(argv: Sequence[str]) -> int:
         comparison = requested if stored is None else resume_comparison(stored, requested, variants, where=str(out))
         _check_key_is_free(comparison)
         if options.dry_run:
+            shown = replace(comparison, launcher=without_env_values(launcher))
             for trial in trials:
-                print("heturun", shlex.join(comparison.argv(trial, f"{out}/trials/N")))
+                print("heturun", shlex.join(shown.argv(trial, f"{out}/trials/N")))
             return 0
         comparison = _run_trials(comparison.asking_for(trials), trials, out)
     _report(comparison, out)
-    return 1 if any(result.why and not result.is_final(target) for result in comparison.results) else 0
+    tried = [result for result in comparison.results if result.why or result.has_ended]
+    return 0 if all(result.is_final(target) for result in tried) else 1
 
 
 def _report(comparison: Comparison, out: Path) -> None:

@@ -18,6 +18,7 @@ EARLIER_RELEASE = (
     "measured by heturun 0.5.0 or earlier, which could miss time and samples of asynchronous runs; give another --out"
 )
 WITHOUT_REPLIES = "measured by heturun 0.6.0 or earlier, which did not count the bytes that parameter servers send"
+HAS_GAP = "its metrics lack some records, so it may have met a target sooner than they show"
 SETTING_SINCE_REPLIES = "flushes_each_batch"  # which the records of those releases lack
 LabelsByText = Mapping[str, Sequence[str]]
 
@@ -87,6 +88,8 @@ def warning_lines(comparison: Comparison) -> list[str]:
         warnings = result.figures.warnings
         if comparison.command and result.is_complete and result.figures.trained_s is None:
             warnings = (*warnings, EARLIER_RELEASE)
+        if result.figures.gaps:
+            warnings = (*warnings, HAS_GAP)
         settings = result.figures.settings
         if settings.get("synchroniser") in SERVED and SETTING_SINCE_REPLIES not in settings:
             warnings = (*warnings, WITHOUT_REPLIES)

@@ -10,6 +10,7 @@ from html import escape
 from typing import NamedTuple
 
 from heturun.compare.charts import DPI, VALIDATION
+from heturun.compare.launcher_options import without_env_values
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
 from heturun.compare.table import MISSING, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
@@ -143,7 +144,7 @@ def _method(comparison: Comparison) -> str:
     if not comparison.command:
         return ""
     variants = {result.trial.variant: 0 for result in comparison.all_results}
-    lines = [f"heturun {shlex.join([*comparison.launcher, '--', *comparison.command])}"]
+    lines = [f"heturun {shlex.join([*without_env_values(comparison.launcher), '--', *comparison.command])}"]
     lines += [f"    {variant.label}: {shlex.join(variant.options)}" for variant in variants]
     rounds = max((result.trial.round for result in comparison.all_results), default=0)
     summary = f"{rounds} round(s) of {comparison.steps} measured steps after {comparison.warmup} warm-up steps."

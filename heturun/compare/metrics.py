@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from heturun.compare.records import History, Record, read_history
+from heturun.compare.records import Gap, History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
 from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
 
@@ -44,6 +44,8 @@ NOT_SETTINGS = (
 # The figures that results.json has had since its format 3.
 SINCE_FORMAT_3 = ("trained_s", "trained_samples", "replica_bytes", "traffic_curve", "settings", "warnings")
 SINCE_FORMAT_4 = ("is_unfinished",)
+SINCE_FORMAT_5 = ("gaps",)
+WRITER_ENDED = "JsonLines of this run ends here"  # the only sign of a gap in the results of release 0.7.0
 
 
 class Validation(NamedTuple):
@@ -85,6 +87,7 @@ class RunMetrics:
         settings: the options in effect, and what start-up has decided.
         warnings: those in its log, and what else limits its figures.
         is_unfinished: the run has not come to its end, so the figures are those so far.
+        gaps: where its metrics file lacks records, as after a full disk.
     """
 
     samples_per_s: float | None = None
@@ -107,12 +110,23 @@ class RunMetrics:
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: Sequence[str] = ()
     is_unfinished: bool = False
+    gaps: Sequence[Gap] = ()
+
+    def has_gap_before(self, position: int) -> bool:
+        """Return whether records are missing between the validation at `position`, or the end, and the one before."""
+        steps = [0, *(validation.step or 0 for validation in self.validations), math.inf]
+        return any(start < steps[position + 1] and end > steps[position] for start, end in self.gaps)
+
+    @property
+    def has_gap_at_end(self) -> bool:
+        """Whether the last of the `validations` may not be the run's last."""
+        return self.has_gap_before(len(self.validations))
 
     def to_values(self) -> dict[str, Any]:
         """Return the metrics as results.json stores them."""
         values = dict(vars(self))
         unknown = vars(RunMetrics())
-        for name in (*OF_UPDATES, *SINCE_FORMAT_3, *SINCE_FORMAT_4):
+        for name in (*OF_UPDATES, *SINCE_FORMAT_3, *SINCE_FORMAT_4, *SINCE_FORMAT_5):
             if values[name] == unknown[name]:
                 del values[name]
         values["validations"] = [each[:4] if each.step is None else each for each in self.validations]
@@ -129,7 +143,11 @@ class RunMetrics:
             for seconds, samples, sent_bytes, metrics, *position in values.get("validations", ())
         )
         warnings = tuple(values.get("warnings", ()))
-        return cls(**{**values, **curves, "validations": validations, "warnings": warnings})
+        gaps = tuple((start, end) for start, end in values.get("gaps", ()))
+        if not gaps and any(WRITER_ENDED in warning for warning in warnings):
+            last_step = max((validation.step or 0 for validation in validations), default=0)
+            gaps = ((last_step, last_step + 1),)
+        return cls(**{**values, **curves, "validations": validations, "warnings": warnings, "gaps": gaps})
 
 
 def extract_metrics(

@@ -8,13 +8,15 @@ The files of release 0.5.0 and earlier have no totals, so theirs are rebuilt fro
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
 
 Record = Mapping[str, Any]
+Gap = tuple[int, int]  # records may be missing after the first of these updates, and until the second
 
 
 class History(NamedTuple):
@@ -63,6 +65,22 @@ def read_history(records: Sequence[Record]) -> History:
             kept = [earlier for earlier in kept if earlier.get("trained_s", 0.0) <= resumed_s]
         kept.append(record)
     return History(kept, attempts, repeated_s)
+
+
+def find_gaps(records: Sequence[Record], validated_at: Iterable[int]) -> tuple[Gap, ...]:
+    """Return where a file lacks a whole epoch, or one of the updates at which the job is known to have validated.
+
+    >>> find_gaps([{"event": "validation", "epoch": epoch, "update": 10 * epoch + 10} for epoch in (0, 2)], [30, 40])
+    ((10, 29), (39, 40))
+    """
+    gaps = []
+    counted = [record for record in read_history(records).of_kind("window", "train", "validation") if "epoch" in record]
+    for before, after in pairwise(counted):
+        if after["epoch"] > before["epoch"] + 1:
+            gaps.append((before["update"], after["update"] - 1))
+    recorded = {record.get("update") for record in History(records).of_kind("validation")}
+    gaps += [(update - 1, update) for update in map(int, validated_at) if update not in recorded]
+    return tuple(gaps)
 
 
 def _of_last_job(records: Sequence[Record]) -> Sequence[Record]:

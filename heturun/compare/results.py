@@ -17,11 +17,14 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from heturun.commands.run import without_replan_flags
+from heturun.compare.launcher_options import MAY_CHANGE, changed_options, with_env_digests
 from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
 from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_label, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
 from pipeline.core.extra_arguments import TRIAL, TRIAL_GOES_ON, TRIAL_TARGET
 from pipeline.core.io.file_format import METRICS_FILE
+from pipeline.core.options.hetero_presets import NEEDS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.target import Target
 from pipeline.core.training_script import find_training_script
@@ -30,7 +33,6 @@ from pipeline.errors import UserError
 
 MUST_MATCH = {
     "command": "command after --",
-    "launcher": "set of launcher options",
     "warmup": "--warmup",
     "steps": "--steps",
     "preset": "content of --preset",
@@ -39,9 +41,9 @@ MUST_MATCH = {
 COMMAND_FOR_TRIAL = RegistryEntry(
     entry_point="pipeline.analysis.trial_flags:command_for_trial", help="loaded lazily: imports all configs"
 )
-# Format 2 adds the target and validations, 3 the totals, settings and warnings, and 4 the trials that are unfinished.
-# A file has the lowest that holds it.
-RESULTS_FORMAT = 4
+# Format 2 adds the target and validations, 3 the totals, settings and warnings, 4 the trials that are unfinished,
+# and 5 the gaps in their metrics. A file has the lowest that holds it.
+RESULTS_FORMAT = 5
 DIVERGED = "the training has diverged"  # in the message of every `TrainingDiverged`
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
@@ -66,6 +68,10 @@ class Outcome(Enum):
     MISSED = "missed"
     FAILED = "failed"
     UNFINISHED = "unfinished"
+    UNRECORDED = "incompletely recorded"  # the validations that would tell are missing
+
+
+UNKNOWN = (Outcome.UNFINISHED, Outcome.FAILED, Outcome.UNRECORDED)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,15 +106,23 @@ class Result:
     def has_diverged(self) -> bool:
         return DIVERGED in self.why
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether a resume would train no further."""
+        return self.is_complete or self.has_diverged
+
     def is_final(self, target: Target | None) -> bool:
         """Return whether running it again would tell nothing more."""
-        return self.is_complete or (target is not None and self.has_diverged)
+        if target is None:
+            return self.is_complete
+        return self.has_ended and self.outcome(target) is not Outcome.UNRECORDED
 
     def outcome(self, target: Target) -> Outcome:
-        if any(target.is_met_by(validation.metrics) for validation in self.figures.validations):
-            return Outcome.REACHED
-        if self.is_final(target):
-            return Outcome.MISSED
+        for position, validation in enumerate(self.figures.validations):
+            if target.is_met_by(validation.metrics):
+                return Outcome.UNRECORDED if self.figures.has_gap_before(position) else Outcome.REACHED
+        if self.has_ended:
+            return Outcome.UNRECORDED if self.figures.gaps else Outcome.MISSED
         return Outcome.FAILED if self.why else Outcome.UNFINISHED
 
     @override
@@ -124,7 +138,7 @@ class Comparison:
     """All trials of one command.
 
     Attributes:
-        launcher: heturun's own options.
+        launcher: heturun's own options; if they were stored, with digests in place of the values of --env.
         steps: those after the warm-up; 0 if the command says how long a run is.
         target: with one, each round has its own seed.
         stops_at_target: whether a trial ends at the first validation that meets it.
@@ -191,6 +205,10 @@ class Comparison:
         script = find_training_script(self.command, Path())
         start = 0 if script is None else script.position
         own_flags = () if script is None else script.own_flags()
+        if script is not None:  # a run's --replan is for the launcher
+            words, replan_flags = without_replan_flags([*self.command[: start + 1], *flags])
+            flags = words[start + 1 :]
+            launcher += replan_flags
         kept = load(COMMAND_FOR_TRIAL)(self.command[start:], flags, directory=directory, own_flags=own_flags)
         return ["run", *with_added_flags(launcher, [*self.command[:start], *kept], flags)]
 
@@ -217,9 +235,13 @@ class Comparison:
             results.append({**entry, "figures": result.figures.to_values()})
         waiting = list(map(_trial_values, self.waiting))
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results, "waiting": waiting}
+        values["launcher"] = with_env_digests(self.launcher)
         for name in ("preset", "stops_at_target", "waiting"):
             if not values[name]:
                 del values[name]
+        if any(result.figures.gaps for result in self.results):
+            return values
+        values["format"] = 4
         if any(result.figures.is_unfinished for result in self.all_results):
             return values
         values["format"] = 3
@@ -298,8 +320,9 @@ def resume_comparison(
 ) -> Comparison:
     """Return `stored` after checking that `requested` continues it.
 
-    Variants, scenarios and rounds may be added, and the target may change unless trials have stopped at it. If all
-    stored trials have failed or trained nothing, the command may be corrected; its trials then begin anew.
+    Variants, scenarios and rounds may be added. The launcher's options in `MAY_CHANGE` may change, and so may the
+    target, unless trials have stopped at it. If all stored trials have failed or trained nothing, the command may be
+    corrected; its trials then begin anew.
 
     Raises:
         UserError: the command, the options or the meaning of a label differ.
@@ -311,7 +334,7 @@ def resume_comparison(
         if stored.all_results and not any(has_progress):
             return requested
         raise
-    return replace(stored, target=requested.target)
+    return replace(stored, target=requested.target, launcher=requested.launcher)
 
 
 def _check_continues(stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str) -> None:
@@ -321,9 +344,31 @@ def _check_continues(stored: Comparison, requested: Comparison, variants: Sequen
     for name, option in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
             raise UserError(f"--out {where} has a comparison with another {option}; give another --out, or remove it")
+    _check_launcher(stored, requested, where=where)
     if requested.target != stored.target and stored.has_stopped_a_trial:
         raise UserError(f"--out {where} has trials that stopped at {stored.target}; give another --out, or remove it")
     known = {result.trial.variant.label: result.trial.variant for result in stored.results}
     for variant in variants:
         if known.get(variant.label, variant) != variant:
             raise UserError(f"--run {variant.label}: in {where} it stands for other options; give it another name")
+
+
+def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) -> None:
+    changed = changed_options(stored.launcher, requested.launcher)
+    measured = [name for name in changed if name not in MAY_CHANGE]
+    if measured:
+        raise UserError(
+            f"--out {where} has a comparison with another set of launcher options ({', '.join(measured)}); "
+            "give them as before, or another --out"
+        )
+    for result in stored.results:
+        if "--max-restarts" in changed and result.is_complete and _kills_pipelines(result.trial.hetero):
+            raise UserError(
+                f"--out {where} has results for --hetero {result.trial.hetero}, whose pipelines return only as often "
+                "as --max-restarts allows; give that as before, or another --out"
+            )
+
+
+def _kills_pipelines(hetero: str) -> bool:
+    effects = [effect.partition(":")[0] for effect in hetero.split("+")]
+    return any(effect == "away" or NEEDS.get(effect) == "processes" for effect in effects)

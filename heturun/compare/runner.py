@@ -19,6 +19,7 @@ from math import inf
 from pathlib import Path
 
 from heturun.agent.main import die_with_parent
+from heturun.compare.launcher_options import hide_env_values
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import TRIALS, read_result, trial_directory
@@ -104,6 +105,9 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
     for earlier in comparison.results:
         if earlier.trial == trial and earlier.program:
             folders = {**earlier.set_aside, earlier.program: earlier.folder}
+            if earlier.has_ended:
+                del folders[earlier.program]
+                note(f"{trial}, starts afresh: its metrics in {earlier.folder} have a gap")
     if program in folders:
         directory = out / TRIALS / Path(folders.pop(program)).name
         note(f"{trial}, continues in {directory}")
@@ -152,7 +156,10 @@ def run_trial(
         result = replace(result, why=f"status {status}: {cause}", usage_error=cause if status == USER_STATUS else "")
     elif not result.figures.samples_per_s and not (has_target and result.figures.validations):
         result = replace(result, why=f"the run succeeded but reported no throughput; see {log}")
-    return replace(result, program=placed.program, set_aside=placed.set_aside)
+    why = hide_env_values(result.why, comparison.launcher)
+    warnings = tuple(hide_env_values(warning, comparison.launcher) for warning in result.figures.warnings)
+    figures = replace(result.figures, warnings=warnings)
+    return replace(result, figures=figures, why=why, program=placed.program, set_aside=placed.set_aside)
 
 
 def remove_state(result: Result) -> None:

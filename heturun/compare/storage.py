@@ -22,6 +22,7 @@ from heturun.compare.csv_files import csv_files
 from heturun.compare.html_report import Chart, Section, page
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics
 from heturun.compare.notes import Notes
+from heturun.compare.records import find_gaps
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.rounds import trials_of_jobs
 from heturun.compare.table import Aggregate, aggregate_results, markdown
@@ -89,6 +90,9 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
         if is_unfinished:
             values = None
         figures = extract_metrics(events=events, summary=values, log=log, warmup=warmup, peaks=max if threads else sum)
+        if events:
+            validated_at = [update for update, _ in values["validations"]] if values else []
+            figures = replace(figures, gaps=find_gaps(events, validated_at))
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:

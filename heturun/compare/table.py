@@ -148,11 +148,13 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
     descriptions = ("settings", *OF_UPDATES)
-    others = ("curve", "traffic_curve", "validations", "warnings", "is_unfinished", *descriptions)
+    others = ("curve", "traffic_curve", "validations", "warnings", "is_unfinished", "gaps", *descriptions)
     names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in others]
     medians: dict[str, Any] = {name: _median(getattr(figures, name) for figures in runs) for name in names}
     if any(figures.is_unfinished for figures in runs):
         medians |= {"is_unfinished": True, "validation": None}
+    else:
+        medians["validation"] = _median(figures.validation for figures in runs if not figures.has_gap_at_end)
     described = next((figures for figures in runs if figures.global_batch), RunMetrics())  # the same in every round
     return RunMetrics(**medians, **{name: getattr(described, name) for name in descriptions})
 
@@ -208,7 +210,9 @@ def _cost(costs: ByRound) -> str:
 def _reached(runs: TargetRuns) -> str:
     outcomes = runs.outcomes
     parts = [f"{outcomes[Outcome.REACHED]} of {len(runs.seconds)}"] if runs.seconds else []
-    parts += [f"{outcomes[other]} {other.value}" for other in (Outcome.FAILED, Outcome.UNFINISHED) if outcomes[other]]
+    for unknown in (Outcome.FAILED, Outcome.UNFINISHED, Outcome.UNRECORDED):
+        if outcomes[unknown]:
+            parts.append(f"{outcomes[unknown]} {unknown.value}")
     return ", ".join(parts)
 
 

@@ -21,7 +21,7 @@ def check_target(target: Target, result: Result) -> None:
     """Raise `UserError` if a run shows that its validations can never meet the target."""
     figures = result.figures
     if not figures.validations:
-        if result.is_complete:
+        if result.is_complete and not figures.gaps:
             raise UserError(f"--target {target}: {result.folder} has no validation; train with a validation set")
         return
     target.check_metric(figures.validations[-1].metrics, whose=f"the validations of {result.folder}")
@@ -90,7 +90,7 @@ class TargetRuns:
         """The metric at the end of each run that has come to one."""
         if self.are_stopped:
             return []
-        return [self._final_value(result) for result in self.runs.values() if result.is_final(self.target)]
+        return [self._final_value(result) for result in self.runs.values() if self._has_final_value(result)]
 
     @property
     def difference(self) -> Difference | None:
@@ -98,7 +98,7 @@ class TargetRuns:
         if self.runs is self.baseline:
             return None
         pairs = [(self.runs[number], self.baseline[number]) for number in self.runs.keys() & self.baseline.keys()]
-        ended = [pair for pair in pairs if all(result.is_final(self.target) for result in pair)]
+        ended = [pair for pair in pairs if all(map(self._has_final_value, pair))]
         if ended:
             if self.are_stopped:
                 return None
@@ -113,6 +113,9 @@ class TargetRuns:
             if own_value is not None and base_value is not None:
                 differences.append(own_value - base_value)
         return _mean_difference(differences, samples)
+
+    def _has_final_value(self, result: Result) -> bool:
+        return result.is_final(self.target) and not result.figures.has_gap_at_end
 
     def _final_value(self, result: Result) -> float:
         if result.has_diverged or not result.figures.validations:

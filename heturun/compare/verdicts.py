@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import median
 
 from heturun.compare.differences import describe_groups, listed
 from heturun.compare.metrics import RunMetrics
-from heturun.compare.noise import LEAST_ROUNDS, ByRound, is_clearly_lower_loss, leaders
-from heturun.compare.results import Comparison
+from heturun.compare.noise import LEAST_LEAD, LEAST_ROUNDS, ByRound, are_level, is_clearly_lower_loss, leaders, quickest
+from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
 from heturun.compare.table import Aggregate
 from heturun.compare.units import TIMES, unit_for
 from heturun.compare.variants import hetero_label
@@ -17,6 +18,7 @@ from pipeline.core.target import Target
 from pipeline.sync.registry import MIXING
 
 ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
+WITHIN = f"to within {100 * (LEAST_LEAD - 1):.0f} %"
 
 
 def partial_notice(comparison: Comparison) -> str:
@@ -25,11 +27,17 @@ def partial_notice(comparison: Comparison) -> str:
     lacking = [result for result in results if not result.is_final(comparison.target)]
     if not lacking:
         return ""
-    failed = sum(bool(result.why) for result in lacking)
-    counts = {"unfinished": len(lacking) - failed, "failed": failed}
-    states = " and ".join(f"{count} {state}" for state, count in counts.items() if count)
+    counts = Counter(_state(result, comparison.target) for result in lacking)
+    states = " and ".join(f"{counts[state]} {state.value}" for state in UNKNOWN if counts[state])
     kind = "trials" if comparison.command else "jobs"
     return f"This report is partial: {states} of {len(results)} {kind}. Medians and verdicts use only what is known."
+
+
+def _state(result: Result, target: Target | None) -> Outcome:
+    """Return why a result is not final."""
+    if target is not None and result.has_ended:
+        return Outcome.UNRECORDED
+    return Outcome.FAILED if result.why else Outcome.UNFINISHED
 
 
 def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
@@ -132,20 +140,31 @@ def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
     medians = _reaching(seconds)
     if not medians:
         return f"no variant reaches {target} in most of its rounds"
-    first = leaders({label: seconds[label] for label in medians})
+    reaching = {label: seconds[label] for label in medians}
+    first = leaders(reaching)
     soonest = _duration(min(medians.values()))
     if len(medians) == 1:
         sentence = f"{first[0]} reaches {target} after {soonest}"
     elif len(first) == 1:
         sentence = f"{first[0]} reaches {target} first, after {soonest}"
-    elif any(math.inf in seconds[label].values() for label in first):
-        sentence = f"{listed(first)} reach {target} from {soonest} on, but cannot be ranked"
+    elif are_level([seconds[label] for label in first]):
+        sentence = f"{listed(first)} reach {target} equally soon, {WITHIN}, after {soonest}"
     else:
-        sentence = f"{listed(first)} reach {target} equally soon within the noise, from {soonest} on"
+        sentence = f"{listed(first)} reach {target} from {soonest} on, but cannot be ranked"
+    sentence += _behind_leaders(reaching, first)
     misses = [f"by {_with_misses(label, rounds)}" for label, rounds in seconds.items() if math.inf in rounds.values()]
     if misses:
         sentence += f"; it is missed {listed(misses)}"
     return sentence
+
+
+def _behind_leaders(seconds: Mapping[str, ByRound], first: Sequence[str]) -> str:
+    """Return a clause on the runs that are clearly slower, if there is no single winner to say that of."""
+    slower = [label for label in seconds if label not in first]
+    if len(first) == 1 or not slower:
+        return ""
+    verb = "is" if len(slower) == 1 else "are"
+    return f"; {listed(slower)} {verb} slower than {quickest(seconds)}"
 
 
 def _fastest(aggregates: Sequence[Aggregate], seconds: Mapping[str, ByRound]) -> str:
@@ -155,9 +174,12 @@ def _fastest(aggregates: Sequence[Aggregate], seconds: Mapping[str, ByRound]) ->
     speed_up = max(row.speed_up or 0.0 for row in aggregates if row.label in fastest)
     beats_baseline = speed_up and baseline in seconds and baseline not in fastest
     if len(fastest) > 1:
-        sentence = f"{listed(fastest)} are equally fast within the noise"
+        sentence = f"{listed(fastest)} cannot be ranked by speed"
+        if are_level([seconds[label] for label in fastest]):
+            sentence = f"{listed(fastest)} are equally fast, {WITHIN}"
         if beats_baseline:
-            sentence += f", at up to {speed_up:.2f}x the speed of {baseline}"
+            sentence += f", and have up to {speed_up:.2f}x the speed of {baseline}"
+        sentence += _behind_leaders(seconds, fastest)
     elif beats_baseline:
         sentence = f"{fastest[0]} trains {speed_up:.2f}x as fast as {baseline}"
     else:

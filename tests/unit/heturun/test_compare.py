@@ -155,6 +155,44 @@ def test_resume_rejects_a_different_comparison() -> None:
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
+@pytest.mark.parametrize(
+    ("launcher", "changed"),
+    [
+        ("--max-restarts 20 --env=A=1 -w 4 --grace=90 -i key --no-standby", ""),
+        ("-w 4 --env A", ""),
+        ("-w 2 --env A=1 --max-restarts 20", "-w"),
+        ("-w 4 --env A=1 --replan", "--replan"),
+        ("-w 4 --env A=2", "--env A"),
+        ("-w 4 --env A=1 --env B", "--env B"),
+        ("-w 4", "--env A"),
+    ],
+)
+def test_only_options_that_change_no_measurement_may_change(launcher: str, changed: str) -> None:
+    begun = Comparison(launcher=("-w", "4", "--env", "A=1", "--timeout", "9")).with_result(result(Trial(B, "", 1)))
+    stored = Comparison.from_values(begun.to_values())
+    requested = Comparison(launcher=tuple(launcher.split()))
+    if changed:
+        with pytest.raises(UserError, match=rf"another set of launcher options \({changed}\);"):
+            resume_comparison(stored, requested, [B], where="d")
+    else:
+        assert resume_comparison(stored, requested, [B], where="d") == replace(begun, launcher=requested.launcher)
+
+
+@pytest.mark.parametrize("hetero", ["spot:scale=60", "0.1+away:stays=9,lasts=9"])
+def test_restarts_are_a_part_of_the_measurement_where_a_scenario_kills_pipelines(hetero: str) -> None:
+    begun = Comparison().with_result(result(Trial(B, hetero, 1)))
+    with pytest.raises(UserError, match="return only as often as --max-restarts allows"):
+        resume_comparison(begun, Comparison(launcher=("--max-restarts", "9")), [B], where="d")
+
+
+def test_a_runs_replan_goes_to_the_launcher_also_with_a_script_that_calls_fit(tmp_path: Path) -> None:
+    script = tmp_path / "my.py"
+    script.write_text("import heturun\nheturun.fit(model, data)\n")
+    variant = parse_variant("moves: --pipeline dp --replan --replan-after 9")
+    said = " ".join(Comparison(command=("python3", str(script))).argv(Trial(variant, "", 1), "d"))
+    assert " --replan --replan-after 9 --env HETURUN_ADDED_ARGS=--pipeline dp --out d " in said
+
+
 def test_trial_command_writes_all_outputs_to_one_directory() -> None:
     asked = Comparison(command=("python3", "t.py"), launcher=("-w", "4"), warmup=20, steps=80)
     said = " ".join(asked.argv(Trial(B, SLOW, 1), "d"))
@@ -361,13 +399,28 @@ def test_no_winner_is_named_within_the_noise() -> None:
     def said(*results: Result) -> str:
         return conclusions(aggregate_results(results))[0]
 
-    tie = "a and b are equally fast within the noise; no loss at equal time is the lowest beyond the noise."
+    tie = "a and b cannot be ranked by speed; no loss at equal time is the lowest beyond the noise."
     assert said(noisy(A, 1, 100, 2.30), noisy(B, 1, 110, 2.33), noisy(A, 2, 100, 2.30), noisy(B, 2, 120, 2.33)) == tie
     steady = [
         noisy(variant, number, *values) for number in (1, 2, 3) for variant, values in ((A, (100, 2)), (B, (110, 3)))
     ]
     assert said(*steady) == "b trains 1.10x as fast as a; a has the lowest loss at equal time."
     assert said(*steady, noisy(A, 4, 100, 3), noisy(B, 4, 90, 2)) == tie
+
+
+def test_runs_are_equal_only_if_their_ratio_is_known_closely() -> None:
+    def said(**speeds: Sequence[float]) -> str:
+        results = []
+        for label, of_rounds in speeds.items():
+            results += [result(Trial(Variant(label, ()), "", at), speed) for at, speed in enumerate(of_rounds, 1)]
+        return conclusions(aggregate_results(results))[0]
+
+    assert said(a=(100, 50, 100), b=(101, 50, 100)) == "a and b are equally fast, to within 5 %."
+    assert said(a=(100, 50, 100), b=(110, 50, 90)) == "a and b cannot be ranked by speed."
+    assert said(a=(100, 100), b=(150, 250)) == "a and b cannot be ranked by speed."
+    assert said(a=(51, 49, 50), b=(100, 104, 98), c=(103, 101, 99)) == (
+        "b and c cannot be ranked by speed, and have up to 2.02x the speed of a; a is slower than c."
+    )
 
 
 def test_a_run_that_failed_is_a_row_that_says_why() -> None:

@@ -2,16 +2,18 @@
 
 import json
 import random
+import re
 import sys
 from itertools import pairwise
 from pathlib import Path
+from statistics import mean
 
 import pytest
 
 from heturun.commands import compare
 from heturun.compare.metrics import RunMetrics, Validation, extract_metrics
-from heturun.compare.results import Result, plan_trials
-from heturun.compare.storage import read_comparison
+from heturun.compare.results import Comparison, Outcome, Result, Trial, plan_trials
+from heturun.compare.storage import read_comparison, read_run
 from heturun.compare.table import aggregate_results
 from heturun.compare.variants import Variant
 from heturun.compare.verdicts import conclusions
@@ -23,6 +25,12 @@ RUNS = {
     "plain": (1.0, [[0.5, 0.9, 0.95], [0.5, 0.8, 0.9], [0.9, 0.8, 0.91]]),
     "quick": (0.25, [[0.5, 0.9, 0.96], [0.5, 0.8, 0.92], [0.5, 0.9, 0.94]]),
     "lossy": (0.1, [[0.9, 0.9, 0.9], [0.5, 0.6, 0.7], [0.5, 0.6, None]]),
+}
+SUMMARY = {
+    "totals": {"samples_per_s": 8.0, "seconds": 30.0, "bubble": 0.0, "bytes_sent": 0},
+    "ranks": [],
+    "curve": [[30, 1.0]],
+    "validations": [[10, 3.0], [20, 1.5], [30, 1.0]],
 }
 
 
@@ -36,7 +44,7 @@ def validation(update, accuracy):
 
 @pytest.fixture
 def mishaps():
-    """The number of a launch -> "signal" or the error that ends it after its first validation."""
+    """The number of a launch -> "signal", the error that ends it after one validation, or the records it loses."""
     return {}
 
 
@@ -48,12 +56,16 @@ def launches(monkeypatch, tmp_path, mishaps):
     def run_heturun(argv, log, **_):
         flags = dict(pairwise(argv))
         launches.append(flags)
+        mishap = mishaps.get(len(launches), "")
         step_s, accuracies = RUNS[flags["--kind"]]
         events = []
         for update, accuracy in zip((10, 20, 30), accuracies[int(flags["--seed"])], strict=True):
             sent = {"event": "sent", "update": update, "bytes": update * 2e6}
             events += [window(update, step_s), sent, validation(update, accuracy)]
-        mishap = mishaps.get(len(launches), "")
+        if isinstance(mishap, slice):
+            Path(flags["--out"], "summary.json").write_text(json.dumps(SUMMARY))
+            del events[mishap]
+            mishap = ""
         if mishap:
             del events[3:]
         Path(flags["--metrics"]).write_text("\n".join(map(json.dumps, events)))
@@ -156,20 +168,114 @@ def test_a_diverged_trial_has_missed_and_a_failed_one_is_continued(launches, mis
     assert [Path(flags["--out"]).name for flags in launches[8:]] == ["005", "009"]
 
 
-def share_with_a_winner(times, noise, target, comparisons=600):
-    """Return how many comparisons of three rounds name a winner, if the runs take these times on average."""
+@pytest.mark.parametrize("lost", [slice(3, None), slice(3, 6), slice(1, None)], ids=["end", "middle", "all"])
+def test_a_trial_with_a_gap_in_its_metrics_has_not_missed_and_is_run_again(launches, mishaps, lost, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    mishaps[1] = lost  # it reaches the target at its second validation
+    assert run("--target", "acc=90%", "--rounds", "1") == 1
+    report = Path("out/table.md").read_text()
+    assert report.startswith("This report is partial: 1 incompletely recorded of 3 trials.")
+    assert "| plain | 1 incompletely recorded | n/a |" in report and "missed" not in report
+    assert "there is no result for plain" in report and "plain: its metrics lack some records" in report
+    assert Path("out/trials/001/checkpoint").exists()
+
+    assert run("--target", "acc=90%", "--rounds", "1") == 0
+    assert [Path(flags["--out"]).name for flags in launches[3:]] == ["004"]
+    assert "| plain | 1 of 1 | 20 |" in Path("out/table.md").read_text()
+
+
+def test_a_gap_after_the_target_keeps_the_time_to_it_but_gives_no_final_value(launches, mishaps, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    mishaps[1] = slice(6, None)
+    assert run("--target", "acc=90%", "--rounds", "1") == 0
+    comparison = read_comparison(Path("out"))
+    plain, *_ = aggregate_results(comparison.results, comparison.target)
+    assert (plain.to_target.seconds, plain.to_target.final_values, plain.figures.validation) == ({1: 20}, [], None)
+
+
+def test_missing_epochs_are_a_gap_even_without_a_summary(tmp_path):
+    def outcome(epochs):
+        records = [{"event": "settings", "epochs": 4}]
+        for epoch in epochs:
+            at = {"epoch": epoch, "update": 10 * epoch + 10, "trained_s": epoch + 1, "trained_samples": 8 * epoch + 8}
+            records += [{"event": "train", **at}, {"event": "validation", "acc": 0.5, **at}]
+        (tmp_path / "metrics.jsonl").write_text("\n".join(map(json.dumps, records)))
+        result = Result(trial=Trial(Variant("a", ()), "", 1), figures=read_run(tmp_path, warmup=0))
+        return result.outcome(Target.parse("acc=90%"))
+
+    assert (outcome([0, 1, 2, 3]), outcome([0, 1, 3])) == (Outcome.MISSED, Outcome.UNRECORDED)
+
+
+def test_a_stored_result_whose_writer_had_ended_has_not_missed():
+    figures = RunMetrics(
+        validations=(Validation(1, 8, 0, {"acc": 0.5}, 10, 1),),
+        warnings=("JsonLines of this run ends here: No space left on device",),
+    )
+    stored = Comparison(results=(Result(trial=Trial(Variant("a", ()), "", 1), figures=figures),)).to_values()
+    (result,) = Comparison.from_values(stored).results
+    assert result.outcome(Target.parse("acc=90%")) is Outcome.UNRECORDED
+
+
+def test_no_file_or_line_has_the_value_of_env_and_stored_ones_still_continue(launches, mishaps, monkeypatch, capsys):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    token = "hf_madeUpForThisTest"
+    options = ("--target", "acc=90%", "--rounds", "1", "--env", f"HF_TOKEN={token}", f"--env=OTHER={token}2")
+
+    def published():
+        files = [file.read_text() for file in Path("out").iterdir() if file.is_file()]
+        return "".join([*files, *capsys.readouterr()])
+
+    mishaps[2] = f"401 for https://example.invalid/?key={token}"
+    assert run(*options, "--dry-run") == 0 and run(*options) == 1
+    text = published()
+    assert token not in text and "?key=$HF_TOKEN" in text and "--env HF_TOKEN --env=OTHER --" in text
+
+    stored = json.loads(Path("out/results.json").read_text())
+    stored["launcher"] = ["-w", "1", *options[4:]]  # as release 0.7.0 has written it
+    Path("out/results.json").write_text(json.dumps(stored))
+    assert run(*options, "--max-restarts", "20") == 0
+    assert token not in published()
+    assert [(flags["--env"], flags.get("--max-restarts")) for flags in launches[2:]] == [
+        (f"HF_TOKEN={token}", None),
+        (f"HF_TOKEN={token}", "20"),
+    ]
+
+
+def verdicts(times, noise, target, comparisons=600):
+    """Yield the verdicts of comparisons of three rounds, if the runs take these times on average."""
     generator = random.Random(0)
-    trials = plan_trials([Variant(str(run), ()) for run in range(len(times))], [], 3)
-    named = 0
+    trials = plan_trials([Variant(f"run{run}", ()) for run in range(len(times))], [], 3)
     for _ in range(comparisons):
         results = []
         for trial in trials:
-            seconds = times[int(trial.variant.label)] * generator.gauss(1, noise)
+            seconds = times[int(trial.variant.label[3:])] * generator.gauss(1, noise)
             figures = RunMetrics(samples_per_s=1 / seconds, validations=(Validation(seconds, 1, 0, {"acc": 1.0}),))
             results.append(Result(trial=trial, figures=figures))
         (sentence,) = conclusions(aggregate_results(results, target))
-        named += "within the noise" not in sentence
-    return named / comparisons
+        yield sentence
+
+
+def share_with_a_winner(times, noise, target):
+    return mean(not re.search("equally|cannot be ranked", sentence) for sentence in verdicts(times, noise, target))
+
+
+@pytest.mark.parametrize("target", [None, Target.parse("acc=90%")], ids=["speed", "target"])
+@pytest.mark.parametrize("noise", [0.005, 0.05, 0.2])
+def test_of_six_runs_only_the_two_level_ones_are_ever_called_equal(noise, target):
+    sentences = list(verdicts([1, 1, 1.3, 1.5, 2, 2.5], noise, target, comparisons=100))
+    ties = [re.match(r"(.*?) (reach|are|cannot) ", sentence) for sentence in sentences]
+    equal = [tie[1] for tie in ties if tie and "equally" in tie.string]
+    assert set(equal) <= {"run0 and run1"}
+    if noise == 0.005:
+        assert len(equal) >= 90
+    if noise == 0.05:
+        assert not any(re.search("run[45]", tie[1]) for tie in ties if tie), "twice the time is told from the noise"
+        assert sum(tie[1] == "run0 and run1" for tie in ties if tie) >= 50
+
+
+def test_equal_runs_are_rarely_called_slower():
+    sentences = list(verdicts([1] * 6, 0.1, None, comparisons=300))
+    assert mean("slower" in sentence for sentence in sentences) <= 0.05
 
 
 @pytest.mark.parametrize("target", [None, Target.parse("acc=90%")], ids=["speed", "target"])
