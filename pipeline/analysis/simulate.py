@@ -31,7 +31,7 @@ from pipeline.analysis.stage_costs import (
 from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet, preferring_accumulate
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, human_number
 from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
@@ -151,7 +151,7 @@ def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, 
         return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency) | remarks)
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
-        f"{settings.synchroniser}, {prediction.updates} updates in {prediction.seconds:.4g} s"
+        f"{settings.synchroniser}, {prediction.updates} updates in {human_number(prediction.seconds)} s"
     )
     if settings.global_batch is not None:
         title += f", --accumulate {settings.accumulate}"
@@ -227,7 +227,7 @@ def _progress_lines(prediction: Prediction, efficiency: Efficiency) -> list[str]
     progress = prediction.samples_per_s * efficiency.value
     return [
         f"sample efficiency      {efficiency.value:.2f}   ({source})",
-        f"progress               {progress:.4g}   (samples/s times sample efficiency)",
+        f"progress               {human_number(progress)}   (samples/s times sample efficiency)",
     ]
 
 

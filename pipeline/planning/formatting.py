@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, human_number
 from pipeline.core.options.flags import option
 from pipeline.core.sections import format_partitions
 from pipeline.placement import depths_text
@@ -89,8 +89,9 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
         "stages x pipelines, blocks per stage, schedule, sync"
     ]
     for number, plan in enumerate(plans, 1):
+        speed = human_number(plan.samples_per_s)
         efficiency = f"{plan.efficiency.value:.2f}"
-        progress = f"{plan.progress:.4g}"
+        progress = human_number(plan.progress)
         if plan.efficiency.is_exact:
             efficiency = "exact"
         elif not plan.efficiency.is_measured:
@@ -98,7 +99,7 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
             progress = "?"
         memory = human_bytes(max(plan.memory_bytes), binary=True)
         lines.append(
-            f"{number:>2} {plan.samples_per_s:>10.4g} {efficiency:>10} {progress:>9} {plan.busy:>5.0%} {memory:>9} "
+            f"{number:>2} {speed:>10} {efficiency:>10} {progress:>9} {plan.busy:>5.0%} {memory:>9} "
             f"{plan.global_batch:>12}  {describe(plan.proposal)}"
         )
     if not all(plan.efficiency.is_exact for plan in plans):
@@ -158,7 +159,7 @@ def exact_alternative(exact: SimulatedPlan | None, best: SimulatedPlan) -> str:
     """Describe the best exact plan, if there is one, for a command whose own options rule it out."""
     if exact is None:
         return "no exact plan suits this command and these devices"
-    speed = f"{exact.samples_per_s:.4g} samples/s"
+    speed = f"{human_number(exact.samples_per_s)} samples/s"
     if best.efficiency.is_measured:
         speed += f", {exact.progress / best.progress:.2f} times the progress of plan 1"
     return f"the command's options rule out the best exact plan: {describe(exact.proposal)}; {speed}"
@@ -226,7 +227,7 @@ def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
             opening = "pipelines("
             closing = ")"
             rows = by_pipeline
-        lines.append(f"plan_{number} = {opening}  # {plan.samples_per_s:.4g} samples/s predicted")
+        lines.append(f"plan_{number} = {opening}  # {human_number(plan.samples_per_s)} samples/s predicted")
         for row in rows:
             devices = [problem.devices[index][0] for index in row]
             calls = [f"r{device.kind}({device.host!r}, {device.index})" for device in devices]

@@ -1,8 +1,9 @@
-"""Plain-text tables and byte counts for console output."""
+"""Plain-text tables, figures and byte counts for console output."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from decimal import Decimal
 
 
 def align_columns(rows: Sequence[Sequence[str]], *, right: Container[int] = (), gap: int = 2) -> list[str]:
@@ -39,3 +40,14 @@ def human_bytes(count: float, *, binary: bool = False) -> str:
             break
         count /= base
     return f"{count:.0f} B" if unit == "B" else f"{count:.{digits}g} {unit}"
+
+
+def human_number(value: float) -> str:
+    """Format a figure without an exponent: as a whole number from 100 on, and below that with four digits.
+
+    >>> [human_number(value) for value in (11_683.4, 289.31, 12.3456, 0.5, 0.0000123)]
+    ['11683', '289', '12.35', '0.5', '0.0000123']
+    """
+    if abs(value) >= 100:
+        return f"{value:.0f}"
+    return format(Decimal(f"{value:.4g}"), "f")

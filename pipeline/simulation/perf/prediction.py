@@ -18,7 +18,7 @@ from itertools import cycle, islice
 from statistics import mean
 from typing import Any
 
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, human_number
 from pipeline.errors import UserError
 from pipeline.placement import Placement
 from pipeline.replicas.sync_driver import mean_of
@@ -188,7 +188,7 @@ def format_prediction(
         rows[f"{worker.pipeline:>8} " * by_worker + f"{worker.stage:>5}"].append(worker)
     lines = [
         f"{title}: predicted, not measured",
-        f"samples/s              {prediction.samples_per_s:.4g}",
+        f"samples/s              {human_number(prediction.samples_per_s)}",
         *below_speed,
         f"idle in the makespan   {prediction.makespan_bubble:.1%}   (from the first op of all to the last)",
         f"idle in the span       {prediction.span_bubble:.1%}   (between a worker's own first and last op)",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -235,7 +236,13 @@ def test_simulate_prints_speed_efficiency_and_their_product(tmp_path):
     assert values["progress"] == pytest.approx(expected * values["samples_per_s"])
     report = simulated(*arguments, as_json=False)
     assert f"sample efficiency      {expected:.2f}   (an estimate from small models)" in report
-    assert f"progress               {values['progress']:.4g} " in report
+    assert f"progress               {values['progress']:.0f} " in report
+
+
+def test_simulate_prints_a_large_speed_as_a_whole_number(tmp_path):
+    arguments = tmp_path, resnet50(), "train_resnet.py", "--batch-size 4096 --pipeline dp", grid(1, 48)
+    report = simulated(*arguments, as_json=False)
+    assert re.search(r"^samples/s +\d{5,}$", report, re.MULTILINE) and "e+" not in report, report
 
 
 def test_simulate_claims_no_progress_for_an_unmeasured_setting(tmp_path):
