@@ -10,7 +10,7 @@ from pipeline.sync.protocol import Part
 from tests import simulated_gpu
 from tests.conftest import thorough
 
-SHAPES = [(12, 3, 3), (12,), (20, 7), (12, 9), (2, 2)] * 4 + [(33, 10)]
+SHAPES = [(12, 3, 3), (12,), (20, 7), (12, 9), (2, 2)] * 4 + [(33, 10), (8, 11), (8, 11)]  # batches of 1, 2 and more
 
 
 def three_steps(devices):
