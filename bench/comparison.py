@@ -1,11 +1,11 @@
 """`make compare`: which setting reaches a model soonest, on 16 simulated GPUs.
 
-    python bench/comparison.py          the README's table, and then the whole matrix
-    python bench/comparison.py readme   only the README's table
+    python bench/comparison.py          the recommended flags for each situation, and then the whole matrix
+    python bench/comparison.py readme   only the recommended flags, some of which the README shows
     python bench/comparison.py cards    the presets' jobs on several cards and links, with and without the host's work
 
 Every figure of the first two is the result of a `heturun simulate` command, which is printed to stderr. Its flags are
-those of the README's row or of the matrix, and its cluster file and profile are in bench/situations/. Speeds are shares
+those of a row in docs/benchmarks.md, and its cluster file and profile are in bench/situations/. Speeds are shares
 of 16 GPUs that never communicate. Progress is speed times the estimated sample efficiency.
 """
 
@@ -47,6 +47,7 @@ BERT = "train_bert.py --preset bert-wikipedia"
 LARGE = f"train_bert.py --preset {FILES}/large.yml"
 DATA_PARALLEL = "--placement 1x16 --pipeline dp"
 WITHOUT_FIRST = f"{FILES}/layouts.py:without_first"
+WITHOUT_FIRST_PIPELINE = f"{FILES}/layouts.py:without_first_pipeline"
 PARTIAL_REDUCE = "--pipeline pipedream --preduce"
 REPLICA_SETTINGS = ("", "--compressor bf16", "--compressor int8", "--sync powersgd", "--local-sgd", "--preduce")
 REPLANNED_SETTINGS = ("--replan", "--compressor int8 --replan")
@@ -60,7 +61,7 @@ PIPELINE_SETTINGS = (
     "--pipeline pipedream --local-sgd",
     "--pipeline hetpipe",
 )
-README_ROW = re.compile(r"^\| ([^|]+) \| `([^`]+)` \| (\d+) % \| (\d+) %[^|]* \| (\d+ %|\?) \|$", re.MULTILINE)
+RECOMMENDED_ROW = re.compile(r"^\| ([^|]+) \| `([^`]+)` \| (\d+) % \| (\d+) %[^|]* \| (\d+ %|\?) \|$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ class Situation:
 
     Attributes:
         hetero: the slowdowns that come and go, as the value of --hetero. Lasting ones are in the cluster file.
-        without_slow: the layout of data parallelism without the GPUs that stay slow, if there are any.
+        without_slow: stock PyTorch's layout without the GPUs that stay slow, if there are any.
     """
 
     job: str
@@ -92,7 +93,14 @@ class Situation:
     def stock(self) -> dict[str, str]:
         """What stock PyTorch offers here, and the flags with which heturun does the same."""
         if self.job == LARGE:
-            return {schedule: self.on_pipelines(f"--pipeline {schedule}") for schedule in ("1f1b", "zb-h1", "zb-v")}
+            stock = {}
+            for schedule in ("1f1b", "zb-h1", "zb-v"):
+                stock[schedule] = self.on_pipelines(f"--pipeline {schedule}")
+                if self.without_slow:
+                    stock[f"{schedule} on the fast pipelines"] = (
+                        f"--placement {self.without_slow} --pipeline {schedule}"
+                    )
+            return stock
         plain = {"DDP": DATA_PARALLEL}
         if self.without_slow:
             plain["DDP on the fast GPUs"] = f"--placement {self.without_slow} --pipeline dp"
@@ -123,7 +131,9 @@ SITUATIONS = {
     "BERT-base, four hosts of 4": Situation(BERT, "a100-four-hosts.yml", "bert-a100.json"),
     "BERT-base, one slow GPU": Situation(BERT, "a100-one-slow.yml", "bert-a100.json", without_slow=WITHOUT_FIRST),
     "1.4B, equal GPUs": Situation(LARGE, "older.yml", "large-older.json"),
-    "1.4B, one slow GPU": Situation(LARGE, "older-one-slow.yml", "large-older.json", without_slow=WITHOUT_FIRST),
+    "1.4B, one slow GPU": Situation(
+        LARGE, "older-one-slow.yml", "large-older.json", without_slow=WITHOUT_FIRST_PIPELINE
+    ),
     "1.4B, another slow pipeline every 30 s": Situation(
         LARGE, "older.yml", "large-older.json", hetero="turns:factor=3,lasts=30"
     ),
@@ -131,7 +141,7 @@ SITUATIONS = {
 
 
 class Row(NamedTuple):
-    """A row of the README's table. Its progress, stock PyTorch's and partial reduce's are in per cent."""
+    """The flags to use in a situation. Their progress, stock PyTorch's and partial reduce's are in per cent."""
 
     situation: str
     flags: str
@@ -140,8 +150,8 @@ class Row(NamedTuple):
     partial_reduce: str
 
 
-def readme_rows() -> list[Row]:
-    rows = README_ROW.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+def recommended_rows() -> list[Row]:
+    rows = RECOMMENDED_ROW.findall((ROOT / "docs/benchmarks.md").read_text(encoding="utf-8"))
     return [Row(name, flags, int(ours), int(stock), partial) for name, flags, ours, stock, partial in rows]
 
 
@@ -175,7 +185,7 @@ def simulated(situation: Situation, flags: str) -> Result:
 
 
 def jobs_of(row: Row) -> list[Job]:
-    """Return the jobs whose results make a row of the README."""
+    """Return the jobs whose results make a row."""
     situation = SITUATIONS[row.situation]
     all_flags = [row.flags, situation.on_pipelines(PARTIAL_REDUCE), *situation.stock.values()]
     return [(situation, flags) for flags in dict.fromkeys(all_flags)]
@@ -188,9 +198,9 @@ def best_stock(situation: Situation, results: Results) -> tuple[str, float]:
     return max(speeds.items(), key=lambda entry: round(entry[1]))
 
 
-def readme_table(results: Results) -> Iterator[list[str]]:
+def recommended_table(results: Results) -> Iterator[list[str]]:
     yield ["situation", "flags to add", "progress", "stock PyTorch's best", "PipeDream with `--preduce`"]
-    for row in readme_rows():
+    for row in recommended_rows():
         situation = SITUATIONS[row.situation]
         ours = results[situation, row.flags]
         _, stock = best_stock(situation, results)
@@ -311,7 +321,7 @@ def main() -> None:
         print_table(card_table(), text_columns=2)
         return
 
-    jobs = [job for row in readme_rows() for job in jobs_of(row)]
+    jobs = [job for row in recommended_rows() for job in jobs_of(row)]
     if options.table == "variants":
         for situation in SITUATIONS.values():
             jobs += [(situation, flags) for flags in (*situation.settings.values(), *situation.stock.values())]
@@ -320,8 +330,9 @@ def main() -> None:
         results = dict(zip(jobs, pool.starmap(simulated, jobs, chunksize=1), strict=True))
 
     print(f"Simulated speed times estimated sample efficiency, in % of {GPUS} GPUs that never communicate.")
+    print("Stock PyTorch leaves out FSDP and DDP's PowerSGD hook. Both sides leave out data loading.")
     print("†: heturun's flushed pipelines under all-reduce. ?: the sample efficiency is not measured.")
-    print_table(readme_table(results), text_columns=2)
+    print_table(recommended_table(results), text_columns=2)
     if options.table == "readme":
         return
     print_table(situation_table(results), text_columns=5)

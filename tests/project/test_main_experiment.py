@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
+from bench.comparison import recommended_rows
 from heturun.commands import compare, run
-from heturun.compare.results import Comparison, plan_trials
+from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison
 from heturun.compare.variants import check_variants, parse_variants
 from pipeline.analysis.simulate import on_pipelines
@@ -62,13 +63,29 @@ def test_the_trial_and_the_run_use_partial_reduce_and_the_run_is_the_one_that_is
     assert Target.parse(options.target) == ("acc", 0.75, True)
 
 
-def test_the_comparison_has_36_different_trials_of_the_preset():
+def test_the_comparison_has_42_different_trials_of_the_preset():
     trials = trials_of(OF_PRESET)
-    assert (
-        len({(trial.synchroniser, trial.compressor, trial.hetero, trial.seed) for trial in trials}) == len(trials) == 36
-    )
+    kinds = {(trial.pipeline, trial.synchroniser, trial.compressor, trial.hetero, trial.seed) for trial in trials}
+    assert len(kinds) == len(trials) == 42
     assert {trial.synchroniser for trial in trials} == {"allreduce", "preduce", "adpsgd", "hetpipe", "local_sgd"}
     assert {(trial.epochs, trial.accumulate) for trial in trials} == {(90, 8)}
+
+
+def test_the_comparison_restarts_and_has_the_best_setting_for_its_one_slow_gpu():
+    options, launcher, command = compare._parse(OF_PRESET)
+    assert "--max-restarts" in launcher
+    (best,) = (row.flags for row in recommended_rows() if row.situation == "ResNet-50, one slow GPU")
+    variants = parse_variants(options.run, command)
+    assert best in [shlex.join(variant.options) for variant in variants]
+
+    slow_devices = set()
+    for variant in variants:
+        trial = Trial(variant, options.hetero[-1], 1)
+        planned, plan = run.planned(Comparison(command=command, launcher=launcher).argv(trial, "trial")[1:])
+        assert planned.replan == ("--replan" in variant.options)
+        first = plan.placement.pipelines[0][0]
+        slow_devices.add((first.host, first.index))
+    assert options.hetero[-1] == "slow:pipeline=0,stage=0,factor=3" and slow_devices == {("w0", 0)}
 
 
 def test_sdpipes_comparison_updates_after_every_batch_with_sdpipes_rules():
@@ -113,6 +130,7 @@ def data():
 SMALLER = {
     "-c config/w0_w1.yml": "-w 2 --launcher local",
     "python3 train_resnet.py": shlex.join([sys.executable, str(ROOT / "train_resnet.py")]),
+    "--placement 1x16": "--placement 1x2",
     "--rounds 3": "--rounds 1",
     "--hetero 0 ": "",
     "--data DIR": "",
@@ -147,7 +165,7 @@ def test_the_shrunk_jobs_run_and_are_compared(tmp_path):
     for words in (trial, whole, shlex.split(with_all_reduce)):
         assert "warning: the warm-up" not in run_shrunk(words, tmp_path)
     printed = run_shrunk(["compare", *OF_DIRECTORIES], tmp_path)
-    assert printed.count("| --hetero slow:pipeline=last,factor=3 | 1 of 1 |") == 2
+    assert printed.count("| --hetero slow:pipeline=0,stage=0,factor=3 | 1 of 1 |") == 2
 
 
 @thorough
@@ -161,7 +179,7 @@ def test_sdpipes_shrunk_comparison_reaches_its_target(tmp_path):
 @pytest.mark.integration
 @pytest.mark.forkable
 def test_the_shrunk_comparison_reaches_its_target_and_a_browser_shows_its_page(tmp_path):
-    assert run_shrunk(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 6
+    assert run_shrunk(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 7
     exact, int8, *_ = (result.figures.validations[0] for result in read_comparison(tmp_path / "out/main").results)
     assert 0 < int8.sent_bytes <= exact.sent_bytes
     if BROWSER is None:
@@ -177,4 +195,4 @@ def test_the_shrunk_comparison_reaches_its_target_and_a_browser_shows_its_page(t
     shown = subprocess.run([*command, "--dump-dom", page.as_uri()], capture_output=True, text=True, timeout=120).stdout
     widths = re.search(r"<title>([\d,]+)</title>", shown)[1].split(",")
     assert len(widths) == len(list(page.parent.glob("*.pdf"))) and min(map(int, widths)) > 500
-    assert shown.count(">1 of 1</td>") == 6
+    assert shown.count(">1 of 1</td>") == 7

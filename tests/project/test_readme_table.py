@@ -1,14 +1,15 @@
-"""Every row of the README's table is a command that gives its figures, and that trains."""
+"""Every row of recommended flags, in the benchmarks and the README, gives its figures and trains."""
 
 import json
 import math
+import re
 import shlex
 import sys
 
 import pytest
 
 from bench import comparison, gpu_profiles
-from bench.comparison import SITUATIONS, readme_rows
+from bench.comparison import SITUATIONS, recommended_rows
 from heturun.__main__ import main
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.models.profile_file import read_profile_file
@@ -17,7 +18,8 @@ from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
 
 README = (ROOT / "README.md").read_text()
-ROWS = readme_rows()
+BENCHMARKS = (ROOT / "docs/benchmarks.md").read_text()
+ROWS = recommended_rows()
 SMALL_LAYOUTS = {"1x16": (1, 2), "across_hosts": (2, 2)}  # stages, pipelines
 TINY_MODELS = {
     "train_resnet.py": "--dataset digits --model resnet8 --image-size 8 --learning-rate 0.01 --epochs 1",
@@ -26,10 +28,41 @@ TINY_MODELS = {
 }
 
 
+def table_rows(page):
+    return page[page.index("| situation | flags to add |") :].partition("\n\n")[0].splitlines()[2:]
+
+
 def test_the_benchmark_reads_every_row_and_has_the_readmes_base_commands():
-    table = README[README.index("| situation |") :].partition("\n\n")[0]
-    assert len(ROWS) == len(table.splitlines()) - 2 > 0
+    assert len(ROWS) == len(table_rows(BENCHMARKS)) > 0
     assert all(SITUATIONS[row.situation].job in README for row in ROWS)
+
+
+def test_the_readmes_rows_are_those_of_the_benchmarks():
+    rows = table_rows(README)
+    assert rows and all(row.count("|") == 5 and f"\n{row}" in BENCHMARKS for row in rows)
+
+
+def test_the_readmes_first_screen_has_the_figures_of_the_benchmarks():
+    first_screen = " ".join(README.partition("\n## ")[0].split())
+
+    def median_in(heading, setting):
+        section = BENCHMARKS.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        return re.search(rf"^\| {re.escape(setting)} \|.*? (\d+) \(\d+ to \d+\) \|", section, re.MULTILINE)[1]
+
+    (slow_host,) = (row for row in ROWS if row.situation == "ResNet-50, one host at half speed")
+    slow_link = "A slow link, beside DDP"
+    moving = "A moving straggler, beside DDP"
+    assert re.findall(r"(\d+) %[^%]*? (\d+) %", first_screen) == [
+        (str(slow_host.progress), str(slow_host.stock)),
+        (median_in(slow_link, "`--compressor int8`"), median_in(slow_link, "DDP with its bf16 hook")),
+        (median_in(moving, "`--preduce`"), median_in(moving, "DDP")),
+    ]
+
+
+def test_stock_pytorch_may_leave_out_what_stays_slow_in_every_situation():
+    for situation in SITUATIONS.values():
+        if "slow" in situation.cluster:
+            assert any(f"--placement {situation.without_slow} " in flags for flags in situation.stock.values())
 
 
 @pytest.mark.parametrize(("name", "profile"), gpu_profiles.situation_profiles().items())

@@ -1,0 +1,158 @@
+"""Race partial reduce with stock DDP, while one replica after another is slow.
+
+    python bench/moving_straggler.py
+    python bench/moving_straggler.py --spell 60 ddp 'heturun --replan' 'heturun --preduce --overlap-sync'
+
+Both are real jobs on this machine. The model's passes sleep for as long as ResNet-50's take on an older card, and each
+replica has a loader process whose samples take time too. The model decides by the wall clock when it is slow, so
+neither system is told. A setting is one of:
+
+    ddp                 stock DDP under torchrun, which exchanges only after an update's last batch
+    'heturun FLAGS'     heturun.fit with these flags, under heturun's launcher
+
+All settings run at the same time, since they mostly sleep. In a round, each replica is slow for one spell.
+
+Speed is the samples of a round, as a share of those of replicas that are all fast and never wait: the median of the
+rounds, with their range. The limit is the mean of the replicas' speeds. Speed leaves out what a sample teaches, which
+sample_efficiency.py measures.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from statistics import median
+
+WORKER = Path(__file__).resolve().with_name("moving_straggler_worker.py")
+SETTINGS = ("ddp", "heturun --preduce")
+BASELINE = "ddp"
+SAMPLES_PER_S = 289  # of a replica that is not slow
+SETTLE_S = 3.0  # between the last job's first updates and the first round
+START_S = 600.0
+STOP_S = 60.0
+
+
+def start(setting: str, options: argparse.Namespace, folder: Path, stack: ExitStack) -> subprocess.Popen[bytes]:
+    """Start a setting's job in its folder. It ends when `stack` is closed."""
+    kind, *flags = shlex.split(setting)
+    replicas = str(options.replicas)
+    command = ["torch.distributed.run", "--standalone", "--nproc-per-node", replicas, str(WORKER)]
+    if kind == "heturun":
+        layout = ["--placement", f"1x{replicas}", "--pipeline", "dp", "--no-plots"]
+        command = ["heturun", "-w", replicas, sys.executable, str(WORKER), *layout, *flags]
+    race = {
+        "kind": kind,
+        "replicas": options.replicas,
+        "spell_s": options.spell,
+        "factor": options.factor,
+        "samples_per_s": SAMPLES_PER_S,
+    }
+    (folder / "race.json").write_text(json.dumps(race))
+    with (folder / "log").open("w") as log:
+        job = subprocess.Popen(
+            [sys.executable, "-m", *command],
+            cwd=folder,
+            env={**os.environ, "OMP_NUM_THREADS": "1"},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
+    stack.callback(stop, job)
+    return job
+
+
+def stop(job: subprocess.Popen[bytes]) -> None:
+    job.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        job.wait(STOP_S)
+    job.kill()
+    job.wait()
+
+
+def wait_until(is_done: Callable[[], bool], jobs: Mapping[Path, subprocess.Popen[bytes]], *, limit_s: float) -> None:
+    """Exit as soon as one of the jobs, which are keyed by their folders, ends."""
+    deadline = time.monotonic() + limit_s
+    while not is_done():
+        for folder, job in jobs.items():
+            if job.poll() is not None or time.monotonic() > deadline:
+                output = (folder / "log").read_text()
+                sys.exit(f"a job has ended early, or has not trained within {limit_s:g} s:\n{output[-3000:]}")
+        time.sleep(0.5)
+
+
+def race(settings: list[str], options: argparse.Namespace) -> dict[str, list[float]]:
+    """Return each setting's speed in each round."""
+    round_s = options.replicas * options.spell
+    with tempfile.TemporaryDirectory() as scratch:
+        folders = {setting: Path(tempfile.mkdtemp(dir=scratch)) for setting in settings}
+        with ExitStack() as stack:
+            jobs = {folder: start(setting, options, folder, stack) for setting, folder in folders.items()}
+            wait_until(lambda: all((folder / "training").exists() for folder in jobs), jobs, limit_s=START_S)
+            began = time.time() + SETTLE_S
+            Path(scratch, "began.new").write_text(str(began))
+            Path(scratch, "began.new").rename(Path(scratch, "began"))
+            ends = began + options.rounds * round_s
+            wait_until(lambda: time.time() > ends, jobs, limit_s=ends - began + START_S)
+
+        ideal_samples = options.replicas * SAMPLES_PER_S * round_s
+        speeds = {}
+        for setting, folder in folders.items():
+            samples = samples_by_round(folder, began=began, round_s=round_s, options=options)
+            speeds[setting] = [count / ideal_samples for count in samples]
+        return speeds
+
+
+def samples_by_round(folder: Path, *, began: float, round_s: float, options: argparse.Namespace) -> list[int]:
+    """Add up the backward passes, which each replica has noted in a file of its own."""
+    samples = [0] * options.rounds
+    for rank in range(options.replicas):
+        for line in (folder / f"passes-{rank}").read_text().splitlines():
+            ended, count = json.loads(line)
+            number = int((ended - began) // round_s)
+            if 0 <= number < options.rounds:
+                samples[number] += count
+    return samples
+
+
+def with_range(values: list[float], digits: int) -> str:
+    return f"{median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+
+
+def print_table(speeds: Mapping[str, list[float]], options: argparse.Namespace) -> None:
+    print(f"| setting | speed, % | over {BASELINE} |\n|---|---:|---:|")
+    for setting, own in speeds.items():
+        ratio = ""
+        if BASELINE in speeds:
+            ratio = with_range([speed / base for speed, base in zip(own, speeds[BASELINE], strict=True)], 2)
+        print(f"| {setting} | {with_range([100 * speed for speed in own], 0)} | {ratio} |")
+    limit = (options.replicas - 1 + 1 / options.factor) / options.replicas
+    print(f"| the limit | {100 * limit:.0f} | |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("settings", nargs="*", default=SETTINGS, metavar="SETTING")
+    parser.add_argument("--replicas", type=int, default=4)
+    parser.add_argument("--factor", type=float, default=3, help="how many times slower the straggler is")
+    parser.add_argument("--spell", type=float, default=5, help="seconds for which each replica is slow")
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    for setting in options.settings:
+        if setting != BASELINE and setting.split()[:1] != ["heturun"]:
+            parser.error(f"{setting}: expected {BASELINE}, or 'heturun FLAGS'")
+    if options.replicas < 2 or min(options.factor, options.spell, options.rounds) <= 0:
+        parser.error("expected at least 2 replicas, and positive numbers")
+    print_table(race(list(dict.fromkeys(options.settings)), options), options)
+
+
+if __name__ == "__main__":
+    main()
