@@ -390,9 +390,9 @@ class CompressionConfig(ReplicaConfig):
 
     compressor: str | None = flag(
         None,
-        f"compressor for gradients or weight differences: {NAMES} (default: sign; powersgd, dgc, ecd_psgd and "
-        "--outer sparseloco have their own; all-reduce, parameter servers and --outer diloco: none). All-reduce takes "
-        "bf16 or int8",
+        f"compressor for gradients or weight differences: {NAMES}. All-reduce takes bf16 or int8. The default is none "
+        "under all-reduce, parameter servers and --outer diloco; powersgd, dgc, ecd_psgd and --outer sparseloco have "
+        "their own, and the other synchronisers that compress use sign",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,

@@ -53,8 +53,8 @@ class DataConfig(Config):
     image_size: int | None = flag(None, "image side in pixels (default: the data set's)", ge=1, tasks=("resnet",))
     workers: int | None = flag(
         None,
-        "data loader processes per rank that reads images (default: on GPUs its share of the host's cores; on CPUs 2 "
-        "where images are decoded, else 0)",
+        "data loader processes per rank that reads data (default: for built-in images on GPUs, its share of the host's "
+        "spare cores; for BERT's data on GPUs, 1; on CPUs, 2 where images are decoded; otherwise 0)",
         ge=0,
     )
     test_io: int = flag(0, "1: only load data and print samples/s, without training", metavar="{0,1}")
