@@ -7,8 +7,7 @@ cpu: replicas on two hosts with unlimited links average 100 MB, encrypted. The C
 with all its threads and the kernel's work on their behalf. They give the rates of the simulator's `HostPath`.
 
 waits: two pipelines train ResNet-50 on small images under partial reduce. Their last stage has the last four blocks and
-the head, which hold 73 MB, as in the cut 4,4,4,4. Counted are all its waits from the third update to the last. The
-one in `models/labels.py` checks the labels of a user's data set; built-in data sets skip it.
+the head, which hold 73 MB, as in the cut 4,4,4,4. Counted are all its waits from the third update to the last.
 """
 
 from __future__ import annotations

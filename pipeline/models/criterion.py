@@ -123,7 +123,7 @@ class Classification:
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
         scores = outputs[0]  # the loss stays in float32 whatever autocast made of the scores
         labels = targets[0]
-        check_values = labels.is_cpu or self.ignore_index is not None  # avoids a GPU sync for built-in data
+        check_values = labels.is_cpu or self.ignore_index is not None  # built-in labels are known to be valid
         labels = as_targets(labels, scores, ignore_index=self.ignore_index, check_values=check_values)
         soft = labels.is_floating_point()
         ignored = IGNORE_INDEX if soft or self.ignore_index is None else self.ignore_index

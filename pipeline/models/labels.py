@@ -2,10 +2,20 @@
 
 scores (n, classes, ...)    labels (n, ...) or (n, 1, ...), whole numbers of any dtype   -> class indices, int64
                             labels of the scores' shape, floating                        -> probabilities, float32
+
+Labels on a GPU are checked there, and while a program runs the host reads the result later (`LateChecks`).
 """
 
 from __future__ import annotations
 
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
 from torch import Tensor
 
 from pipeline.errors import UserError
@@ -16,6 +26,60 @@ IGNORE_INDEX = -100  # the default of F.cross_entropy
 PREDICTED = 2  # a bit of BERT's input mask, beside 1 for attention: the position has a label
 ROUNDING = 1e-2  # a probability may be outside [0, 1] by this much: bfloat16 has three digits
 NO_REGRESSION = "the loss is cross entropy, which cannot fit a regression"
+
+_thread = threading.local()  # `late_checks`: those that are collecting
+
+
+class _PendingCheck(NamedTuple):
+    """A check on a GPU: `has_failed` is in host memory once the event is complete, and `explain` then raises."""
+
+    event: Any
+    has_failed: Tensor
+    explain: Callable[[], None]
+
+
+class LateChecks:
+    """Checks of labels on a GPU, whose results the host reads when they are ready, in place of waiting for each.
+
+    Args:
+        wait: waits for a CUDA event.
+    """
+
+    def __init__(self, wait: Callable[[Any], object]) -> None:
+        self._wait = wait
+        self._pending: deque[_PendingCheck] = deque()
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Take over the checks of this thread during the body, and finish them at its end.
+
+        Raises:
+            UserError: a label is invalid; from a later check in the body, or at its end.
+        """
+        _thread.late_checks = self
+        try:
+            yield
+            if self._pending and not self._pending[-1].event.query():
+                self._wait(self._pending[-1].event)
+            while self._pending:
+                self._finish_oldest()
+        finally:
+            _thread.late_checks = None
+            self._pending.clear()
+
+    def add(self, is_invalid: Tensor, explain: Callable[[], None]) -> None:
+        """Have `explain` called later if any element of `is_invalid` is true."""
+        while self._pending and self._pending[0].event.query():
+            self._finish_oldest()
+        has_failed = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
+        has_failed.copy_(is_invalid.any(), non_blocking=True)
+        event = torch.cuda.current_stream(is_invalid.device).record_event()
+        self._pending.append(_PendingCheck(event, has_failed, explain))
+
+    def _finish_oldest(self) -> None:
+        check = self._pending.popleft()
+        if check.has_failed:
+            check.explain()
 
 
 def first_positions(is_chosen: Tensor, count: int) -> Tensor:
@@ -30,7 +94,7 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
     """Convert labels to class indices (int64) or probabilities (float32) that fit these scores.
 
     Args:
-        check_values: also validate the labels' values, which synchronises with their device.
+        check_values: also validate the labels' values, which waits for their device outside `LateChecks`.
 
     Raises:
         UserError: the model has only one output, or the labels are neither class indices nor probabilities.
@@ -41,16 +105,26 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
             f"with 2 or more classes: give it one output per class (2 for yes or no); {NO_REGRESSION}"
         )
     check_values = check_values and labels.numel() > 0 and not any(map(_has_no_values, (labels, scores)))
+    late_checks: LateChecks | None = getattr(_thread, "late_checks", None) if check_values and labels.is_cuda else None
     if labels.is_floating_point() and labels.shape == scores.shape:
-        if check_values:
+        if late_checks is not None:
+            late_checks.add(~_is_probability(labels), partial(_check_probabilities, labels))
+        elif check_values:
             _check_probabilities(labels)
         return labels.float()
     shape = (scores.shape[0], *scores.shape[2:])
     if labels.shape not in (shape, (shape[0], 1, *shape[1:])):
         raise UserError(_wrong_shape(labels, scores, shape))
     classes = labels.long()
-    if check_values:
-        _check_classes(labels, classes, scores.shape[1], ignore_index)
+    count = scores.shape[1]
+    if late_checks is not None:
+        is_invalid = _is_outside(classes, count, ignore_index)
+        if labels.is_floating_point():
+            is_invalid |= ~_is_whole(labels)
+        late_checks.add(is_invalid, partial(_check_classes, labels, classes, count, ignore_index))
+        classes = classes.masked_fill(is_invalid, 0)  # the loss's kernel would abort the process, and name no label
+    elif check_values:
+        _check_classes(labels, classes, count, ignore_index)
     return classes.reshape(shape)
 
 
@@ -72,8 +146,23 @@ def _wrong_shape(labels: Tensor, scores: Tensor, expected: tuple[int, ...]) -> s
     )
 
 
+def _is_probability(labels: Tensor) -> Tensor:
+    return (labels >= -ROUNDING) & (labels <= 1 + ROUNDING)
+
+
+def _is_whole(labels: Tensor) -> Tensor:
+    return labels.isfinite() & (labels == labels.round())
+
+
+def _is_outside(classes: Tensor, count: int, ignore_index: int | None) -> Tensor:
+    outside = (classes < 0) | (classes >= count)
+    if ignore_index is not None:
+        outside &= classes != ignore_index
+    return outside
+
+
 def _check_probabilities(labels: Tensor) -> None:
-    valid = (labels >= -ROUNDING) & (labels <= 1 + ROUNDING)
+    valid = _is_probability(labels)
     if not valid.all():
         raise UserError(
             f"a label has the value {labels[~valid][0].item():g}; floating labels of the scores' shape are "
@@ -83,15 +172,13 @@ def _check_probabilities(labels: Tensor) -> None:
 
 def _check_classes(labels: Tensor, classes: Tensor, count: int, ignore_index: int | None) -> None:
     if labels.is_floating_point():
-        whole = labels.isfinite() & (labels == labels.round())
+        whole = _is_whole(labels)
         if not whole.all():
             raise UserError(
                 f"the label {labels[~whole][0].item():g} is not a whole number; give class numbers from 0 to "
                 f"{count - 1}, or {count} probabilities for each; {NO_REGRESSION}"
             )
-    outside = (classes < 0) | (classes >= count)
-    if ignore_index is not None:
-        outside &= classes != ignore_index
+    outside = _is_outside(classes, count, ignore_index)
     if outside.any():
         ignored = "" if ignore_index is None else f", or {ignore_index} to ignore a label"
         raise UserError(

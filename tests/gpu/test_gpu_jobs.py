@@ -68,8 +68,8 @@ MODEL_BYTES = 312_192
 @pytest.mark.parametrize(
     "flags, most_waits, most_bytes",
     [
-        ("", 2, 1024),  # each last stage checks the labels of a user's data set
-        ("--local-sgd --local-steps 1", 2 + 8, 1024 + 2 * 2 * MODEL_BYTES),  # two models are checked, and travel
+        ("", 0, 1024),
+        ("--local-sgd --local-steps 1", 8, 1024 + 2 * 2 * MODEL_BYTES),  # two models are checked, and travel
     ],
 )
 def test_an_update_stays_within_its_budget_of_host_waits_and_pcie_bytes(tmp_path, flags, most_waits, most_bytes):

@@ -1,12 +1,15 @@
-"""The tape and the structure of a batch stay on the host, so no stage waits for its GPU in order to read them."""
+"""No stage waits for its GPU to read the tape or the structure of a batch, or to check its labels."""
 
 import os
 import socket
 
 import pytest
 import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import heturun
+from pipeline.errors import UserError
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.unit.api.test_structured_batches import OPTIONS, detection
@@ -41,3 +44,39 @@ def test_a_cut_model_trains_without_host_waits(tmp_path, options):
     waits = simulated_gpu.run_ranks(2, train_rank, options, tmp_path, timeout_s=240, preload=PRELOAD)
     allowed = "device_wait.py" if options["backend"] == "gloo" else "nothing"  # where the sender thread waits
     assert [place for rank in waits for place in rank if allowed not in place] == []
+
+
+def classify_rank(placement, wrong_label, directory):
+    """Train with the default loss, and return the waits between the last `UPDATES` updates, or the error."""
+    os.chdir(directory)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Linear(8, 3))
+    labels = torch.arange(48) % 3
+    if wrong_label is not None:
+        labels[-1] = wrong_label  # in the last forward of the run
+    loader = DataLoader(TensorDataset(torch.randn(48, 4), labels), batch_size=4)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    waits = []
+    optimizer.register_step_post_hook(lambda *_: waits.append(simulated_gpu.counters.waits.copy()))
+    options = {"placement": placement, "device": "cuda", "disp_batches": 1000, "accumulate": 2, "checkpoint": "saved"}
+    try:
+        heturun.fit(model, loader, optimizer=optimizer, epochs=1, no_plots=True, argv=[], **options)
+    except UserError as error:
+        return str(error)
+    return dict(waits[-1] - waits[-UPDATES])
+
+
+@thorough
+@pytest.mark.parametrize("stages", [1, 2])
+def test_the_default_loss_checks_its_labels_without_host_waits(tmp_path, stages):
+    waits = simulated_gpu.run_ranks(
+        stages, classify_rank, f"{stages}x1", None, tmp_path, timeout_s=240, preload=PRELOAD
+    )
+    assert waits == [{}] * stages
+
+
+@thorough
+def test_a_wrong_label_on_a_gpu_is_named_before_anything_is_saved(tmp_path):
+    (error,) = simulated_gpu.run_ranks(1, classify_rank, "1x1", 7, tmp_path, timeout_s=240, preload=PRELOAD)
+    assert "the label 7 is out of range: the model has 3 outputs" in error
+    assert not list(tmp_path.glob("saved/step-*"))
