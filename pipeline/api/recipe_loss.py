@@ -20,7 +20,7 @@ from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut
 from pipeline.loading.damaged import readable_samples
-from pipeline.loading.loader import Batch, Key, Samples
+from pipeline.loading.loader import Batch, Key, Samples, is_read_with_inputs, sample_of
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.criterion import BertPretraining, Criterion, TensorSums
 from pipeline.models.layered import Tensors, as_tuple
@@ -138,12 +138,13 @@ class _Joined:
     first: Samples
     second: Samples
     size: int
+    read_with_inputs = True  # as targets, they hold the inputs
 
     def __len__(self) -> int:
         return self.size
 
     def __getitem__(self, key: Key) -> Batch:
-        return (*self.first[key], *self.second[key])
+        return (*sample_of(self.first, key), *sample_of(self.second, key))
 
 
 @dataclass(frozen=True, eq=False)
@@ -157,10 +158,14 @@ class _Weights:
     def __len__(self) -> int:
         return self.size
 
+    @property
+    def read_with_inputs(self) -> bool:
+        return self.criterion is not None and is_read_with_inputs(self.targets)
+
     def __getitem__(self, key: Key) -> Batch:
         if self.criterion is None:
             return (torch.ones(()),)
-        batch_of_one = tuple(column[None] for column in self.targets[key])
+        batch_of_one = tuple(column[None] for column in sample_of(self.targets, key))
         return (self.criterion.count(batch_of_one)[0],)
 
     def compared(self, index: int) -> Batch:

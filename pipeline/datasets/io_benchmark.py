@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from pipeline.core.log import get_logger
 from pipeline.datasets.base import Split
-from pipeline.loading.loader import Batch, BatchReadable, Key, MicrobatchFeed, Samples, read_batch
+from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler, sequential_order
 
 logger = get_logger(__name__)
@@ -29,10 +29,7 @@ def test_io(
     """
     order = sequential_order if split.places else split.shard_shuffle
     plan = TrainSampler(size=split.size, batch_size=min(batch_size, split.size), order=order)
-    samples: Samples = _InputsAndTargets(split.inputs, split.targets)
-    if isinstance(split.inputs, BatchReadable) and isinstance(split.targets, BatchReadable):
-        samples = _BatchesOfBoth(split.inputs, split.targets)
-    feed = iter(MicrobatchFeed(samples, plan, workers=workers))
+    feed = iter(MicrobatchFeed(split.inputs, plan, workers=workers, targets=split.targets))
     next(feed)
     begin = last = time_s = now()
     total = since = 0
@@ -52,24 +49,3 @@ def test_io(
 
 
 test_io.__test__ = False  # type: ignore[attr-defined]  # its name is the option's; pytest would run it
-
-
-class _InputsAndTargets:
-    """Concatenates the inputs and the targets of each sample."""
-
-    def __init__(self, inputs: Samples, targets: Samples) -> None:
-        self._inputs = inputs
-        self._targets = targets
-
-    def __len__(self) -> int:
-        return len(self._inputs)
-
-    def __getitem__(self, key: Key) -> Batch:
-        return (*self._inputs[key], *self._targets[key])
-
-
-class _BatchesOfBoth(_InputsAndTargets):
-    """The same for data that are read a micro-batch at a time."""
-
-    def together(self, keys: list[tuple[int, int]]) -> Batch:
-        return (*read_batch(self._inputs, keys), *read_batch(self._targets, keys))

@@ -6,7 +6,7 @@
 The function and every `__getitem__` run with seeded global generators (pipeline/loading/seeding.py), so all ranks
 get the same split and the same samples. Labels keep their dtype and shape. A sample may also be a dict of one input
 and a `label`, and a data set may be iterable (streams.py). A function may also return `Splits`, whose
-inputs and labels are read separately: the last stage then need not decode images.
+inputs and labels are separate data sets: counting or comparing labels then decodes no images.
 """
 
 from __future__ import annotations
@@ -160,16 +160,16 @@ def _check_first_sample(plugin: str, data: Any) -> None:
 
 
 def _check_labels_repeat(plugin: str, reader: PairReader) -> None:
-    """Refuse labels that depend on a generator which cannot be seeded from here: two stages would disagree on them."""
+    """Refuse labels that depend on a generator which cannot be seeded from here: two reads would disagree on them."""
     size = len(reader)
     for index in range(0, size, math.ceil(size / REPEATED_SAMPLES)):
         first = [label.clone() for label in reader.read(index)[1]]
         second = reader.read(index)[1]
         if len(first) != len(second) or not all(map(same_values, first, second)):
             raise UserError(
-                f"--dataset {plugin}: sample {index} has another label each time it is read, so the first and the last "
-                "stage would not see the same sample; in __getitem__, draw from the global generators of torch, "
-                "numpy.random or random, or from a generator that is seeded from them"
+                f"--dataset {plugin}: sample {index} has another label each time it is read, but a large update is "
+                "read once for its labels and once for its inputs; in __getitem__, draw from the global generators of "
+                "torch, numpy.random or random, or from a generator that is seeded from them"
             )
 
 

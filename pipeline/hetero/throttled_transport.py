@@ -108,6 +108,9 @@ class ThrottledTransport:
         if left_ns > 0:
             self._wait(left_ns / 1e9)
 
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        self._inner.release(to, channel, keep=keep)
+
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         self._inner.exchange(peer, sends=sends, receives=receives)
 

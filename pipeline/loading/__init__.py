@@ -5,5 +5,7 @@ A user's data become a `Split` (split.py) here:
     any form ──► user_data.py ──► samples by index ─┬─► batch_source.py ──► user_batches.py    for a cut model
                                                     └─► pairs.py                               for hand-written blocks
 
+The first stage reads each sample once (loader.py), and sends its targets to the last (sent_targets.py).
+
 The built-in data sets, and the loading of `--dataset FILE.py:NAME`, are in `pipeline.datasets`.
 """

@@ -78,6 +78,12 @@ class BatchDispatcher:
             self._fetch(number)
         return self._known.get(k)
 
+    def peek(self, k: int) -> int | None:
+        """Like `batch_index`, but take no later batches: batch `k` is read now, and may start much later."""
+        for number in range(self._next, k + 1):
+            self._fetch(number)
+        return self._known.get(k)
+
     def _horizon(self, k: int) -> int:
         """Return the first batch that need not be known before batch `k` starts.
 
@@ -172,7 +178,7 @@ class DispatchedSampler:
 
     def keys(self, microbatch: int) -> list[tuple[int, int]]:
         k, part = divmod(microbatch, self.plan.microbatches)
-        batch_index = self.book.batch_index(k)
+        batch_index = self.book.peek(k)
         return [] if batch_index is None else self.plan.keys(batch_index * self.plan.microbatches + part)
 
     def upcoming(self, microbatch: int, most: int) -> tuple[TrainSampler, list[int]]:

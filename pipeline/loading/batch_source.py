@@ -11,6 +11,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.loading.collate import Collator
 from pipeline.loading.pairs import REPEATED_SAMPLES
 from pipeline.loading.read_retry import can_read_others, read_sample
+from pipeline.loading.sample_reader import SampleReader
 from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples
@@ -40,6 +41,7 @@ class BatchSource:
         self._split = split
         self.stream = isinstance(self._data, StreamReader)
         self.reader = self._data if self.stream else None
+        self._samples = SampleReader(self._data, seed, split)
 
     def __len__(self) -> int:
         return len(self._data)
@@ -71,7 +73,8 @@ class BatchSource:
 
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
-        return self.collate([self.sample(key) for key in keys], keys)
+        samples = self._samples.together(keys) or [self.sample(key) for key in keys]
+        return self.collate(samples, keys)
 
     def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
         """Return the batch of the samples that were read under these keys."""
@@ -90,8 +93,7 @@ class BatchSource:
     def _read(self, key: tuple[int, int]) -> Any:
         if self.stream:
             return self._data.read(*key)
-        with seeded_for_sample(self._seed, self._split, key):
-            return self._data[key[1] % len(self)]  # see `SamplerOrder`
+        return self._samples.one(key)
 
     def singles(self) -> Iterator[Any]:
         """Yield batches of one sample from all over the data set, and of its last; none of a stream."""

@@ -7,7 +7,8 @@
 
 A sample is addressed by the key (epoch, index) and depends on nothing else, so workers can prefetch across epochs.
 
-`InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage.
+`InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage. Built-in labels have
+a feed of their own on the last stage. A user's are read with the inputs, and sent there (`sent_targets.py`).
 """
 
 from __future__ import annotations
@@ -16,20 +17,22 @@ import multiprocessing
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any, Protocol, runtime_checkable
 
-import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate, get_worker_info
 
 from pipeline.core.error_report import bad_sample_of, error_chain, mark_bad_sample
 from pipeline.errors import DamagedSample, SampleReadError, UserError
 from pipeline.loading.processes import LoaderProcesses, Read
+from pipeline.loading.read_once import read_once, reading_microbatch
 from pipeline.loading.read_retry import blame_sample, can_read_others, read_sample
 from pipeline.loading.sampler import EMPTY_KEY
 from pipeline.models.criterion import Criterion
@@ -38,6 +41,7 @@ from pipeline.transport.protocol import Tensors
 SHARED_MEMORY = "/dev/shm"
 IN_FLIGHT = 16  # micro-batches per worker that /dev/shm must hold: prefetched, in use, and of other ranks
 PREFETCHED = 2  # micro-batches per worker
+PIPED_BYTES = 16 << 10  # a vector up to this size travels faster through the pipe than through shared memory
 LONGEST_TEMPORARY = 107 - len("/pymp-xxxxxxxx/listener-xxxxxxxx")
 
 Key = int | tuple[int, int]
@@ -64,6 +68,24 @@ def read_batch(samples: Samples, keys: list[tuple[int, int]]) -> Batch:
     if isinstance(samples, BatchReadable):
         return samples.together(keys)
     return tuple(map(torch.stack, zip(*(samples[key] for key in keys), strict=True)))
+
+
+def sample_of(samples: Samples, key: Key) -> Batch:
+    """Return `samples[key]`, which is read once for a micro-batch even if its inputs and its targets both hold it."""
+    return read_once(samples, key, lambda: samples[key])
+
+
+def is_read_with_inputs(targets: Samples) -> bool:
+    """Whether the first stage reads these targets, since they are costly or come from the same read as the inputs."""
+    return getattr(targets, "read_with_inputs", False)
+
+
+def inputs_and_targets(batch: Batch) -> tuple[Batch, Batch]:
+    """Separate a micro-batch of a feed with targets: its inputs, its targets, and last the number of the inputs."""
+    if not batch:
+        return (), ()
+    num_inputs = int(batch[-1])
+    return batch[:num_inputs], batch[num_inputs:-1]
 
 
 @runtime_checkable
@@ -123,6 +145,11 @@ class MicrobatchFeed:
     If `device` is a GPU and the samples are `DeviceNormalisable`, they are moved there as uint8 and normalised there.
     Otherwise the tensors stay on the samples' device.
 
+    Args:
+        targets: are read with the samples; see `inputs_and_targets`.
+        is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
+            costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
+
     Raises, while iterating:
         UserError: a sample is damaged or missing.
         SampleReadError: an I/O error persists, a worker keeps dying, or sends nothing for `timeout_s` (0: no limit).
@@ -139,16 +166,18 @@ class MicrobatchFeed:
         pin_memory: bool = False,
         timeout_s: float = 0.0,
         device: torch.device | None = None,
+        targets: Samples | None = None,
+        is_held: bool = False,
     ) -> None:
         if workers < 0:
             raise UserError(f"{workers} loader workers; give 0 (read in the training process) or more")
         self._normalise: Callable[[Tensor], Tensor] | None = None
         if device is not None and device.type == "cuda" and isinstance(samples, DeviceNormalisable):
             samples, self._normalise = samples.split_normalisation(device) or (samples, None)
-        self._samples = _BatchReader(samples, workers)
+        self._samples = _BatchReader(samples, workers, targets)
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
         self._workers = workers
-        self._pin_memory = pin_memory and torch.cuda.is_available()
+        self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
         self._processes: LoaderProcesses | None = None
 
@@ -157,7 +186,26 @@ class MicrobatchFeed:
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
 
     def __iter__(self) -> Iterator[tuple[int, Batch]]:
-        return self._iterate(self._keys)
+        with self.reading() as reads:
+            for microbatch in count(reads.start):
+                reads.prefetch(microbatch, microbatch + 1 + reads.ahead)
+                batch = reads.take(microbatch)
+                if batch is None:
+                    return
+                yield microbatch, reads.normalised(batch)
+
+    @contextmanager
+    def reading(self) -> Iterator[Reads]:
+        """Begin a pass whose caller decides what is prefetched and taken."""
+        reads = Reads(self, self._keys, self._workers, self._normalise)
+        try:
+            try:
+                yield reads
+            finally:
+                reads.withdraw()
+        except Exception:
+            self.close()  # the traceback keeps this feed alive, and with it the workers
+            raise
 
     def close(self) -> None:
         """End the worker processes; iterating again starts new ones."""
@@ -165,76 +213,107 @@ class MicrobatchFeed:
             self._processes.close()
         self._processes = None
 
-    def _iterate(self, sampler: _BatchSampler) -> Iterator[tuple[int, Batch]]:
-        try:
-            for microbatch, loaded in enumerate(self._fetch(sampler), sampler.start):
-                if isinstance(loaded, _ReadError):
-                    raise loaded.exception()
-                if self._normalise is not None and loaded:
-                    loaded = (self._normalise(loaded[0]), *loaded[1:])
-                yield microbatch, loaded
-        except Exception:
-            self.close()  # the traceback keeps this feed alive, and with it the workers
-            raise
+    def read_here(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
+        """Read a micro-batch in this process."""
+        return self._received(self._samples.__getitems__(keys))
 
-    def _fetch(self, sampler: _BatchSampler) -> Iterator[Batch | _ReadError]:
-        if self._workers:
-            return self._prefetch(sampler)
-        batches = map(self._samples.__getitems__, sampler)
-        return map(_pinned, batches) if self._pin_memory else batches
-
-    def _prefetch(self, sampler: _BatchSampler) -> Iterator[Batch | _ReadError]:
-        first_keys = next(iter(sampler), None)
-        if first_keys is None:
-            return
+    def processes(self, keys: list[tuple[int, int]]) -> LoaderProcesses:
+        """Return the worker processes; if there are none, start them for micro-batches like that of `keys`."""
         if self._processes is None:
-            self._processes = self._start_processes(first_keys)
-        processes = self._processes
-        turns = count()
-        reads: dict[int, Read] = {}
-        try:
-            for microbatch in count(sampler.start):
-                plan, upcoming = sampler.upcoming(microbatch, 1 + PREFETCHED * self._workers)
-                for number in reads.keys() - upcoming:
-                    processes.withdraw(reads.pop(number))
-                for number in upcoming:
-                    if number in reads:
-                        continue
-                    keys = plan.keys(number)
-                    if not keys:
-                        break
-                    reads[number] = processes.submit(keys, turn=next(turns))
-                if not upcoming or upcoming[0] not in reads:
-                    return
-                yield processes.result(reads.pop(upcoming[0]))
-        finally:
-            for read in reads.values():
-                processes.withdraw(read)
+            by_pipe = not can_use_shared_memory(
+                needed_bytes=self._samples.size_bytes(keys) * IN_FLIGHT * self._workers,
+                free_bytes=_free_shared_memory(),
+                temporary=tempfile.gettempdir(),
+            )
+            if by_pipe:
+                self._samples.stay_out_of_shared_memory()
+            self._processes = LoaderProcesses(
+                self._samples, self._workers, received=self._received, timeout_s=self._timeout_s
+            )
+        return self._processes
 
-    def _start_processes(self, first_keys: list[tuple[int, int]]) -> LoaderProcesses:
-        by_pipe = not can_use_shared_memory(
-            needed_bytes=self._samples.size_bytes(first_keys) * IN_FLIGHT * self._workers,
-            free_bytes=_free_shared_memory(),
-            temporary=tempfile.gettempdir(),
-        )
-        if by_pipe:
-            self._samples.stay_out_of_shared_memory()
-        received = partial(_received, pin_memory=self._pin_memory)
-        return LoaderProcesses(self._samples, self._workers, received=received, timeout_s=self._timeout_s)
+
+class Reads:
+    """One pass over a feed. A micro-batch is prefetched and then taken, which may be repeated.
+
+    Attributes:
+        start: the first micro-batch.
+        ahead: how many micro-batches keep the worker processes busy.
+    """
+
+    def __init__(
+        self, feed: MicrobatchFeed, sampler: _BatchSampler, workers: int, normalise: Callable[[Tensor], Tensor] | None
+    ) -> None:
+        self.start = sampler.start
+        self.ahead = PREFETCHED * workers
+        self._feed = feed
+        self._sampler = sampler
+        self._normalise = normalise
+        self._processes: LoaderProcesses | None = None
+        self._turns = count()
+        self._numbers: dict[int, int] = {}  # micro-batch -> its number in the sampler that `upcoming` returns
+        self._reads: dict[int, Read] = {}  # by those numbers
+
+    def commit(self, microbatch: int) -> None:
+        """Fix the samples of all micro-batches up to this one, so that none of them is prefetched by a forecast."""
+        if isinstance(self._sampler.plan, Forecasting):
+            self._sampler.keys(microbatch)
+
+    def prefetch(self, current: int, stop: int, *, skipped: Container[int] = ()) -> None:
+        """Let the worker processes, if there are any, read the micro-batches [current, stop), and no others."""
+        if not self.ahead:
+            return
+        plan, upcoming = self._sampler.upcoming(current, stop - current)
+        numbered = enumerate(upcoming, current)
+        self._numbers = {microbatch: number for microbatch, number in numbered if microbatch not in skipped}
+        self.withdraw(kept=set(self._numbers.values()))
+        for number in self._numbers.values():
+            if number in self._reads:
+                continue
+            keys = plan.keys(number)
+            if not keys:
+                break
+            self._processes = self._processes or self._feed.processes(keys)
+            self._reads[number] = self._processes.submit(keys, turn=next(self._turns))
+
+    def take(self, microbatch: int) -> Batch | None:
+        """Wait for a micro-batch that has been prefetched; None if the feed ends before it."""
+        loaded: Batch | _ReadError | None = None
+        if not self.ahead:
+            keys = self._sampler.keys(microbatch)
+            if keys:
+                loaded = self._feed.read_here(keys)
+        elif self._processes is not None and self._numbers.get(microbatch) in self._reads:
+            loaded = self._processes.result(self._reads.pop(self._numbers[microbatch]))
+        if isinstance(loaded, _ReadError):
+            raise loaded.exception()
+        return loaded
+
+    def normalised(self, batch: Batch) -> Batch:
+        """Return a micro-batch with its images normalised on the device, if they were read as uint8."""
+        if self._normalise is None or not batch:
+            return batch
+        return (self._normalise(batch[0]), *batch[1:])
+
+    def withdraw(self, *, kept: Container[int] = ()) -> None:
+        """Drop the requests whose results have not been taken."""
+        if self._processes is not None:
+            for number in [number for number in self._reads if number not in kept]:
+                self._processes.withdraw(self._reads.pop(number))
 
 
 class KeptFeeds:
-    """One feed for each of these data sets, since forking its workers for every pass would stall the pipeline."""
+    """One feed for each pair of inputs and targets, since forking workers for every pass would stall the pipeline."""
 
-    def __init__(self, data_sets: Iterable[Samples]) -> None:
-        self._data_sets = {id(samples): samples for samples in data_sets}
-        self._feeds: dict[int, MicrobatchFeed] = {}
+    def __init__(self, data_sets: Iterable[tuple[Samples, Samples]]) -> None:
+        self._data_sets = {(id(inputs), id(targets)): (inputs, targets) for inputs, targets in data_sets}
+        self._feeds: dict[tuple[int, int, bool], MicrobatchFeed] = {}
 
-    def first_of(self, samples: Samples, feed: MicrobatchFeed) -> MicrobatchFeed:
-        """Return the first feed that was given for `samples`; for other data sets, `feed` itself."""
-        if id(samples) not in self._data_sets:
+    def first_of(self, inputs: Samples, targets: Samples, feed: MicrobatchFeed, *, is_held: bool) -> MicrobatchFeed:
+        """Return the first such feed that was given for these data; for other data, `feed` itself."""
+        if (id(inputs), id(targets)) not in self._data_sets:
             return feed
-        return self._feeds.setdefault(id(samples), feed)
+        return self._feeds.setdefault((id(inputs), id(targets), is_held), feed)
 
     def close(self) -> None:
         """End all workers, and keep no feed from now on."""
@@ -265,12 +344,16 @@ class _BatchReader:
     Each of the `workers` processes writes the index that it is reading to shared memory, for timeout messages.
     """
 
-    def __init__(self, samples: Samples, workers: int = 0) -> None:
+    def __init__(self, samples: Samples, workers: int = 0, targets: Samples | None = None) -> None:
         self._samples = samples
-        self._read = samples.together if isinstance(samples, BatchReadable) else self._one_by_one
+        self._read_samples = self._reader_of(samples)
+        self._read_targets = None if targets is None else self._reader_of(targets)
         self._stack: Callable[[list[Tensor]], Tensor] = default_collate  # into shared memory, in a worker
         self._reading = multiprocessing.RawArray("q", [-1] * workers) if workers else None
         self._sends_arrays = False
+
+    def _reader_of(self, samples: Samples) -> Callable[[list[tuple[int, int]]], Batch]:
+        return samples.together if isinstance(samples, BatchReadable) else partial(self._one_by_one, samples)
 
     def stay_out_of_shared_memory(self) -> None:
         self._stack = torch.stack
@@ -278,7 +361,12 @@ class _BatchReader:
 
     def read_for_sending(self, keys: list[tuple[int, int]]) -> Any:
         batch = self.__getitems__(keys)
-        return _as_arrays(batch) if self._sends_arrays else batch
+        if isinstance(batch, _ReadError):
+            return batch
+        # Arrays travel through the pipe, without shared memory or a socket.
+        return tuple(
+            _as_array(tensor) if self._sends_arrays or _is_small_vector(tensor) else tensor for tensor in batch
+        )
 
     def __len__(self) -> int:
         return len(self._samples)
@@ -290,6 +378,13 @@ class _BatchReader:
             return self._as_value(error, keys[0])
         finally:
             self._publish_index(-1)
+
+    def _read(self, keys: list[tuple[int, int]]) -> Batch:
+        with reading_microbatch(keys):
+            inputs = self._read_samples(keys)
+            if self._read_targets is None:
+                return inputs
+            return (*inputs, *self._read_targets(keys), torch.tensor(len(inputs), device="cpu"))
 
     def _as_value(self, error: UserError | SampleReadError, first_key: tuple[int, int]) -> _ReadError:
         if isinstance(self._samples, BatchReadable) and isinstance(self._samples, Locatable):  # such as BERT's shards
@@ -334,8 +429,8 @@ class _BatchReader:
         if process is not None and self._reading is not None:
             self._reading[process.id] = index
 
-    def _one_by_one(self, keys: list[tuple[int, int]]) -> Batch:
-        columns = zip(*map(self._one, keys), strict=True)
+    def _one_by_one(self, samples: Samples, keys: list[tuple[int, int]]) -> Batch:
+        columns = zip(*(self._one(samples, key) for key in keys), strict=True)
         return tuple(self._stacked(list(column), keys) for column in columns)
 
     def _stacked(self, column: list[Tensor], keys: list[tuple[int, int]]) -> Tensor:
@@ -345,10 +440,10 @@ class _BatchReader:
             check_same_shapes(column, [index for _, index in keys])
             raise
 
-    def _one(self, key: tuple[int, int]) -> Batch:
+    def _one(self, samples: Samples, key: tuple[int, int]) -> Batch:
         self._publish_index(key[1])
         return read_sample(
-            lambda: self._samples[key], lambda: self._place(key[1]), reads_others=lambda: self._reads_others(key)
+            lambda: sample_of(samples, key), lambda: self._place(key[1]), reads_others=lambda: self._reads_others(key)
         )
 
 
@@ -373,15 +468,11 @@ class _BatchSampler:
     start: int
     stop: int | None
 
-    def __iter__(self) -> Iterator[list[tuple[int, int]]]:
-        ends = [end for end in (self.stop, self.plan.count) if end is not None]
-        microbatch = self.start
-        while not ends or microbatch < min(ends):
-            keys = self.plan.keys(microbatch)
-            if not keys:
-                return
-            yield keys
-            microbatch += 1
+    def keys(self, microbatch: int) -> list[tuple[int, int]]:
+        """Return the keys of a micro-batch; none beyond the end."""
+        if any(end is not None and microbatch >= end for end in (self.stop, self.plan.count)):
+            return []
+        return self.plan.keys(microbatch)
 
     def upcoming(self, microbatch: int, most: int) -> tuple[MicrobatchSampler, Sequence[int]]:
         """Return a sampler, and its numbers for at most `most` micro-batches from this one on."""
@@ -405,24 +496,42 @@ def _free_shared_memory() -> int | None:
     return shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else None
 
 
-def _pinned(batch: Batch | _ReadError) -> Batch | _ReadError:
+def pinned(batch: Batch) -> Batch:
     """Pin the tensors that torch can pin: dense ones on the CPU."""
-    if isinstance(batch, _ReadError):
-        return batch
-    return tuple(
-        tensor.pin_memory() if tensor.is_cpu and tensor.layout is torch.strided else tensor for tensor in batch
+    return tuple(tensor.pin_memory() if _can_pin(tensor) else tensor for tensor in batch)
+
+
+def _can_pin(tensor: Tensor) -> bool:
+    return tensor.is_cpu and tensor.layout is torch.strided
+
+
+def _is_small_vector(tensor: Tensor) -> bool:
+    """Whether a tensor is one such as labels or weights, which NumPy can hold as it is."""
+    is_plain = type(tensor) is Tensor and _can_pin(tensor) and not tensor.requires_grad
+    return (
+        is_plain and tensor.dtype in (torch.int64, torch.float32) and tensor.dim() < 2 and tensor.nbytes <= PIPED_BYTES
     )
 
 
-def _as_arrays(batch: Any) -> Any:
-    """Convert a micro-batch to NumPy arrays, which travel through a pipe without shared memory or a socket."""
-    return batch if isinstance(batch, _ReadError) else tuple(tensor.numpy() for tensor in batch)
+def _as_array(tensor: Tensor) -> tuple[NDArray[Any], torch.dtype]:
+    """Return a tensor as a NumPy array, with its own dtype, since NumPy has no bfloat16."""
+    bits = tensor.view(torch.int16) if tensor.dtype is torch.bfloat16 else tensor
+    return bits.numpy(), tensor.dtype
 
 
-def _received(loaded: Any, *, pin_memory: bool) -> Any:
-    if isinstance(loaded, tuple) and loaded and isinstance(loaded[0], np.ndarray):
-        loaded = tuple(torch.from_numpy(array) for array in loaded)
-    return _pinned(loaded) if pin_memory else loaded
+def _received(loaded: Any, *, pin_memory: bool, copies: bool) -> Batch | _ReadError:
+    """Return what has been read as tensors, pinned or with `copies` in memory of their own."""
+    if isinstance(loaded, _ReadError):
+        return loaded
+    tensors = []
+    for value in loaded:
+        tensor = value if isinstance(value, Tensor) else torch.from_numpy(value[0]).view(value[1])
+        if pin_memory and _can_pin(tensor):
+            tensor = tensor.pin_memory()
+        elif copies and tensor is value:
+            tensor = tensor.clone()
+        tensors.append(tensor)
+    return tuple(tensors)
 
 
 Feed = Iterator[tuple[int, Tensors]]

@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import get_worker_info
 
 from pipeline.errors import UserError
 from pipeline.loading.collate import is_numbers
 from pipeline.loading.loader import Batch, Key
-from pipeline.loading.seeding import (
-    generator_lock,
-    seeded_for_sample,
-)
+from pipeline.loading.read_once import microbatch_keys, read_once
+from pipeline.loading.sample_reader import SampleReader
 from pipeline.loading.split import Split, epoch_and_index
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import without_loader
 
 REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable
 LABEL_KEYS = ("label", "labels", "target")  # of a sample that is a dict
-KEPT_BYTES = 32 << 20  # of inputs and labels that wait for their other half
-_ENTRY_BYTES = 1024  # what a kept half costs besides its values
 
 
 class Pairs(Protocol):
@@ -73,17 +67,11 @@ def same_values(one: Tensor, other: Tensor) -> bool:
 
 
 class PairReader:
-    """Reads (input, label) pairs under a seed per sample.
-
-    The half of a sample that was not asked for is kept for a while. A process that holds the first and the last stage
-    thus reads a sample once. Its halves then also match if a model in another thread has drawn from the generators.
-    """
+    """Reads (input, label) pairs under a seed per sample; once for both halves of a micro-batch."""
 
     def __init__(self, pairs: Pairs, seed: int, split: int) -> None:
         self._pairs = pairs
-        self._seed = seed
-        self._split = split
-        self._kept = KeptHalves()  # by epoch, index and half
+        self._samples = SampleReader(pairs, seed, split)
 
     def __len__(self) -> int:
         return len(self._pairs)
@@ -93,50 +81,22 @@ class PairReader:
         return self._pairs
 
     def read(self, key: Key) -> tuple[Batch, Batch]:
-        """Return the inputs and the labels of one call of the data set's `__getitem__`."""
-        with seeded_for_sample(self._seed, self._split, key):
-            epoch, index = epoch_and_index(key)
-            pairs = self._pairs
-            sample = as_pair(pairs.read(epoch, index) if isinstance(pairs, StreamReader) else pairs[index % len(pairs)])
-            return as_tensors(sample[0]), as_tensors(sample[1])
+        """Return the inputs and the labels of a sample."""
+        return read_once(self, key, lambda: self._read(epoch_and_index(key)))
 
-    def half(self, key: Key, which: int) -> Batch:
-        """Return the inputs (0) or the labels (1) of a sample."""
-        if get_worker_info() is not None:  # a loader process is never asked for the other half
-            return self.read(key)[which]
-        epoch, index = epoch_and_index(key)
-        with generator_lock():
-            cached = self._kept.take((epoch, index, which))
-            if cached is not None:
-                return cached
-            sample = self.read(key)
-            self._kept.keep((epoch, index, 1 - which), sample[1 - which])
-            return sample[which]
+    def _read(self, key: tuple[int, int]) -> tuple[Batch, Batch]:
+        if isinstance(self._pairs, StreamReader):
+            sample = self._pairs.read(*key)
+        else:
+            read_together = read_once(self, "together", self._read_together)
+            sample = read_together[key] if key in read_together else self._samples.one(key)
+        pair = as_pair(sample)
+        return as_tensors(pair[0]), as_tensors(pair[1])
 
-
-class KeptHalves:
-    """Inputs or labels that were read with their other half, and wait to be asked for; the oldest are dropped."""
-
-    def __init__(self) -> None:
-        self._kept: OrderedDict[Hashable, Batch] = OrderedDict()
-        self._kept_bytes = 0
-
-    def take(self, name: Hashable) -> Batch | None:
-        half = self._kept.pop(name, None)
-        if half is not None:
-            self._kept_bytes -= _size_bytes(half)
-        return half
-
-    def keep(self, name: Hashable, half: Batch) -> None:
-        self.take(name)
-        self._kept[name] = tuple(tensor.clone() for tensor in half)  # a view would keep its whole storage alive
-        self._kept_bytes += _size_bytes(half)
-        while self._kept_bytes > KEPT_BYTES:
-            self.take(next(iter(self._kept)))
-
-
-def _size_bytes(half: Batch) -> int:
-    return _ENTRY_BYTES + sum(tensor.numel() * tensor.element_size() for tensor in half)
+    def _read_together(self) -> dict[tuple[int, int], Any]:
+        """Return the samples of the current micro-batch by key, if the data set reads them at once."""
+        keys = microbatch_keys()
+        return dict(zip(keys, self._samples.together(keys) or (), strict=False))
 
 
 @dataclass(frozen=True, eq=False)
@@ -145,12 +105,13 @@ class PairComponent:
 
     pairs: PairReader
     which: int
+    read_with_inputs = True
 
     def __len__(self) -> int:
         return len(self.pairs)
 
     def __getitem__(self, key: Key) -> Batch:
-        return self.pairs.half(key, self.which)
+        return self.pairs.read(key)[self.which]
 
     @property
     def source_data(self) -> Any:

@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
+from threading import Event
 from time import monotonic
 from typing import Any, Protocol
 
@@ -178,7 +179,11 @@ class _Process:
         with childs_pipe:
             self._process.start()
         self._thread = DeviceThread(target=self._exchange, name=f"loader {number}")
+        self._is_set_up = Event()
+        threads = torch.get_num_threads()
         self._thread.start()
+        self._is_set_up.wait(LONG_WAIT_S)
+        torch.set_num_threads(threads)  # the thread's own setting has also become the default of later threads
 
     def request(self, read: Read) -> None:
         self._requests.put((read.keys, read.future))
@@ -208,6 +213,9 @@ class _Process:
         return f"has exited with status {status}"
 
     def _exchange(self) -> None:
+        torch.get_num_threads()  # or the first operation would apply the default
+        torch.set_num_threads(1)  # as in torch's DataLoader: a copy must not take all cores
+        self._is_set_up.set()
         with self._pipe:
             try:
                 for keys, future in iter(self._requests.get, None):

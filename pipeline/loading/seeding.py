@@ -1,7 +1,7 @@
 """Seed the global random generators around a user's data code.
 
-The first stage reads a sample's input and the last stage its label, often in different processes. Both get the same
-sample only if whatever the user's code draws from `torch`, `numpy.random` and `random` follows from the same seed.
+Any process may read a sample, and a resumed run or a new loader process may read it again. All get the same sample
+only if whatever the user's code draws from `torch`, `numpy.random` and `random` follows from the same seed.
 Built-in data sets draw from generators of their own, and are not wrapped.
 """
 
@@ -64,6 +64,7 @@ class SeededSamples:
     samples: Samples
     seed: int
     split: int
+    read_with_inputs = True  # as targets: a user's code belongs in the loader processes
 
     def __len__(self) -> int:
         return len(self.samples)

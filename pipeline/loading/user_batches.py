@@ -3,8 +3,8 @@
     data set ── samples ── collate ── batch ─┬─ flatten ─► inputs of the first stage, labels included
                                              └─ count ───► targets of the last stage: one weight per sample
 
-The first and the last stage each read and collate a micro-batch, under the same seeds, so both see the same random
-masks. Where the loss is a mean over samples, the last stage reads nothing.
+The first stage reads and collates a micro-batch once, and sends the weights to the last (`sent_targets.py`). Where the
+loss is a mean over samples, they are all 1, and nothing is sent.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import get_worker_info
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -27,8 +26,9 @@ from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
 from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
 from pipeline.loading.loader import Batch, Key
-from pipeline.loading.pairs import KeptHalves, same_values
-from pipeline.loading.seeding import generator_lock, seeded_for_loading
+from pipeline.loading.pairs import same_values
+from pipeline.loading.read_once import read_once
+from pipeline.loading.seeding import seeded_for_loading
 from pipeline.loading.split import Split, epoch_and_index
 from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
 from pipeline.models.replay.outputs import Labels
@@ -256,29 +256,21 @@ def _real_batch(source: BatchSource, count: Count | None, kept: list[tuple[tuple
 
 
 class _MicrobatchReader:
-    """Reads the inputs (half 0) and the weights (half 1) of micro-batches, once where a process needs both."""
+    """Reads the inputs (half 0) and the weights (half 1) of micro-batches, both from one read."""
 
     def __init__(self, source: BatchSource, data: UserData) -> None:
         self.source = source
         self._data = data
-        self._kept = KeptHalves()
+        self.has_count = data.count is not None
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:
         ((inputs, weights),) = self._data.weigh([(self.source.batch(keys), len(keys))])
         return inputs, (weights,)
 
     def half(self, keys: Keys, which: int) -> Batch:
-        if self._data.count is None and which == 1:
+        if which == 1 and not self.has_count:
             return (torch.ones(len(keys)),)
-        if self._data.count is None or get_worker_info() is not None:
-            return self._read(keys)[which]
-        with generator_lock():
-            cached = self._kept.take((*keys, which))
-            if cached is not None:
-                return cached
-            halves = self._read(keys)
-            self._kept.keep((*keys, 1 - which), halves[1 - which])
-            return halves[which]
+        return read_once(self, tuple(keys), lambda: self._read(keys))[which]
 
     def check_counts_repeat(self) -> None:
         """Refuse counts that depend on a generator which cannot be seeded from here."""
@@ -287,9 +279,9 @@ class _MicrobatchReader:
         for key in self.source.probed_keys():
             if not same_values(self._read([key])[1][0], self._read([key])[1][0]):
                 raise UserError(
-                    f"sample {key[1]} has another number of counted labels each time it is read, so the first and the "
-                    "last stage would disagree on it; in the data set and in collate, draw from the global generators "
-                    "of torch, numpy.random or random"
+                    f"sample {key[1]} has another number of counted labels each time it is read, but a large update "
+                    "is read once to count and once to train; in the data set and in collate, draw from the global "
+                    "generators of torch, numpy.random or random"
                 )
 
     def compared(self, index: int) -> Batch:
@@ -334,6 +326,10 @@ class _Half:
 
     def together(self, keys: Keys) -> Batch:
         return self.reader.half(keys, self.which)
+
+    @property
+    def read_with_inputs(self) -> bool:
+        return self.reader.has_count
 
     def compared(self, index: int) -> Batch:
         return self.reader.compared(index)

@@ -9,14 +9,17 @@ map-style data set    itself
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 from torch.utils.data import (
     BatchSampler,
+    ConcatDataset,
     DataLoader,
     RandomSampler,
     SequentialSampler,
@@ -30,6 +33,8 @@ from pipeline.loading.collate import Collate
 from pipeline.loading.seeding import TRAIN, seeded_for_loading
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 from pipeline.loading.user_sampler import UNSHARDED
+
+CHECKED_PARTS = 16  # of a ConcatDataset; looking at more would take longer than seeding a sample
 
 
 @dataclass(frozen=True)
@@ -151,6 +156,35 @@ class _Columns:
 
     def __getitem__(self, index: int) -> dict[str, Any]:
         return {key: column[index] for key, column in self._columns.items()}
+
+    def is_only_stored(self) -> bool:
+        return all(map(is_only_stored, self._columns.values()))
+
+
+def is_only_stored(data: Any) -> bool:
+    """Whether indexing a data set runs none of the user's code, and so draws no random numbers."""
+    kind = type(data)
+    if kind is Subset:
+        return is_only_stored(data.dataset)
+    if kind is ConcatDataset:
+        return len(data.datasets) <= CHECKED_PARTS and all(map(is_only_stored, data.datasets))
+    if kind is TensorDataset:
+        return all(map(is_only_stored, data.tensors))
+    if kind is _Columns:
+        return bool(data.is_only_stored())
+    if kind is _arrow_class():
+        return not has_batched_transform(data)
+    return kind in (list, tuple, Tensor, np.ndarray, np.memmap)
+
+
+def has_batched_transform(data: Any) -> bool:
+    """Whether this is a Hugging Face data set `with_transform`, whose function may pad a sample to its batch."""
+    return isinstance(data, _arrow_class()) and data.format["type"] == "custom"
+
+
+def _arrow_class() -> Any:
+    """Return Hugging Face's map-style `Dataset`; no class if it has not been imported."""
+    return getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ())
 
 
 def _check_sampler(sampler: Any) -> None:

@@ -23,6 +23,7 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
+from pipeline.models.labels import LateChecks
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -59,6 +60,7 @@ class Hooks:
         is_empty: micro-batch -> whether it has no samples. Training then sends empty messages in place of its results.
         learning_rate: update number, from 0 -> learning rate.
         rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
+        answered: called with a micro-batch whose gradient has come, which the last stage has therefore begun.
         updated: called after each update with its last micro-batch.
         record: called with (action, start, end) for every action.
     """
@@ -68,6 +70,7 @@ class Hooks:
     is_empty: Callable[[int], bool] | None = None
     learning_rate: Callable[[int], float] = lambda update: 0.0
     rate_at: Callable[[int], float] | None = None
+    answered: Callable[[int], object] | None = None
     updated: Callable[[int], object] | None = None
     record: Record | None = None
 
@@ -190,6 +193,7 @@ class Executor:
         look_ahead: how many actions a program is read ahead.
         clock: times actions on a GPU, and records them in place of `hooks.record`.
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
+        late_checks: lets a forward on a GPU check its labels without waiting for the result.
     """
 
     def __init__(
@@ -208,6 +212,7 @@ class Executor:
         look_ahead: int = LOOK_AHEAD,
         clock: CudaTimer | None = None,
         run_ahead: RunAheadLimit | None = None,
+        late_checks: LateChecks | None = None,
     ) -> None:
         self.stage = stage
         self.transport = transport
@@ -227,6 +232,7 @@ class Executor:
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage), from its forward to its backward
         self._clock = clock
+        self._checking_labels = nullcontext if late_checks is None else late_checks.collecting
         self._busy_s = 0.0
         handlers = self._handlers()
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
@@ -275,10 +281,9 @@ class Executor:
             self._clock.begin()
         if self.mixer.overlaps:
             program = with_late_rounds(program)
-        if hand_back is None:
-            self._run(program, self._training)
-        else:
-            self._run(program, self._handing_back(hand_back))
+        handlers = self._training if hand_back is None else self._handing_back(hand_back)
+        with self._checking_labels():
+            self._run(program, handlers)
 
     @property
     def busy_s(self) -> float:
@@ -295,8 +300,9 @@ class Executor:
         training_sums = self.stage.take_sums()
         busy_s = self._busy_s
         try:
-            for program in programs:
-                self._run(program, self._evaluation)
+            with self._checking_labels():
+                for program in programs:
+                    self._run(program, self._evaluation)
         finally:
             self.stage.train(True)
             self._busy_s = busy_s
@@ -431,6 +437,8 @@ class Executor:
         op, microbatch, stage = action
         source, channel, buffer = self._buffers[stage].routes[op]
         buffer[microbatch] = self.transport.recv(source, channel, microbatch)
+        if self.hooks.answered is not None and op is Op.RECV_GRADIENT:
+            self.hooks.answered(microbatch)
 
     def _send(self, action: Action) -> None:
         op, microbatch, stage = action

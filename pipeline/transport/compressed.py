@@ -78,6 +78,9 @@ class CompressedTransport:
     def _is_encoded(self, peer: int, channel: str) -> bool:
         return peer in self._peers and channel[0] in NEIGHBOUR_CHANNELS
 
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        self._inner.release(to, channel, keep=keep)
+
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         self._inner.exchange(peer, sends=sends, receives=receives)
 

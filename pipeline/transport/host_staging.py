@@ -119,6 +119,11 @@ class StagedTransport(BaseTransport):
         return tuple(received)
 
     @override
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        with self._lock:
+            self._inner.release(to, channel, keep=keep)
+
+    @override
     def unlimited(self) -> AbstractContextManager[object]:
         return self._inner.unlimited()
 

@@ -201,6 +201,10 @@ class NcclTransport(BaseTransport):
             self._queued[to].append(_QueuedMessage(channel, microbatch, on_device, host))
 
     @override
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        self._host.release(to, channel, keep=keep)
+
+    @override
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         outgoing = self._announce(peer, self._queued.pop(peer, [])) if sends else ()
         if peer not in self._duplex_peers:

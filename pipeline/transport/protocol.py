@@ -24,9 +24,10 @@ CHANNELS: Mapping[str, str] = {
     "N": "norm",
     "C": "batch index",
     "D": "report of damaged samples",
+    "L": "targets",
 }
 NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has its own: A, G, A1, G1 ...
-HOST_CHANNELS = frozenset("NCD")  # values for control flow: in host memory at both ends, whatever the device
+HOST_CHANNELS = frozenset("NCDL")  # control flow and targets: in host memory at both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.uint8, torch.bool, torch.uint64,
@@ -37,7 +38,7 @@ def channels_of(stages_per_worker: int) -> list[str]:
     """Return the channels of a pipeline with `stages_per_worker` stages per worker.
 
     >>> channels_of(2)
-    ['A', 'G', 'T', 'W', 'N', 'C', 'D', 'A1', 'G1']
+    ['A', 'G', 'T', 'W', 'N', 'C', 'D', 'L', 'A1', 'G1']
     """
     return [
         *CHANNELS,
@@ -67,6 +68,12 @@ class Transport(Protocol):
             PeerLost: nothing arrived before the deadline, or the wrong micro-batch did.
         """
 
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        """Free what was sent on a host channel, but for the last `keep` messages; the others must have been received.
+
+        A transport may learn that by itself only from a peer that sends something back.
+        """
+
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         """Launch the queued sends to `peer`, the receives from it, or both; `peer` makes the matching call.
 
@@ -88,6 +95,9 @@ class Transport(Protocol):
 
 class BaseTransport:
     """Defaults for transports that need no launch order and have no bandwidth limit."""
+
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        return None
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         return None

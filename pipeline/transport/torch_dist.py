@@ -28,6 +28,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.errors import PeerLost, first_line
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
@@ -271,6 +272,12 @@ class TorchTransport(BaseTransport):
                 f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to take "
                 f"{CHANNELS[outbox.kind]} message {number}: {first_line(error)}"
             ) from error
+
+    @override
+    def release(self, to: int, channel: str, *, keep: int) -> None:
+        outbox = self._outboxes[to, channel]
+        outbox.taken = max(outbox.taken, outbox.count - keep)
+        self._reap(outbox)
 
     def flush(self) -> None:
         for outbox in self._outboxes.values():

@@ -1,15 +1,21 @@
-"""`fit` on several ranks: a stream of sequences of changing length, with a batch size per pipeline."""
+"""`fit` on several ranks: how often samples are read, and a stream with a batch size per pipeline."""
 
 from __future__ import annotations
 
 import runpy
+from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from heturun import Pipeline, fit
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
+from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
 pytestmark = pytest.mark.forkable
 
@@ -65,3 +71,105 @@ def test_updates_equal_those_of_the_joint_batch(tmp_path):
 def test_partial_reduce_takes_a_stream_without_a_length(tmp_path):
     output = run(tmp_path, "--batch-size", "4", "--preduce")
     assert "EVAL" in output and "nan" not in output
+
+
+class Noted:
+    """Samples, some with an ignored label, whose reads are noted in a file once training has begun."""
+
+    is_noting = False
+
+    def __init__(self, name, size):
+        self.name = name
+        self.size = size
+
+    def __len__(self):
+        return self.size
+
+    def __getitem__(self, index):
+        if Noted.is_noting:
+            with open(f"{self.name} {'here' if get_worker_info() is None else 'loader'}", "a") as file:
+                file.write(f"{index}\n")
+        features = torch.randn(6, generator=torch.Generator().manual_seed(index))
+        return features, -100 if index % 5 == 4 else index % 3
+
+
+class NotedStream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __iter__(self):
+        return map(self.rows.__getitem__, range(len(self.rows)))
+
+
+class BeginNoting:
+    def on_train_begin(self, *arguments, **keywords):
+        Noted.is_noting = True
+
+
+def reads_in(name):
+    return Counter(map(int, Path(name).read_text().split())) if Path(name).exists() else Counter()
+
+
+def classifier():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 3))
+
+
+def fit_noted(model, data, **options):
+    Noted.is_noting = False
+    sgd = {"optimizer": "sgd", "learning_rate": 0.1, "momentum": 0, "weight_decay": 0, "lr_schedule": "constant"}
+    result = fit(model, data, callbacks=[BeginNoting()], epochs=2, batch_size=4, **sgd | options)
+    result.export("weights.safetensors")
+
+
+@thorough(except_cases=["1f1b-2"])
+@scenario("2x2")
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("schedule", ["1f1b", "gpipe", "zb-h1", "1f1b-v"])
+def test_each_sample_is_read_once_and_the_update_is_that_of_a_plain_loop(schedule, workers):
+    rows = Noted("train", 92)  # the last update of an epoch is short
+    loader = DataLoader(rows, 4, num_workers=workers)
+    fit_noted(classifier(), loader, val=Noted("val", 30), pipeline=schedule, microbatches=2, accumulate=3)
+    if not is_first_rank():
+        return
+    where = "loader" if workers else "here"
+    assert reads_in(f"train {where}") == Counter(2 * [*range(92)])
+    assert reads_in(f"val {where}") == Counter(2 * [*range(30)])
+    if workers:  # each start of loader processes reads one sample for its size
+        assert (reads_in("train here").total(), reads_in("val here").total()) == (2, 4)
+
+    model = classifier()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for features, labels in 2 * [*DataLoader(rows, 24)]:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(features), labels).backward()
+        optimizer.step()
+    torch.testing.assert_close(load_file("weights.safetensors"), dict(model.state_dict()), atol=1e-6, rtol=0)
+
+
+@thorough
+@scenario("2x2")
+def test_a_stream_is_read_by_the_first_stages_only():
+    fit_noted(classifier(), NotedStream(Noted("train", 400)), pipeline="1f1b", microbatches=2, accumulate=2)
+    if is_first_rank():
+        reads = reads_in("train here")
+        assert {reads[index] for index in range(200, 390)} == {4}, "by two pipelines in two epochs"
+
+
+@thorough
+@scenario("2x2")
+def test_pipeline_evaluates_each_sample_from_one_read():
+    Noted.is_noting = False
+    model = classifier()
+    rows = Noted("val", 30)
+    features, labels = next(iter(DataLoader(rows, 30)))
+    expected = nn.functional.cross_entropy(model(features), labels).item()
+    pipe = Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=4, workers=2)
+    pipe.evaluate(rows)
+    Noted.is_noting = True
+    assert pipe.evaluate(rows) == pytest.approx(expected, abs=1e-6)
+    assert reads_in("val loader") == Counter(range(30))
+    assert reads_in("val here").total() <= 2

@@ -89,26 +89,76 @@ def of_kind(events, kind):
     return [event for event in events if event["event"] == kind]
 
 
-@thorough
-@pytest.mark.timeout(1500)
-def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path, net):
+def validation_loss(weights_file, data, *, label_smoothing=0.0):
+    """Return the loss of torchvision's ResNet-50 with these weights on the validation photographs."""
     from torchvision import datasets, models, transforms
 
-    data = shared_data("imagenet")
-    flags = "--global-batch 8 --batch-size 2 --learning-rate 0.008 --epochs 1 --max-steps 10"
-    events, last = stop_and_resume(readme_command("train_resnet.py", data, flags, net), tmp_path, steps=10)
-    assert all(settings["fast_decode"] for settings in of_kind(events, "settings"))
-    assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
-
-    weights = load_file(tmp_path / "weights.safetensors")
+    weights = load_file(weights_file)
     model = models.resnet50(num_classes=len(weights["fc.bias"])).eval()
     model.load_state_dict(weights)
     normalise = transforms.Normalize((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
     crop = transforms.Compose([transforms.Resize(256), transforms.CenterCrop(224), transforms.ToTensor(), normalise])
     images, labels = zip(*datasets.ImageFolder(data / "val", crop), strict=True)
     with torch.no_grad():
-        loss = torch.nn.functional.cross_entropy(model(torch.stack(images)), torch.tensor(labels), label_smoothing=0.1)
-    assert of_kind(events, "validation")[-1]["loss"] == pytest.approx(float(loss), rel=1e-3)
+        scores = model(torch.stack(images))
+    return float(torch.nn.functional.cross_entropy(scores, torch.tensor(labels), label_smoothing=label_smoothing))
+
+
+@thorough
+@pytest.mark.timeout(1500)
+def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path, net):
+    data = shared_data("imagenet")
+    flags = "--global-batch 8 --batch-size 2 --learning-rate 0.008 --epochs 1 --max-steps 10 --workers 2"
+    events, last = stop_and_resume(readme_command("train_resnet.py", data, flags, net), tmp_path, steps=10)
+    assert all(settings["fast_decode"] for settings in of_kind(events, "settings"))
+    assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
+
+    loss = validation_loss(tmp_path / "weights.safetensors", data, label_smoothing=0.1)
+    assert of_kind(events, "validation")[-1]["loss"] == pytest.approx(loss, rel=1e-3)
+
+
+FIT_SCRIPT = """
+import heturun, torch
+from torch.utils.data import DataLoader, get_worker_info
+from torchvision import datasets, models, transforms as T
+
+class Marks:
+    has_begun = False
+    def on_train_begin(self, *arguments, **keywords):
+        Marks.has_begun = True
+
+class Photographs(datasets.ImageFolder):
+    def __getitem__(self, index):
+        if Marks.has_begun:
+            with open("reads", "a") as file:
+                file.write("here\\n" if get_worker_info() is None else "loader\\n")
+        return super().__getitem__(index)
+
+normalise = [T.ToTensor(), T.Normalize((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))]
+train = Photographs("DATA/train", T.Compose([T.RandomResizedCrop(224), T.RandomHorizontalFlip(), *normalise]))
+val = datasets.ImageFolder("DATA/val", T.Compose([T.Resize(256), T.CenterCrop(224), *normalise]))
+model = models.resnet50(num_classes=len(train.classes))
+optimizer = torch.optim.SGD(model.parameters(), 0.001, momentum=0.9)
+loader = DataLoader(train, batch_size=2, shuffle=True, num_workers=2)
+heturun.fit(model, loader, val=val, optimizer=optimizer, callbacks=[Marks()], accumulate=2, max_steps=5)
+"""
+
+
+@thorough
+@pytest.mark.timeout(1500)
+def test_fit_trains_resnet_50_on_an_image_folder_that_loader_processes_read(tmp_path):
+    data = shared_data("imagenet")
+    (tmp_path / "train.py").write_text(FIT_SCRIPT.replace("DATA", str(data)))
+    flags = "--placement 2x2 --disp-batches 1 --no-plots --metrics metrics.jsonl --checkpoint checkpoints --resume"
+    command = [*HETURUN, "--grace", "300", "-w", "4", sys.executable, "train.py", *flags.split()]
+    events, last = stop_and_resume(command, tmp_path, steps=5)
+    reads = (tmp_path / "reads").read_text().split()
+    assert reads.count("here") == 4, "one for the size of a sample, in each run of each pipeline"
+    assert reads.count("loader") >= 5 * 8
+    assert heturun("export", str(last), "weights.safetensors", cwd=tmp_path).returncode == 0
+
+    loss = validation_loss(tmp_path / "weights.safetensors", data)
+    assert of_kind(events, "validation")[-1]["loss"] == pytest.approx(loss, rel=1e-3)
 
 
 @thorough

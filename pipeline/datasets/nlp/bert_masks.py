@@ -25,6 +25,7 @@ from pipeline.datasets.nlp.bert_samples import KEEP_SHARE, MASK_SHARE, SpecialTo
 from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.errors import UserError
 from pipeline.loading.loader import Batch, Samples, read_batch
+from pipeline.loading.read_once import read_once
 from pipeline.models.labels import PREDICTED
 
 Keys = list[tuple[int, int]]
@@ -59,7 +60,7 @@ class _MarkedInputs(BatchSamples):
 def with_dynamic_masks(split: Split, special: SpecialTokens, *, seed: int) -> Split:
     """Return the split with new masks in every epoch but the first, of as many tokens as the stored ones.
 
-    A mask depends only on the seed, the epoch and the sample's index, so the first and the last stage draw the same.
+    A mask depends only on the seed, the epoch and the sample's index.
 
     Raises:
         UserError: the samples do not have these special tokens.
@@ -82,14 +83,9 @@ class _DynamicMasks:
         self._special = special
         self._words = np.array(special.words)
         self._seed = seed
-        self._last: tuple[Keys, Batch] = ([], ())  # a stage that marks its inputs asks for the labels next
 
     def read(self, keys: Keys) -> Batch:
-        last_keys, batch = self._last
-        if keys != last_keys:
-            batch = self._masked(keys)
-            self._last = (keys, batch)
-        return batch
+        return read_once(self, tuple(keys), lambda: self._masked(keys))
 
     def _masked(self, keys: Keys) -> Batch:
         stored_ids, segments, attended = read_batch(self.split.inputs, keys)
@@ -122,6 +118,7 @@ class _DynamicMasks:
 class _Columns(BatchSamples):
     masks: _DynamicMasks
     columns: slice
+    read_with_inputs = True
 
     @override
     def __len__(self) -> int:

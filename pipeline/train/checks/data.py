@@ -26,6 +26,7 @@ from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.loading.loader import Comparable, Marked
+from pipeline.loading.read_once import reading_microbatch
 from pipeline.loading.read_retry import read_sample
 from pipeline.models.sample_walker import SampleWalker, is_path
 from pipeline.replicas.collectives import Collectives
@@ -224,8 +225,9 @@ def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFinger
 
     def read(index: int) -> list[DataFingerprint]:
         report_progress()
-        inputs = train.inputs.unmarked(index) if isinstance(train.inputs, Marked) else train.inputs[0, index]
-        tensors = (*inputs, *train.targets[0, index])
+        with reading_microbatch([(0, index)]):
+            inputs = train.inputs.unmarked(index) if isinstance(train.inputs, Marked) else train.inputs[0, index]
+            tensors = (*inputs, *train.targets[0, index])
         return [_summarise(1, [(index, tensor)]) for tensor in tensors]
 
     # Reading twice shows which tensors are not repeatable, as under random augmentation.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from pipeline.loading.loader import InputSupply, MicrobatchFeed
+from pipeline.loading.loader import Feed, InputSupply
 from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only
@@ -16,13 +16,13 @@ from pipeline.transport.protocol import Transport
 PART_BATCHES = 16  # per worker, between two chances to give up a validation; the pipeline drains there
 
 
-def validation_hooks(inputs: MicrobatchFeed | None, targets: MicrobatchFeed | None, *, device: torch.device) -> Hooks:
-    """Return hooks that supply `inputs` and `targets`, each None on a stage that does not read them."""
+def validation_hooks(inputs: Feed | None, targets: Feed | None, *, device: torch.device) -> Hooks:
+    """Return hooks that supply `inputs` and `targets`, each None on a stage that does not need them."""
     hooks = Hooks()
     if inputs is not None:
-        hooks.inputs = InputSupply(iter(inputs))
+        hooks.inputs = InputSupply(inputs)
     if targets is not None:
-        supply = InputSupply(iter(targets))
+        supply = InputSupply(targets)
 
         def targets_on_device(number: int) -> tuple[tuple[torch.Tensor, ...], None]:
             tensors = tuple(tensor.to(device, non_blocking=True) for tensor in supply(number))

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
+from math import inf
 from signal import SIGTERM
 from time import perf_counter
 from typing import Any
@@ -23,6 +24,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.checkpointing.last_save import report_first_step, report_step
+from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.cluster.signals import current_watch
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
@@ -31,8 +33,9 @@ from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, 
 from pipeline.loading.augmented import attach_augmentation
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
-from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
+from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchSampler, TargetSupply, is_read_with_inputs
 from pipeline.loading.sampler import TrainSampler
+from pipeline.loading.sent_targets import HOST_MEMORY_SHARE, Updates
 from pipeline.models.criterion import NO_LOG_LINES
 from pipeline.replicas.elastic_collectives import skips_lost_shares
 from pipeline.replicas.hand_back import HandBackTerms
@@ -78,7 +81,6 @@ class FitLoop(Worker):
         self.assignment: BatchAssignment  # of the current segment
         self.job_ended = False  # whether the job has ended without this rank
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
-        self._feeds = KeptFeeds(())
         self._hand_back: HandBack | None = None  # of the current segment
         self._stop_position: DataPosition | None = None  # if batches were handed back from among trained ones
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
@@ -183,7 +185,7 @@ class FitLoop(Worker):
         # A callback may change the data, which only new loader processes would see.
         if not self.task.evaluation.callbacks and self.task.on_epoch_end is None:
             splits = (self.task.training_data, *self.task.validation_sets.values())
-            self._feeds = KeptFeeds(split.inputs for split in splits)
+            self._feeds = KeptFeeds((split.inputs, split.targets) for split in splits)
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
@@ -374,7 +376,7 @@ class FitLoop(Worker):
     def _unless_handed_back(self, read: Inputs, microbatch: int) -> Tensors:
         if self._hand_back is None or not self._hand_back.skips_inputs(microbatch):
             return read(microbatch)
-        if self.damage is not None:  # the last stage waits for the report
+        if self.damage is not None or is_read_with_inputs(self.task.training_data.targets):  # the last stage waits
             read(microbatch)
         return ()
 
@@ -566,16 +568,6 @@ class FitLoop(Worker):
 
     # --- data
 
-    @override
-    def _feed(
-        self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
-    ) -> MicrobatchFeed:
-        feed = super()._feed(samples, sampler, start, stop, workers)
-        if workers:
-            feed = self._feeds.first_of(samples, feed)
-            feed.follow(sampler, start, stop)
-        return feed
-
     def _close_feeds(self) -> None:
         """End the loader processes, which would otherwise last as long as the script."""
         self.hooks.inputs = None
@@ -583,29 +575,43 @@ class FitLoop(Worker):
         self._supplied = None
         self._feeds.close()
 
+    def _updates(self) -> Updates:
+        """Return how the micro-batches form updates, and how much of one the first stage may hold."""
+        most_bytes = HOST_MEMORY_SHARE * host_memory() / max(1, len(input_ranks(self.world)))
+        if is_stream(self.task.training_data):  # to read it again, its reader would have to hold the samples
+            most_bytes = inf
+        return Updates(
+            ends=lambda microbatch: self._spec.ends_update(microbatch),
+            length=self.plan.microbatches * self.step_schedule.accumulate,
+            most_bytes=most_bytes,
+        )
+
     def _supply_data(self, assignment: BatchAssignment) -> None:
-        """Start the data loaders: of the inputs on the first stage, of the targets on the last."""
+        """Start supplying the inputs to the first stage, and the targets to the last."""
         self._supplied = assignment.samples
         train = self.task.training_data
-        span = (assignment.samples, assignment.begin, assignment.end)
+        updates = self._updates()
+        feeds = self._stage_feeds(train, assignment.samples, assignment.begin, assignment.end, updates)
         self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
+        self.hooks.answered = feeds.answered
         self.hooks.inputs = None
         self.hooks.targets = None
-        if self.world.stage == 0:
-            inputs = iter(self._feed(train.inputs, *span, self._workers))
+        if feeds.inputs is not None:
+            inputs = feeds.inputs
             if self.world.rank in input_ranks(self.world)[:1]:  # one rank per host warns
                 inputs = self._loading.watch(inputs)
             self.hooks.inputs = InputSupply(inputs)
-        if self.world.is_last_stage:
-            targets = iter(self._feed(train.targets, *span, 0))
+        if feeds.targets is not None:
+            targets = feeds.targets
             last_ranks = map(self.world.last_rank_of, range(self.world.num_pipelines))
-            if self.world.rank in sorted(set(last_ranks).intersection(host_ranks(self.world)))[:1]:
+            may_warn = self.world.rank in sorted(set(last_ranks).intersection(host_ranks(self.world)))[:1]
+            if may_warn and not is_read_with_inputs(train.targets):
                 targets = self._loading.watch(targets, "labels")
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.plan.batch.is_unequal
             self.hooks.targets = TargetSupply(
                 targets,
                 self.task.criterion,
-                ends_update=lambda microbatch: self._spec.ends_update(microbatch),
+                ends_update=updates.ends,
                 device=self.world.device,
                 shared=self.replicas.reducer.share,
                 shares=lambda microbatch: (

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from functools import cached_property
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property, partial
 from threading import RLock
 from time import perf_counter, time
 from typing import Any
@@ -29,13 +31,17 @@ from pipeline.loading.damaged import DamageReports, WithStandIns
 from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
     DeviceNormalisable,
+    Feed,
+    KeptFeeds,
     MicrobatchFeed,
     MicrobatchSampler,
-    Samples,
+    is_read_with_inputs,
 )
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
+from pipeline.loading.sent_targets import SentTargets, Updates
 from pipeline.loading.user_sampler import SamplerOrder
+from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.reducer import GradientReducer
@@ -78,6 +84,15 @@ from pipeline.transport.protocol import Transport
 TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
 
+@dataclass
+class StageFeeds:
+    """The inputs of a worker with the first stage, the targets of one with the last, and `Hooks.answered`."""
+
+    inputs: Feed | None = None
+    targets: Feed | None = None
+    answered: Callable[[int], None] | None = None
+
+
 class Worker(ABC):
     """One rank of a training run. `slowdowns` are those that --hetero simulates."""
 
@@ -107,6 +122,7 @@ class Worker(ABC):
         )
         self.slowdowns = slowdowns
         self.batches_left: int | None = None  # of the whole run, on a last stage whose loop knows its end
+        self._feeds = KeptFeeds(())
         self.damage: DamageReports | None = None
         if self.settings.skip_damaged:
             self.damage = DamageReports(self.settings.skip_damaged, transport, last_worker=plan.spec.last_worker)
@@ -201,13 +217,9 @@ class Worker(ABC):
             microbatches=self.plan.batch.microbatches[world.pipeline],
             min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
-        inputs = None
-        if world.stage == 0:
-            inputs = self._feed(data.inputs, sampler, 0, None, self._workers)
-        targets = None
-        if world.is_last_stage:
-            targets = self._feed(data.targets, sampler, 0, None, 0)
-        hooks = validation_hooks(inputs, targets, device=world.device)
+        feeds = self._stage_feeds(data, sampler, 0, None, Updates())
+        hooks = validation_hooks(feeds.inputs, feeds.targets, device=world.device)
+        hooks.answered = feeds.answered
         if self.damage is not None:
             self.damage.attach(hooks, data.inputs, data.targets, sampler, leaves_out=True)
         if interruptible:
@@ -223,21 +235,42 @@ class Worker(ABC):
         """The number of processes that read inputs."""
         return loader_workers(self.settings.workers, self.plan, self.task, self.world)
 
-    def _feed(
-        self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
-    ) -> MicrobatchFeed:
+    def _stage_feeds(
+        self, data: Split, sampler: MicrobatchSampler, start: int, stop: int | None, updates: Updates
+    ) -> StageFeeds:
+        """Return this worker's feeds of the micro-batches [start, stop). Only the first stage has loader processes."""
+        world = self.world
+        is_on_gpu = world.device.type == "cuda"
+        inputs = data.inputs
+        targets = data.targets
         if self.damage is not None:
-            samples = WithStandIns(samples, self.damage.limit)
-        return MicrobatchFeed(
-            samples,
-            sampler,
+            inputs = WithStandIns(inputs, self.damage.limit)
+            targets = WithStandIns(targets, self.damage.limit)
+        make_feed = partial(
+            MicrobatchFeed,
+            plan=sampler,
             start_microbatch=start,
             stop_microbatch=stop,
-            workers=workers,
-            pin_memory=self.world.device.type == "cuda",
-            device=self.world.device,
-            timeout_s=self.world.timeout_s,
+            pin_memory=is_on_gpu,
+            device=world.device,
+            timeout_s=world.timeout_s,
         )
+        sent = None
+        if is_read_with_inputs(data.targets):
+            sent = SentTargets(self.transport, updates, last_worker=self.plan.spec.last_worker)
+
+        feeds = StageFeeds()
+        if world.stage == 0:
+            is_held = sent is not None and updates.length > 1
+            feed = make_feed(inputs, workers=self._workers, targets=targets if sent else None, is_held=is_held)
+            if self._workers:
+                feed = self._feeds.first_of(data.inputs, data.targets, feed, is_held=is_held)
+                feed.follow(sampler, start, stop)
+            feeds.inputs = sent.inputs(feed) if sent else iter(feed)
+            feeds.answered = sent.confirm if sent else None
+        if world.is_last_stage:
+            feeds.targets = sent.targets(start, pin_memory=is_on_gpu) if sent else iter(make_feed(targets))
+        return feeds
 
     # --- status and report
 
@@ -473,6 +506,7 @@ class Worker(ABC):
             look_ahead=look_ahead_for(self.world.num_stages),
             clock=self.cuda_timer,
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
+            late_checks=LateChecks(lambda event: device_waiter(self.world).wait_event(event, "the check of labels")),
         )
 
 

@@ -17,7 +17,6 @@ from pipeline.core.startup import report_progress
 from pipeline.errors import UserError, attempt
 from pipeline.loading.epochs import START_OF_DATA, DataPosition
 from pipeline.loading.streams import Bookmark, StreamReader
-from pipeline.models.replay.criterion import WeightedMean
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode
 from pipeline.train.plan import RunPlan, Split, Task
@@ -61,11 +60,9 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
     resumes_training = plan.resume is not None and plan.steps.start < plan.steps.total_batches
     if not (resumes_training or collectives.joined_late):
         return
-    reads_targets = task.criterion.uneven or not isinstance(task.criterion, WeightedMean)
-    reads_stream = world.stage == 0 or (world.is_last_stage and reads_targets)
     position = START_OF_DATA
     bookmark = None
-    if reads_stream:
+    if world.stage == 0:  # no other stage reads the stream
         position, bookmark = _stored_position(plan, newest=collectives.joined_late)
     if bookmark is not None:
         is_restored = reader.restore(Bookmark(*decode(bookmark)))

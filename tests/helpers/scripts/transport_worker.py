@@ -399,6 +399,34 @@ def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
     assert not any(kept), kept
 
 
+def targets_are_let_go_once_a_gradient_shows_that_they_have_arrived(world: World) -> None:
+    """The last stage of three sends the first nothing, and so cannot acknowledge its messages."""
+    transport = world.make()
+    alive = []
+    if world.stage == 0:
+        memories = []
+        for number in range(3):
+            labels = torch.ones(1 << 20)
+            memories.append(weakref.ref(labels.untyped_storage()))
+            transport.send(2, "L", number, (labels,))
+            del labels
+        for keep in (2, 1):
+            transport.recv(1, "G", 2 - keep)
+            transport.release(2, "L", keep=keep)
+            alive.append([memory() is not None for memory in memories])
+        assert alive == [[False, True, True], [False, False, True]], alive
+    for number in range(3):
+        if world.stage == 2:
+            transport.recv(0, "L", number)
+        if world.stage > 0 and number < 2:
+            if world.stage == 1:
+                transport.recv(2, "G", number)
+            transport.send(world.stage - 1, "G", number, ())
+    transport.flush()
+    world.barrier()
+    transport.close()
+
+
 def tensors_may_travel_in_pieces(world: World) -> None:
     """MPI sends tensors above 1 GiB in chunks."""
     chunked = replace(world, make=lambda: world.make(piece_bytes=100))
@@ -428,6 +456,7 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
         waiting_with_cores_to_spare_spins_only_at_first,
         headers_and_carried_tensors_keep_step,
         heavy_messages_are_let_go_when_the_answer_has_come,
+        targets_are_let_go_once_a_gradient_shows_that_they_have_arrived,
         tensors_may_travel_in_pieces,
         a_killed_peer_is_missed,
     )
@@ -435,6 +464,7 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
 OF_ONE_BACKEND = {
     "headers_and_carried_tensors_keep_step": "gloo",
     "heavy_messages_are_let_go_when_the_answer_has_come": "gloo",
+    "targets_are_let_go_once_a_gradient_shows_that_they_have_arrived": "gloo",
     "tensors_may_travel_in_pieces": "mpi",
 }
 TOGETHER = tuple(name for name in SCENARIOS if name not in (*ALONE, *OF_ONE_BACKEND))

@@ -173,15 +173,13 @@ def test_reader_threads_are_unaffected_by_stages_using_the_global_rngs():
     assert found == [expected] * 3
 
 
-def test_inputs_and_targets_share_one_read_through_a_bounded_cache(monkeypatch):
+def test_inputs_and_targets_of_a_microbatch_share_one_read():
     counted = "class Counted(Noisy):\n    def __getitem__(self, index):\n        super().__getitem__(index)\n"
     train = load("Counted()", counted + "        return torch.tensor(Noisy.reads), 0").train
     before = int(train.inputs[9, 0][0])
-    values(train.targets)
-    assert values(train.inputs) == list(range(before + 1, before + 25))
-    monkeypatch.setattr("pipeline.loading.pairs.KEPT_BYTES", 3500)  # three halves
-    values(train.targets)
-    assert [int(train.inputs[index][0]) - before for index in (23, 21, 20)] == [48, 46, 49]
+    feed = MicrobatchFeed(train.inputs, TrainSampler(size=24, batch_size=8), stop_microbatch=3, targets=train.targets)
+    assert torch.cat([batch[0] for _, batch in feed]).tolist() == list(range(before + 1, before + 25))
+    assert int(train.inputs[9, 0][0]) == before + 25
 
 
 def test_with_seeded_samples_wraps_only_datasets_that_use_randomness():

@@ -1,0 +1,52 @@
+"""Remember what has been read of one micro-batch, so that its inputs and its targets come from one read.
+
+Inputs and targets are separate data sets, which wrappers may join, slice or replace. Those that come from the same
+sample meet here, whatever lies around them. Nothing outlives the micro-batch, so nothing can be stale.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class _Microbatch(threading.local):
+    """The micro-batch that a thread is reading; `results` is None while there is none."""
+
+    keys: Sequence[tuple[int, int]] = ()
+    results: dict[tuple[int, Hashable], Any] | None = None
+
+
+_current = _Microbatch()
+
+
+@contextmanager
+def reading_microbatch(keys: Sequence[tuple[int, int]]) -> Iterator[None]:
+    """Let `read_once` remember its results during the body, which reads the samples of these keys."""
+    outer = _current.keys, _current.results
+    _current.keys = keys
+    _current.results = {}
+    try:
+        yield
+    finally:
+        _current.keys, _current.results = outer
+
+
+def microbatch_keys() -> Sequence[tuple[int, int]]:
+    """Return the keys of the micro-batch that this thread is reading; none outside `reading_microbatch`."""
+    return _current.keys
+
+
+def read_once(reader: object, name: Hashable, read: Callable[[], T]) -> T:
+    """Return `read()`, or its earlier result for this reader and name in the same micro-batch."""
+    results = _current.results
+    if results is None:
+        return read()
+    if (id(reader), name) not in results:
+        results[id(reader), name] = read()
+    result: T = results[id(reader), name]
+    return result

@@ -1,0 +1,105 @@
+"""Read a user's map-style data set as if each sample were read alone, under a seed of its own.
+
+Two shortcuts give the same samples sooner. Data that are only stored need no seed, which takes far longer than reading
+them. And a data set with `__getitems__` is asked for a whole micro-batch, as by torch's DataLoader, unless it draws
+random numbers or its samples depend on their batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Subset
+
+from pipeline.core.log import get_logger
+from pipeline.loading.seeding import seeded_for_sample
+from pipeline.loading.user_data import has_batched_transform, is_only_stored
+from pipeline.stage.rng import python_and_numpy_states
+
+logger = get_logger(__name__)
+
+COMPARED_SAMPLES = 16  # are read both alone and together, before `__getitems__` is trusted
+
+
+class SampleReader:
+    """Reads the samples of `data` by (epoch, index). An index may exceed its length; see `SamplerOrder`."""
+
+    def __init__(self, data: Any, seed: int, split: int) -> None:
+        self._data = data
+        self._seed = seed
+        self._split = split
+        self._is_getitems_exact: bool | None = None  # None until it has been compared
+
+    def one(self, key: tuple[int, int]) -> Any:
+        """Return a sample as the data set has it."""
+        index = key[1] % len(self._data)
+        if is_only_stored(self._data):
+            return self._data[index]
+        with seeded_for_sample(self._seed, self._split, key):
+            return self._data[index]
+
+    def together(self, keys: Sequence[tuple[int, int]]) -> list[Any] | None:
+        """Return the samples from one call of `__getitems__`, or None if they must be read with `one`."""
+        if len(keys) < 2 or self._is_getitems_exact is False or not _has_getitems(self._data):
+            return None
+        try:
+            if self._is_getitems_exact is None:
+                self._is_getitems_exact = self._compare()
+            return self._getitems(keys) if self._is_getitems_exact else None
+        except Exception as error:  # reading them one by one tries again, and names the sample
+            logger.debug("__getitems__ has failed: %r", error)
+            self._is_getitems_exact = bool(self._is_getitems_exact)
+            return None
+
+    def _compare(self) -> bool:
+        """Return whether samples from all over the data set are the same alone and together."""
+        size = len(self._data)
+        keys = [(0, index) for index in range(0, size, math.ceil(size / COMPARED_SAMPLES))]
+        samples = self._getitems(keys)
+        return samples is not None and all(map(_is_same, samples, map(self.one, keys)))
+
+    def _getitems(self, keys: Sequence[tuple[int, int]]) -> list[Any] | None:
+        """Call `__getitems__`; None if it has drawn random numbers, or has returned something else than samples."""
+        size = len(self._data)
+        with seeded_for_sample(self._seed, self._split, keys[0]):
+            torch_state = torch.default_generator.get_state()
+            other_states = python_and_numpy_states()
+            samples = self._data.__getitems__([index % size for _, index in keys])
+            has_drawn = not torch.equal(torch_state, torch.default_generator.get_state())
+            has_drawn |= other_states != python_and_numpy_states()
+        if has_drawn or not isinstance(samples, list | tuple) or len(samples) != len(keys):
+            self._is_getitems_exact = False
+            return None
+        return list(samples)
+
+
+def _has_getitems(data: Any) -> bool:
+    """Return whether a data set has a `__getitems__` that may stand for its `__getitem__`."""
+    if type(data) is Subset:
+        return _has_getitems(data.dataset)
+    for base in type(data).__mro__:
+        if callable(vars(base).get("__getitems__")):
+            return not has_batched_transform(data)
+        if "__getitem__" in vars(base):  # an inherited `__getitems__` does not know of it
+            return False
+    return False
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two samples have the same types and values."""
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, Tensor):
+        return one.dtype == other.dtype and torch.equal(one, other)
+    if isinstance(one, np.ndarray):
+        return one.dtype == other.dtype and np.array_equal(one, other)
+    if isinstance(one, Mapping):
+        return list(one) == list(other) and all(map(_is_same, one.values(), other.values()))
+    if isinstance(one, list | tuple):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    return bool(one == other)
