@@ -195,8 +195,12 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
 
 def _nccl(result: NcclResult) -> Finding:
     where = f"{result.gpus} GPU(s) of {', '.join(result.hosts)}"
+    if any(result.networks):
+        networks = [network or "an unknown network" for network in result.networks]
+        where += f" ({shared(list(zip(result.hosts, networks, strict=True)))})"
     if not result.error:
-        return Finding("NCCL", f"round trip over {where}")
+        bandwidth = f"; an all-reduce carries {result.bytes_per_s * 8e-9:.3g} Gbit/s" if result.bytes_per_s else ""
+        return Finding("NCCL", f"round trip over {where}{bandwidth}")
     if len(result.hosts) > 1:
         remedy = "check `interface:` and the firewall, or try NCCL_IB_DISABLE=1"
     else:

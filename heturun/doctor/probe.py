@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -12,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from heturun.doctor.host_info import look
 from heturun.doctor.link_benchmark import Responder, measure
@@ -24,6 +25,20 @@ MARK = "heturun-probe "  # prefixes every reply, since a shell's start-up files 
 
 POLL_S = 0.05
 MAX_ERROR_LENGTH = 400
+
+
+class NcclReport(NamedTuple):
+    """What a host's ranks have found.
+
+    Attributes:
+        error: the first one; "" if all have succeeded.
+        network: as `network_in` returns it.
+        bytes_per_s: the first rank's bus bandwidth in an all-reduce; 0 if it has none.
+    """
+
+    error: str
+    network: str = ""
+    bytes_per_s: float = 0.0
 
 
 def main() -> None:
@@ -43,7 +58,7 @@ def _reply(request: dict[str, Any], responder: Responder, token: bytes) -> dict[
         with socket.create_server(("", 0)) as free:
             return {"port": free.getsockname()[1]}
     if kind == "nccl":
-        return {"error": run_ranks(**request)}
+        return run_ranks(**request)._asdict()
     if kind == "inventory":
         return take_inventory(**request)
     if kind == "link":
@@ -87,8 +102,8 @@ def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: 
 
 def run_ranks(
     ranks: Sequence[int], *, size: int, init_method: str | None, env: Mapping[str, str], timeout_s: int
-) -> str:
-    """Run these ranks on GPU 0, 1, ... of this host; return the first error, or "" if all succeed.
+) -> NcclReport:
+    """Run these ranks on GPU 0, 1, ... of this host.
 
     Args:
         init_method: where the ranks meet, as torch.distributed spells it; None if all of them are on this host.
@@ -97,6 +112,8 @@ def run_ranks(
     with tempfile.TemporaryDirectory(prefix="heturun-") as directory:
         meeting = init_method or f"file://{directory}/store"
         running: dict[subprocess.Popen[bytes], Path] = {}
+        logging = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET", "NCCL_DEBUG_FILE": f"{directory}/%p.nccl"}
+        variables = {**os.environ, **env, **logging}
         try:
             for gpu, rank in enumerate(ranks):
                 command = [
@@ -107,14 +124,36 @@ def run_ranks(
                 log = Path(directory, f"{rank}.log")
                 with log.open("wb") as output:
                     process = subprocess.Popen(
-                        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env={**os.environ, **env}
+                        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=variables
                     )
                 running[process] = log
-            return _first_error(running, timeout_s)
+            error = _first_error(running, timeout_s)
         finally:
             for process in running:
                 process.kill()
                 process.wait()
+        nccl_log = "".join(path.read_text(errors="replace") for path in Path(directory).glob("*.nccl"))
+        first_output = Path(directory, f"{ranks[0]}.log").read_text(errors="replace")
+    bandwidth = re.search(r"^all-reduce: (\d+) bytes/s", first_output, re.MULTILINE)
+    return NcclReport(error, network_in(nccl_log), float(bandwidth[1]) if bandwidth else 0.0)
+
+
+def network_in(log: str) -> str:
+    """Return the transport that NCCL's log names, with its interfaces or adapters; "" if it names none.
+
+    >>> network_in("NCCL INFO NET/Socket : Using [0]eth0:10.0.0.4<0>\\nNCCL INFO Using network Socket")
+    'Socket via eth0'
+    """
+    taken = re.search(r"NCCL INFO Using network (.+)", log)
+    if taken is None:
+        return ""
+    transport = taken[1].strip()
+    for kind, listed in re.findall(r"NET/(IB|Socket) : Using(.*)", log):
+        if transport.startswith(kind):  # a plug-in such as IBext lists its adapters as NCCL does
+            devices = re.findall(r"\[\d+\]([^:\s]+)", listed)
+            link = " (RoCE)" if "/RoCE" in listed else ""
+            return f"{transport}{link} via {', '.join(devices)}"
+    return transport
 
 
 def _first_error(logs: Mapping[subprocess.Popen[bytes], Path], timeout_s: float) -> str:

@@ -22,12 +22,13 @@ from typing import Any, NamedTuple
 from heturun.agent.main import LOOPBACK, interface_address
 from heturun.doctor.host_info import HostInfo, Inventory
 from heturun.doctor.link_benchmark import TOKEN_BYTES, LinkSpeed, rounds
-from heturun.doctor.probe import MARK
+from heturun.doctor.probe import MARK, NcclReport
 from heturun.launch import hosts
 from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import isolated_command
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.process_plan import common_environment
+from pipeline.cluster.tunnel import tunnel_variables
 from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
@@ -74,11 +75,19 @@ class LinkResult(NamedTuple):
 
 
 class NcclResult(NamedTuple):
-    """The outcome of an NCCL round trip between `gpus` GPUs of `hosts`; `error` is empty if it succeeded."""
+    """The outcome of an NCCL round trip between `gpus` GPUs of `hosts`.
+
+    Attributes:
+        error: empty if it succeeded.
+        networks: between hosts, the transport and the interfaces that NCCL took on each; "" where it has not said.
+        bytes_per_s: between hosts, the bus bandwidth of an all-reduce.
+    """
 
     hosts: tuple[str, ...]
     gpus: int
     error: str = ""
+    networks: tuple[str, ...] = ()
+    bytes_per_s: float = 0.0
 
 
 class Probe:
@@ -183,20 +192,22 @@ def check_nccl(
     """
     infos = {report.node.host: report.facts for report in reports if report.facts is not None and report.facts.gpus}
     infos = {host: info for host, info in infos.items() if info.torch is not None and not info.wheel_problem()}
+    nodes = {report.node.host: report.node for report in reports}
 
-    def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> str:
-        interface = infos[host].interface if init_method else None
-        variables = {"NCCL_SOCKET_IFNAME": interface, **env} if interface else dict(env)
+    def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> NcclReport:
+        variables = dict(env)
+        if init_method is not None:
+            variables |= _network_variables(nodes[host], str(infos[host].address))
         request = {"ranks": list(ranks), "size": size, "init_method": init_method, "env": variables}
         try:
             reply = probes[host].ask("nccl", within_s=NCCL_TIMEOUT_S + ANSWER_S, timeout_s=NCCL_TIMEOUT_S, **request)
         except ProbeError as error:
-            return str(error)
-        return str(reply["error"])
+            return NcclReport(str(error))
+        return NcclReport(**reply)
 
     def within_host(host: str) -> NcclResult:
         gpus = len(infos[host].gpus)
-        return NcclResult((host,), gpus, run(host, range(gpus), gpus))
+        return NcclResult((host,), gpus, run(host, range(gpus), gpus).error)
 
     def between_hosts(group: tuple[str, ...]) -> NcclResult:
         try:
@@ -206,9 +217,11 @@ def check_nccl(
         address = str(infos[group[0]].address)
         meeting = f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
         with ThreadPoolExecutor(len(group)) as pool:  # all ranks must run at once
-            errors = list(pool.map(lambda host: run(host, [group.index(host)], len(group), meeting), group))
-        first = next((f"{host}, {error}" for host, error in zip(group, errors, strict=True) if error), "")
-        return NcclResult(group, len(group), first)
+            found = list(pool.map(lambda host: run(host, [group.index(host)], len(group), meeting), group))
+        errors = [f"{host}, {report.error}" for host, report in zip(group, found, strict=True) if report.error]
+        networks = tuple(report.network for report in found)
+        bytes_per_s = min(report.bytes_per_s for report in found)
+        return NcclResult(group, len(group), next(iter(errors), ""), networks, bytes_per_s)
 
     results: list[NcclResult] = list(parallel_map(within_host, infos))
     passed = [result.hosts[0] for result in results if not result.error and infos[result.hosts[0]].address is not None]
@@ -218,6 +231,16 @@ def check_nccl(
         if len(group) > 1:
             results.append(between_hosts(group))
     return results
+
+
+def _network_variables(node: Node, address: str) -> dict[str, str]:
+    """Return the variables from which a job's worker on this host chooses NCCL's interfaces."""
+    variables = {"HETURUN_ADDRESS": address}
+    if node.interface is not None:
+        variables["HETURUN_INTERFACE"] = node.interface
+    if node.tunnel is not None:
+        variables |= tunnel_variables(node.tunnel)
+    return variables
 
 
 @contextmanager

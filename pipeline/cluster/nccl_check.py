@@ -1,22 +1,30 @@
-"""One rank of `heturun doctor`'s NCCL test: an all-reduce and a send around a ring, with checked results."""
+"""One rank of `heturun doctor`'s NCCL test: an all-reduce and a send around a ring, checked and then timed."""
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
+import time
 from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 
 from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem
+from pipeline.cluster.interfaces import networks, set_interface
 from pipeline.errors import UserError, one_line
 
 ELEMENTS = 1 << 22  # 16 MB, more than NCCL buffers
+TIMED_ALL_REDUCES = 3  # few enough for a slow link
 
 
-def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: float) -> None:
+def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: float) -> float:
     """Exchange tensors over NCCL with the other ranks, as `rank` of `size` on the given GPU.
+
+    Returns:
+        The bus bandwidth of an all-reduce in bytes per second, as nccl-tests defines it: what each link of a ring
+        carries. 0 for a single rank.
 
     Raises:
         UserError: torch cannot use the GPU.
@@ -44,7 +52,15 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
         for work in dist.batch_isend_irecv(transfers):
             work.wait()
         _expect(received, source + 1.0, f"the receive from rank {source}")
+
+    torch.cuda.synchronize(device)
+    started = time.perf_counter()
+    for _ in range(TIMED_ALL_REDUCES):
+        dist.all_reduce(total)
+    torch.cuda.synchronize(device)
+    seconds = (time.perf_counter() - started) / TIMED_ALL_REDUCES
     dist.destroy_process_group()
+    return 2 * (size - 1) / size * total.nbytes / seconds
 
 
 def _expect(tensor: torch.Tensor, value: float, what: str) -> None:
@@ -54,11 +70,14 @@ def _expect(tensor: torch.Tensor, value: float, what: str) -> None:
 
 
 def main() -> None:
-    """Run a rank from the arguments INIT_METHOD RANK SIZE GPU TIMEOUT_S; the last line of output is its error."""
+    """Run a rank from the arguments INIT_METHOD RANK SIZE GPU TIMEOUT_S; print its bandwidth, or its error."""
     init_method = sys.argv[1]
     (rank, size, gpu, timeout_s) = map(int, sys.argv[2:])
     signal.alarm(timeout_s + 5)  # ends a rank that hangs in NCCL after its parent has gone
     try:
-        round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)
+        if "HETURUN_ADDRESS" in os.environ:  # as a job between hosts does
+            set_interface(os.environ, os.environ["HETURUN_ADDRESS"], networks())
+        bytes_per_s = round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)
     except (UserError, RuntimeError) as error:
         sys.exit(one_line(error))
+    print(f"all-reduce: {bytes_per_s:.0f} bytes/s")

@@ -1,4 +1,4 @@
-"""Rendezvous of a job's processes: choose addresses and network interfaces, and connect to rank 0's key-value store.
+"""Rendezvous of a job's processes: connect to rank 0's key-value store.
 
     rank 0        binds a free port on its address ──► publishes it through heturun or MPI
     other ranks                                    ◄── connect to it
@@ -20,7 +20,7 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -28,6 +28,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
+from pipeline.cluster.interfaces import LOCAL_ADDRESS, Networks, choose_address, common_address, networks, set_interface
 from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.cluster.relay import client as relay
@@ -41,7 +42,6 @@ from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 STORE_KEY = "store"
 _EXCHANGE_BYTES = 4096
-_LOCAL_ADDRESS = "127.0.0.1"
 _PAUSE_S = 1e-3
 _PROBE_S = 1.0
 _EARLY_TIMEOUT_S = 10.0  # of a connection to the store that only reports progress
@@ -66,140 +66,6 @@ class LauncherConnection(Protocol):
     def host_clock(self) -> HostClock: ...
     def add_status_provider(self, provider: Callable[[], dict[str, Any]]) -> None: ...
     def overdue(self) -> None: ...
-
-
-class Networks(dict[str, tuple[str, ...]]):
-    """Maps each interface that is up to its addresses, such as "192.168.1.7/24", without link-local ones."""
-
-    def owner(self, address: str) -> str | None:
-        """Return the interface that has `address`, or None."""
-        wanted = ipaddress.ip_address(address)
-        for name, entries in self.items():
-            if any(ipaddress.ip_interface(entry).ip == wanted for entry in entries):
-                return name
-        return None
-
-    def reachable(self) -> tuple[str, ...]:
-        """Return the non-loopback addresses with their prefix lengths, IPv4 first."""
-        entries = [entry for entries in self.values() for entry in entries]
-        outside = [entry for entry in entries if not ipaddress.ip_interface(entry).is_loopback]
-        return tuple(sorted(outside, key=lambda entry: ipaddress.ip_interface(entry).version))
-
-
-def networks() -> Networks:
-    """Return this host's network interfaces."""
-    import psutil
-
-    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    addresses_by_interface: dict[str, list[str]] = {name: [] for name in psutil.net_if_addrs() if name in up}
-    for name, entries in psutil.net_if_addrs().items():
-        if name not in up:
-            continue
-        for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6):
-                address = ipaddress.ip_address(entry.address.partition("%")[0])
-                if not address.is_link_local:
-                    addresses_by_interface[name].append(f"{address}/{_prefix(entry.netmask, address.max_prefixlen)}")
-    return Networks({name: tuple(entries) for name, entries in addresses_by_interface.items() if entries})
-
-
-def _prefix(netmask: str | None, longest: int) -> int:
-    if not netmask:
-        return longest
-    return bin(int(ipaddress.ip_address(netmask))).count("1")
-
-
-def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: bool, towards: str | None) -> str:
-    """Return the address of this host to advertise to peers.
-
-    Args:
-        here: this host's interfaces.
-        one_host: the whole job runs on this host, so the loopback address suffices.
-        towards: an address of rank 0; the interface that routes to it is preferred.
-
-    Raises:
-        UserError: HETURUN_INTERFACE does not exist, HETURUN_ADDRESS does not resolve, or there is no network.
-    """
-    requested = environment.get("HETURUN_ADDRESS")
-    interface = environment.get("HETURUN_INTERFACE")
-    if requested:
-        return _resolve(requested, here)
-    if interface:
-        return _address_of_interface(interface, here)
-    if one_host:
-        return _LOCAL_ADDRESS
-    routed = _route(towards) if towards else None
-    if routed:
-        return routed
-    outside = here.reachable()
-    if not outside:
-        raise UserError("a job of several hosts needs a network, and no interface but the loopback is up")
-    return _bare(outside[0])
-
-
-def _resolve(given: str, here: Networks) -> str:
-    """Return an IP address unchanged, or resolve a name, skipping loopback addresses such as Debian's 127.0.1.1."""
-    try:
-        return str(ipaddress.ip_address(given))
-    except ValueError:
-        pass  # a host name
-    try:
-        addresses = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
-    except OSError as error:
-        raise UserError(f"address {given}: {error}; give an IP address such as 10.0.0.1 in the cluster file") from error
-    outside = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
-    return next(iter(outside), None) or next(map(_bare, here.reachable()), _LOCAL_ADDRESS)
-
-
-def _address_of_interface(name: str, here: Networks) -> str:
-    if name not in here:
-        raise UserError(f"interface {name} is not up on this host, which has {', '.join(here)}; correct `interface`")
-    return _bare(here[name][0])
-
-
-def _route(towards: str) -> str | None:
-    """Return the local address that routes to `towards`; None if it is the loopback or there is no route."""
-    try:
-        family, kind, protocol, _, place = socket.getaddrinfo(towards, 9, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.connect(place)  # connecting a UDP socket sends nothing
-            source_address = str(probe.getsockname()[0])
-    except OSError:
-        return None
-    return None if ipaddress.ip_address(source_address.partition("%")[0]).is_loopback else source_address
-
-
-def _bare(entry: str) -> str:
-    return entry.partition("/")[0]
-
-
-def common_address(everyone: Sequence[Sequence[str]]) -> str:
-    """Return rank 0's address in a subnet that all ranks share, else its first. Each rank lists "address/prefix".
-
-    >>> common_address([["10.9.0.1/24", "192.168.7.1/24"], ["172.17.0.1/16", "192.168.7.2/24"]])
-    '192.168.7.1'
-    """
-    for entry in everyone[0]:
-        network = ipaddress.ip_interface(entry).network
-        if all(any(ipaddress.ip_interface(other).network == network for other in rank) for rank in everyone):
-            return _bare(entry)
-    if not everyone[0]:
-        raise UserError("a job of several hosts needs a network, and rank 0's host has only the loopback")
-    return _bare(everyone[0][0])
-
-
-def set_interface(environment: MutableMapping[str, str], address: str, here: Networks) -> None:
-    """Point Gloo and NCCL at the interface that has `address`, unless the user has chosen one.
-
-    Raises:
-        UserError: no interface of this host has the address.
-    """
-    interface = environment.get("HETURUN_INTERFACE") or here.owner(address)
-    if interface is None:
-        have = ", ".join(f"{name} {_bare(entry)}" for name, entries in here.items() for entry in entries)
-        raise UserError(f"address {address} is not on this host, which has {have}; correct `address` or `interface`")
-    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-        environment.setdefault(name, interface)
 
 
 class Rendezvous(NamedTuple):
@@ -408,7 +274,7 @@ def _mpi_store(
     me: RankInfo, here: Networks, key: bytes | None, *, timeout_s: float, rank_zero: str
 ) -> tuple[Store, str, bytes]:
     """Return rank 0's store, this process's address and the job's key, which rank 0 generates if none is set."""
-    address = _LOCAL_ADDRESS
+    address = LOCAL_ADDRESS
     if not me.one_host:
         everyone = exchange(list(here.reachable()), timeout_s=timeout_s)
         address = common_address(everyone)

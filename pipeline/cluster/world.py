@@ -33,6 +33,7 @@ from pipeline.cluster.early_device import end_early_selection
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.hardware.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.hardware.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
+from pipeline.cluster.interfaces import choose_address, networks, set_interface
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
@@ -41,13 +42,10 @@ from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
     Rendezvous,
-    choose_address,
     keep_serving,
-    networks,
     open_store,
     pipeline_store,
     read_value,
-    set_interface,
     share_progress,
     stop_sharing_progress,
 )
@@ -216,6 +214,9 @@ class World:
         self._connected = False
         self.has_connected = False  # stays true after `close`: its keys in the store are used up
         self._spans_job = False  # whether torch.distributed spans the whole job
+        self.uses_script_group = False  # whether torch's default group is the script's; set before connect()
+        self.job_group: Any = None  # the Gloo group of all ranks that torch.distributed spans, after connect()
+        self._groups: list[Any] = []  # those that were made beside the script's, and so do not end with the default one
         self._pipeline_group: Any = None
         self.stage_threads: StageThreads | None = None  # in place of `pipeline_group`, under --launcher threads
         self._communicator: Any = None
@@ -334,11 +335,16 @@ class World:
         self._choose_transport([peers[rank] for rank in row], crowded)
         if self.num_stages > 1:
             self._join_torch(store, self.stage, self.num_stages)
-            self._pipeline_group = dist.group.WORLD
+            self._pipeline_group = self.job_group
 
     def _join_torch(self, store: Any, rank: int, size: int) -> None:
+        if self.uses_script_group and dist.is_initialized():  # which may have only NCCL, and another timeout
+            self.job_group = self.group(range(size))
+            return
+        self.uses_script_group = False
         timeout = timedelta(seconds=self.timeout_s)
         dist.init_process_group(self._gloo_backend(), store=store, rank=rank, world_size=size, timeout=timeout)
+        self.job_group = dist.group.WORLD
 
     def _gloo_backend(self) -> str:
         if self.uses_relay:
@@ -453,7 +459,10 @@ class World:
             backend = self._gloo_backend()
         if "nccl" in backend:
             arguments |= self._nccl_arguments(max_sms)
-        return dist.new_group(list(ranks), backend=backend, **arguments)
+        group = dist.new_group(list(ranks), backend=backend, **arguments)
+        if self.uses_script_group:
+            self._groups.append(group)
+        return group
 
     def _nccl_arguments(self, max_sms: int) -> dict[str, Any]:
         """Return the arguments with which an NCCL group connects at its first use, on this rank's GPU.
@@ -509,22 +518,19 @@ class World:
         if self._spans_job or self._pipeline_group is not None:
             row = [self.rank_of(self.pipeline, stage) for stage in range(self.num_stages)]
             with naming_stalled_phases(), self.waiting(what, range(self.size) if self._spans_job else row):
-                barrier(dist.group.WORLD, self.timeout_s)
+                barrier(self.job_group, self.timeout_s)
 
     def broadcast_from_zero(self, value: Any) -> Any:
         """Return rank 0's JSON-able `value`; all ranks call it, after `connect`."""
         self.barrier("a value of rank 0")
         with self.waiting("a value of rank 0", [0]):
-            return broadcast_value(value, self._world_group(), source=0)
+            return broadcast_value(value, self.job_group, source=0)
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Return every rank's JSON-able `value` on rank 0, and None on the others; all call it, after `connect`."""
         self.barrier("gathering results")
         with self.waiting("gathering results", range(self.size)):
-            return gather_values_at(value, self._world_group(), receiver=0)
-
-    def _world_group(self) -> dist.ProcessGroup | None:
-        return None if self.size == 1 else dist.group.WORLD
+            return gather_values_at(value, self.job_group, receiver=0)
 
     @contextmanager
     def waiting(self, what: str, ranks: Sequence[int]) -> Iterator[None]:
@@ -552,15 +558,23 @@ class World:
 
     # --- the rest
 
+    @property
+    def has_lost_groups(self) -> bool:
+        """Whether the script has destroyed its process group, and with it those of the job."""
+        return self.uses_script_group and self._spans_job and not dist.is_initialized()
+
     def close(self) -> None:
-        """Destroy the process groups at the end of a successful job."""
+        """Destroy the job's process groups at the end of a successful job."""
         if self._spans_job:
             self._leave_store()
         has_groups = self._pipeline_group is not None or self._spans_job
         if has_groups and dist.is_initialized():  # a script may have destroyed them after a refusal
-            dist.destroy_process_group()
+            own_groups = self._groups[::-1] if self.uses_script_group else [dist.group.WORLD]
+            for group in own_groups:
+                dist.destroy_process_group(group)
+        self._groups = []
         stop_sharing_progress()
-        self.store = self._pipeline_group = self._pipeline_store = self._rendezvous = None
+        self.store = self.job_group = self._pipeline_group = self._pipeline_store = self._rendezvous = None
         self._spans_job = self._connected = False
 
     def _leave_store(self) -> None:

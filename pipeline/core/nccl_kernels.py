@@ -9,6 +9,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import NamedTuple
 
 from pipeline.core.extra_arguments import is_switched_on
+from pipeline.core.nccl_config import is_configured
 
 NO_NCCL_DUPLEX = "HETURUN_NO_NCCL_DUPLEX"
 DUPLEX_REMEDY = "if NCCL hangs, leave out --nccl-duplex"
@@ -37,7 +38,8 @@ def order_communicators(environ: MutableMapping[str, str]) -> None:
 
     NCCL reads the variable only once, so this must precede the first NCCL call of the process.
     """
-    environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+    if not is_configured("NCCL_LAUNCH_ORDER_IMPLICIT", environ):
+        environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
 
 
 def transfer_cost(bytes_per_s: float, *, is_duplex: bool) -> TransferCost:

@@ -41,7 +41,7 @@ def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None
     if world.size == 1 or world.identity.threads:
         return
     source = _source_of(model)
-    group = world.pipeline_group() if collectives.is_elastic else dist.group.WORLD
+    group = world.pipeline_group() if collectives.is_elastic else world.job_group
     if group is not None:
         tensors = _tensors_of(source)
         restored_ids = {id(tensors[name]) for name in frozen_to_be_restored() & tensors.keys()}

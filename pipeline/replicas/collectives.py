@@ -202,7 +202,7 @@ class StaticCollectives:
         if len(ranks) == 1:
             return record
 
-        group = self.last_row() if last_stages else dist.group.WORLD
+        group = self.last_row() if last_stages else world.job_group
         awaited = f"the agreement on {type(record).__name__}"
         if patient:
             assert not last_stages, "the barrier needs all ranks"

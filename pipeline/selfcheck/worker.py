@@ -21,7 +21,8 @@ import torch
 
 from pipeline.cluster.exit_handler import control_channel, report_failures
 from pipeline.cluster.hardware.devices import configure_cuda
-from pipeline.cluster.rendezvous import LauncherConnection, choose_address, networks
+from pipeline.cluster.interfaces import choose_address, networks
+from pipeline.cluster.rendezvous import LauncherConnection
 from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS
 from pipeline.core.registry import load
 from pipeline.errors import first_line

@@ -75,7 +75,7 @@ class Peers:
             self.batch_group = BatchGroup(world, world.pipeline_group(), ranks, source=ranks[0])
         else:
             source = self.of_main(world.rank)
-            self.batch_group = BatchGroup(world, dist.group.WORLD, tuple(range(world.size)), source=source)
+            self.batch_group = BatchGroup(world, world.job_group, tuple(range(world.size)), source=source)
 
     def warn_once(self, text: str) -> None:
         """Print a warning on the main rank, unless it has been printed."""
@@ -183,7 +183,7 @@ class Peers:
         collectives = self._collectives
         assert isinstance(collectives, StaticCollectives)
         is_rectangle = world.placement.is_rectangle
-        group: Any = collectives.column() if is_rectangle else dist.group.WORLD
+        group: Any = collectives.column() if is_rectangle else self._world.job_group
         stage = world.stage if is_rectangle else 0
         sources = [world.rank_of(pipeline, stage) for pipeline in range(world.num_pipelines)]
         padded = data.new_zeros(max(lengths[source] for source in sources))
@@ -199,5 +199,5 @@ class Peers:
         collectives = self._collectives
         assert isinstance(collectives, StaticCollectives)
         if not self._world.placement.is_rectangle:  # all stages of a pipeline have the same
-            return transfer(value, dist.group.WORLD, source=self._world.rank_of(source, 0))
+            return transfer(value, self._world.job_group, source=self._world.rank_of(source, 0))
         return transfer(value, collectives.column(), source=source)

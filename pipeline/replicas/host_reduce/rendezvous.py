@@ -78,7 +78,7 @@ class HostRendezvous:
 
         def gather(value: Any) -> list[Any]:
             with world.waiting("setting up shared memory", range(world.size)):
-                return gather_values(value, dist.group.WORLD)
+                return gather_values(value, world.job_group)
 
         host = f"{world.host} {socket.gethostname()}"  # hosts of a cluster file stay apart, even on one machine
         if pretended := os.environ.get(PRETEND_HOSTS):

@@ -30,10 +30,12 @@ def measure_links(devices: Sequence[RankDevice], world: World) -> list[LinkCost]
     first_rank = {host: hosts.index(host) for host in hosts}
     links = []
     for source, target in permutations(first_rank, 2):
-        links += _measure_pair(devices, world.rank, first_rank[source], first_rank[target], device=CPU, nccl=None)
+        links += _measure_pair(
+            devices, world.rank, first_rank[source], first_rank[target], device=CPU, gloo=world.job_group, nccl=None
+        )
     for ranks in gpu_pairs(devices):
         nccl = world.group(ranks, "nccl") if world.uses_nccl else None  # all ranks take part in creating it
-        links += _measure_pair(devices, world.rank, *ranks, device=world.device, nccl=nccl)
+        links += _measure_pair(devices, world.rank, *ranks, device=world.device, gloo=world.job_group, nccl=nccl)
     return links
 
 
@@ -71,14 +73,15 @@ def _measure_pair(
     target: int,
     *,
     device: torch.device,
+    gloo: dist.ProcessGroup,
     nccl: dist.ProcessGroup | None,
 ) -> list[LinkCost]:
     """Take this rank's part in measuring the link between two ranks; the source returns it."""
     if rank == target:
-        _Connection(source, device, nccl).echo()
+        _Connection(source, device, gloo, nccl).echo()
     if rank != source:
         return []
-    connection = _Connection(target, device, nccl)
+    connection = _Connection(target, device, gloo, nccl)
     link = link_cost(devices[source].host, devices[target].host, connection.round_trip)
     connection.end_echo()
     return [link]
@@ -90,13 +93,14 @@ class _Connection:
 
     peer: int
     device: torch.device
+    gloo: dist.ProcessGroup
     nccl: dist.ProcessGroup | None
 
     def round_trip(self, size: int) -> float:
         """Return the seconds for sending `size` bytes, announced beforehand, and receiving the reply."""
         message = self._bytes(size)
         reply = self._bytes(1)
-        dist.send(torch.tensor([size]), self.peer)
+        dist.send(torch.tensor([size]), self.peer, group=self.gloo)
         self._receive(reply)  # the receiver is ready
         start = perf_counter()
         self._send(message)
@@ -104,26 +108,26 @@ class _Connection:
         return perf_counter() - start
 
     def end_echo(self) -> None:
-        dist.send(torch.tensor([0]), self.peer)
+        dist.send(torch.tensor([0]), self.peer, group=self.gloo)
 
     def echo(self) -> None:
         """Reply to the peer's round trips until it ends them."""
         size = torch.tensor([0])
         reply = self._bytes(1)
-        dist.recv(size, self.peer)
+        dist.recv(size, self.peer, group=self.gloo)
         while int(size):
             message = self._bytes(int(size))
             self._send(reply)
             self._receive(message)
             self._send(reply)
-            dist.recv(size, self.peer)
+            dist.recv(size, self.peer, group=self.gloo)
 
     def _bytes(self, size: int) -> Tensor:
         return torch.zeros(size, dtype=torch.uint8, device=self.device)
 
     def _send(self, tensor: Tensor) -> None:
         if self.nccl is None:
-            dist.send(tensor.cpu(), self.peer)
+            dist.send(tensor.cpu(), self.peer, group=self.gloo)
         else:
             self._over_nccl(dist.P2POp(dist.isend, tensor, self.peer, self.nccl))
 
@@ -131,10 +135,10 @@ class _Connection:
         if self.nccl is not None:
             self._over_nccl(dist.P2POp(dist.irecv, tensor, self.peer, self.nccl))
         elif self.device.type == "cpu":
-            dist.recv(tensor, self.peer)
+            dist.recv(tensor, self.peer, group=self.gloo)
         else:
             on_host = torch.empty_like(tensor, device=CPU)
-            dist.recv(on_host, self.peer)
+            dist.recv(on_host, self.peer, group=self.gloo)
             tensor.copy_(on_host)
 
     def _over_nccl(self, operation: dist.P2POp) -> None:

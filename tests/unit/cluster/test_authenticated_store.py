@@ -12,7 +12,8 @@ import pytest
 from torch.distributed import PrefixStore, TCPStore
 
 from pipeline.cluster.exit_handler import report_failures
-from pipeline.cluster.rendezvous import Networks, listening_address, read_value
+from pipeline.cluster.interfaces import Networks
+from pipeline.cluster.rendezvous import listening_address, read_value
 from pipeline.cluster.secure.authenticated_store import authenticated, job_key, sign, verify
 from pipeline.errors import UntrustedMessage, UserError
 from tests.unit.cluster.test_json_collectives import Bomb

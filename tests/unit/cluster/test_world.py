@@ -15,8 +15,8 @@ import pytest
 import torch.distributed as dist
 
 from pipeline.cluster.exit_handler import is_secondary, report_failures
+from pipeline.cluster.interfaces import Networks, choose_address, common_address, networks, set_interface
 from pipeline.cluster.rank_info import first_host, identify, tasks_on_node
-from pipeline.cluster.rendezvous import Networks, choose_address, common_address, networks, set_interface
 from pipeline.cluster.secure.channel import split_address
 from pipeline.cluster.world import PeerInfo, is_oversubscribed, join_world, nccl_fails
 from pipeline.errors import PeerLost, UserError

@@ -16,7 +16,7 @@ import pytest
 from heturun.doctor.checks import Finding, findings
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
-from heturun.doctor.probe import run_ranks
+from heturun.doctor.probe import network_in, run_ranks
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult, check_nccl
 from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import GpuSpec, Node
@@ -138,7 +138,7 @@ class FakeProbe:
         if kind == "port":
             return {"port": 1234}
         self.tests.append(request)
-        return {"error": self.error}
+        return {"error": self.error, "network": "Socket via eth0", "bytes_per_s": 1.2e9}
 
 
 def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> None:
@@ -146,14 +146,30 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     reports += [host("old driver", cuda="13.0"), host("no GPU", gpus=[])]
     probes: Any = {"w0": FakeProbe(), "w1": FakeProbe(), "w2": FakeProbe("not finished after 120 s")}
     results = check_nccl(reports, probes, map, env={"NCCL_IB_DISABLE": "1"})
-    assert results[-1] == NcclResult(("w0", "w1"), 2)
+    assert results[-1] == NcclResult(("w0", "w1"), 2, "", ("Socket via eth0",) * 2, 1.2e9)
     within, between = probes["w1"].tests
     assert (within["ranks"], within["size"], within["init_method"]) == ([0, 1], 2, None)
     assert (between["ranks"], between["size"], between["init_method"]) == ([1], 2, "tcp://10.0.0.4:1234")
-    assert between["env"] == {"NCCL_SOCKET_IFNAME": "ib0", "NCCL_IB_DISABLE": "1"}
+    assert between["env"] == {"HETURUN_ADDRESS": "10.0.0.5", "NCCL_IB_DISABLE": "1"}
     lines = [each for each in findings(reports, (), directory="/", nccl=results) if each.about == "NCCL"]
     assert [bool(each.remedy) for each in lines] == [False, False, True, False]
     assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
+    assert lines[3].text == "round trip over 2 GPU(s) of w0, w1 (Socket via eth0); an all-reduce carries 9.6 Gbit/s"
+
+
+@pytest.mark.parametrize(
+    ("transport", "adapters", "expected"),
+    [
+        ("Socket", "No device found.", "Socket via eth0, eth1"),
+        ("IB", "Using [0]mlx5_0:1/IB [1]mlx5_1:1/IB [RO]; OOB eth0:10.0.0.4<0>", "IB via mlx5_0, mlx5_1"),
+        ("IBext_v8", "Using [0]mlx5_0:1/RoCE ; OOB eth0:10.0.0.4<0>", "IBext_v8 (RoCE) via mlx5_0"),
+        ("AWS Libfabric", "No device found.", "AWS Libfabric"),
+    ],
+)
+def test_the_transport_and_its_interfaces_are_read_from_nccls_log(transport: str, adapters: str, expected: str) -> None:
+    sockets = "NET/Socket : Using [0]eth0:10.0.0.4<0> [1]eth1:fd00::4<0>"
+    lines = [f"NET/IB : {adapters}", sockets, f"Using network {transport}"]
+    assert network_in("".join(f"w0:71:71 [0] NCCL INFO {line}\n" for line in lines)) == expected
 
 
 @pytest.mark.parametrize(
@@ -185,8 +201,8 @@ def test_hosts_of_two_vendors_are_healthy_and_run_nccl_apart() -> None:
 @thorough
 @pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
-    error = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
-    assert error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
+    report = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
+    assert report.error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
 
 
 def test_link_responder_requires_its_token() -> None:
