@@ -30,6 +30,7 @@ from pipeline.frontend.options import Options, resolve_options
 from pipeline.frontend.own_module import set_up_module
 from pipeline.frontend.result import Result
 from pipeline.frontend.sampling import share_run, with_sampler
+from pipeline.frontend.script_group import without_ddp
 from pipeline.frontend.start import check_start, describe_batch, module_of
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
@@ -131,6 +132,7 @@ def _join_and_fit(
     argv: Sequence[str] | None,
 ) -> Result:
     """Do what `fit` says; `of_task` are the arguments that only `make_task` needs."""
+    model, wrapper = without_ddp(model)
     optimizer_name = optimizer if isinstance(optimizer, str) else None
     resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
     data = loaded.data
@@ -139,7 +141,7 @@ def _join_and_fit(
     files.note_collator(collate)
     optimizer_object = None if isinstance(optimizer, str) else optimizer
     user_optimizer = _user_optimizer(model, optimizer_object, scheduler, resolved)
-    world = join_job(resolved)
+    world = join_job(resolved, wrapper=wrapper)
     decisions = attempt_decisions(resolved.settings, world)
     settings = decisions.settings
     with logging_rank(world.rank):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -22,6 +23,7 @@ from pipeline.api.evaluation import (
 from pipeline.api.loop_data import split_batch
 from pipeline.api.loop_inputs import LoopInputs
 from pipeline.api.loop_passes import Batches, Passes
+from pipeline.api.own_batches import OwnBatchCheck
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
@@ -30,6 +32,7 @@ from pipeline.frontend.cut import is_on_meta
 from pipeline.frontend.generation import Generation
 from pipeline.frontend.job import join_job, report_uncaught_errors
 from pipeline.frontend.options import resolve_options
+from pipeline.frontend.script_group import without_ddp
 from pipeline.frontend.start import describe_batch
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
@@ -44,6 +47,7 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, prefixed
 from pipeline.train.plan import check_stream
 from pipeline.train.startup import set_up_device
+from pipeline.unchanged.script_barriers import closing_before_destruction
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -127,6 +131,7 @@ class Pipeline:
         resolved = self._resolve()
         check_no_optimizer_options(resolved.given)
         check_loop_options(resolved)
+        model, wrapper = without_ddp(model)
         user_optimizer = UserOptimizer(model, optimizer)
         evaluation = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names)
         files = ModelFiles(model, processing_class)
@@ -138,7 +143,7 @@ class Pipeline:
             )
 
         settings = resolved.settings
-        world = join_job(resolved)
+        world = join_job(resolved, wrapper=wrapper)
         self._job = SteppedJob(
             model,
             user_optimizer,
@@ -158,6 +163,11 @@ class Pipeline:
         self._inputs = LoopInputs(
             self._job, self._passes, loss=loss, count=count, collate=collate, example=example, evaluation=evaluation
         )
+        has_batch_size = "batch_size" in resolved.given or bool(settings.batch_sizes)
+        self._own_batches = OwnBatchCheck(self._job, has_batch_size=has_batch_size)
+        self._until_closed = ExitStack()
+        if world.uses_script_group:
+            self._until_closed.enter_context(closing_before_destruction(self.close))
         self.rank = world.rank
         self.stage = world.stage
         self.pipeline = world.pipeline
@@ -225,6 +235,8 @@ class Pipeline:
             self._passes.before_step()
             parts = self._inputs.microbatches(batch)
             job.before_step(self._global_batch(parts))
+            if self._passes.has_own_batches:
+                self._own_batches.check(batch)
             self.metrics = job.step(parts)
             self._passes.after_step()
             return self.metrics["loss"]
@@ -413,6 +425,9 @@ class Pipeline:
 
     def close(self) -> None:
         """Wait for the other ranks and leave the job. The end of the script, or of a `with` block, does this, too."""
+        self._until_closed.close()
+        if self._job.world.has_lost_groups:  # through a name that the script had imported earlier
+            self._job.has_failed = True
         if self._job.is_running:
             with self._job.call():
                 self._passes.end()

@@ -11,6 +11,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, join_world
@@ -20,11 +23,12 @@ from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
+from pipeline.frontend.script_group import join_script_group
 from pipeline.placement import DEFAULT_FILE, load_placement
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SYNC_FIELDS, chosen
 from pipeline.train.run import deadline, use_threads
-from pipeline.unchanged.accelerate_state import has_own_group, take_over
+from pipeline.unchanged.accelerate_state import has_own_group, has_prepared_loader, take_over
 
 logger = get_logger(__name__)
 
@@ -47,13 +51,14 @@ def _report(kind: type[BaseException], error: BaseException, trace: TracebackTyp
         raise error
 
 
-def join_job(options: Options, *, amp_source: str = "keyword") -> World:
+def join_job(options: Options, *, amp_source: str = "keyword", wrapper: DistributedDataParallel | None = None) -> World:
     """Return this process's `World`, which has not selected its device yet. Only under mpirun are peers contacted.
 
     Without a layout, every process is a pipeline of one stage.
 
     Args:
         amp_source: as `World.amp_source`, unless --amp overrides the script.
+        wrapper: the one in which the script has given its model.
 
     Raises:
         UserError: the options disagree with the processes that were started.
@@ -84,13 +89,24 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
         world.earlier_runs = len(_worlds)
         _worlds.append(world)
     check_may_run_again(settings, world)
-    if identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
+    if amp_source != "trainer" and _has_script_group(wrapper):
+        join_script_group(world, wrapper)
+    elif identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
         take_over()
     if world.size > 1:
         use_threads(world)
         if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress
             world.open_store(None)
     return world
+
+
+def _has_script_group(wrapper: DistributedDataParallel | None) -> bool:
+    """Return whether the script has made torch's default process group for data parallelism of its own."""
+    if not dist.is_initialized() or any(world.job_group is dist.group.WORLD for world in _worlds):
+        return False
+    if has_own_group():  # under torchrun, TrainingArguments start Accelerate's group unasked
+        return wrapper is not None or has_prepared_loader()
+    return True
 
 
 def check_may_run_again(settings: Settings, world: World) -> None:

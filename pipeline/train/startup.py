@@ -345,7 +345,7 @@ def _decide_plan(
         resume=resume,
         unequal=partitions,
     )
-    if trains and decisions.asked.microbatches is None:
+    if trains:
         warning = small_batch_norm_warning(plan, task)
         if warning:
             rank_zero_logger.warning(warning)

@@ -7,6 +7,7 @@ itself. So in a worker, and nowhere else, the state is made that of a single pro
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from contextlib import AbstractContextManager
@@ -43,6 +44,15 @@ def has_own_group() -> bool:
     """Return whether Accelerate has started data parallelism, which `take_over` has not yet ended."""
     module = sys.modules.get(STATE_MODULE)
     return module is not None and module.PartialState._shared_state.get("num_processes", 1) > 1
+
+
+def has_prepared_loader() -> bool:
+    """Return whether an `Accelerator` has prepared a loader, which then counts on its group for shards and order."""
+    module = sys.modules.get("accelerate.accelerator")
+    if module is None:
+        return False
+    referrers = gc.get_referrers(module.Accelerator)  # Accelerate keeps no list of the instances
+    return any(type(referrer) is module.Accelerator and referrer._dataloaders for referrer in referrers)
 
 
 def take_over() -> None:

@@ -14,7 +14,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import wraps
+from functools import cache, wraps
 from itertools import count
 from typing import Any
 
@@ -123,17 +123,19 @@ def ending_with_the_group(close: Callable[[], None]) -> Iterator[None]:
         _closers.remove(close)
 
 
-def adapt_torch_distributed(dist: Any) -> None:
-    """Let a program call `barrier` without a process group, start one without torchrun, and destroy the job's."""
-    stock_barrier = patches.SCRIPT_PROCESS_GROUP.original(dist, "barrier")
-    stock_destroy = patches.SCRIPT_PROCESS_GROUP.original(dist, "destroy_process_group")
-    stock_rendezvous = patches.SCRIPT_PROCESS_GROUP.original(dist.distributed_c10d, "rendezvous")
+@contextmanager
+def closing_before_destruction(close: Callable[[], None]) -> Iterator[None]:
+    """As `ending_with_the_group`, in a process that `adapt_torch_distributed` need not have adapted."""
+    import torch.distributed as dist
 
-    @wraps(stock_barrier)
-    def barrier(*more: Any, **named: Any) -> Any:
-        if dist.is_initialized():
-            return stock_barrier(*more, **named)
-        return wait_for_everyone()
+    _adapt_destruction(dist)
+    with ending_with_the_group(close):
+        yield
+
+
+@cache
+def _adapt_destruction(dist: Any) -> None:
+    stock_destroy = patches.SCRIPT_PROCESS_GROUP.original(dist, "destroy_process_group")
 
     @wraps(stock_destroy)
     def destroy_process_group(group: Any = None) -> None:
@@ -142,6 +144,20 @@ def adapt_torch_distributed(dist: Any) -> None:
                 close()
         if dist.is_initialized():
             stock_destroy(group)
+
+    patches.SCRIPT_PROCESS_GROUP.set(dist, destroy_process_group=destroy_process_group)
+
+
+def adapt_torch_distributed(dist: Any) -> None:
+    """Let a program call `barrier` without a process group, start one without torchrun, and destroy the job's."""
+    stock_barrier = patches.SCRIPT_PROCESS_GROUP.original(dist, "barrier")
+    stock_rendezvous = patches.SCRIPT_PROCESS_GROUP.original(dist.distributed_c10d, "rendezvous")
+
+    @wraps(stock_barrier)
+    def barrier(*more: Any, **named: Any) -> Any:
+        if dist.is_initialized():
+            return stock_barrier(*more, **named)
+        return wait_for_everyone()
 
     def rendezvous(url: str, rank: int = -1, world_size: int = -1, **named: Any) -> Any:
         from pipeline.cluster.rendezvous import keep_serving, open_store
@@ -164,7 +180,8 @@ def adapt_torch_distributed(dist: Any) -> None:
         _group_stores.append(meeting.store)
         return iter([(dist.PrefixStore(key, meeting.store), me.rank, me.size)])
 
-    patches.SCRIPT_PROCESS_GROUP.set(dist, barrier=barrier, destroy_process_group=destroy_process_group)
+    patches.SCRIPT_PROCESS_GROUP.set(dist, barrier=barrier)
+    _adapt_destruction(dist)
     patches.SCRIPT_PROCESS_GROUP.set(dist.distributed_c10d, rendezvous=rendezvous)
 
 

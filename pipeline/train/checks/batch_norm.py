@@ -1,4 +1,4 @@
-"""Warnings about BatchNorm: micro-batches that leave it few samples, and cuDNN's kernel beside --nccl-duplex."""
+"""Warnings about BatchNorm: few samples in a share or micro-batch, and cuDNN's kernel beside --nccl-duplex."""
 
 from __future__ import annotations
 
@@ -21,8 +21,36 @@ FEW_SAMPLES = 8  # below this, BatchNorm's statistics are too noisy to train wel
 
 
 def small_batch_norm_warning(plan: RunPlan, task: Task) -> str:
-    """Return a warning if the micro-batches leave BatchNorm few samples, else "". A Trainer has its own."""
-    if task.keeps_batches_whole is not None or task.emulated_timing:
+    """Return a warning if typed shares, or micro-batches that heturun has chosen, leave BatchNorm few samples."""
+    if task.emulated_timing:
+        return ""
+    return _small_share_warning(plan, task) or _small_microbatch_warning(plan, task)
+
+
+def _small_share_warning(plan: RunPlan, task: Task) -> str:
+    asked = plan.decisions.asked
+    sizes = tuple(plan.batch.sizes)
+    if sizes != asked.batch_sizes or len(set(sizes)) == 1:  # a relaunch has shares of its own
+        return ""
+    pass_sizes = [max(1, size // count) for size, count in zip(sizes, plan.batch.microbatches, strict=True)]
+    fewest = min(pass_sizes)
+    is_due_to_share = min(sizes) < FEW_SAMPLES or fewest < max(pass_sizes)
+    if fewest >= FEW_SAMPLES or not is_due_to_share:
+        return ""
+    with GENERATOR_LOCK:
+        if not has_batch_norm(task.model):
+            return ""
+    pipeline = pass_sizes.index(fewest)
+    return (
+        f"warning: under {asked.shares_option}, BatchNorm on pipeline {pipeline}, unless it is frozen, normalises over "
+        f"only {fewest} sample(s), which can cost accuracy; give that pipeline {FEW_SAMPLES} or more per micro-batch, "
+        "or leave it out"
+    )
+
+
+def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
+    is_trainer = task.keeps_batches_whole is not None  # which has its own warning
+    if is_trainer or plan.decisions.asked.microbatches is not None:
         return ""
     batches = zip(plan.batch.sizes, plan.batch.microbatches, strict=True)
     for planned_size, count in batches:

@@ -32,6 +32,7 @@ from pipeline.loading.sampler import ENDLESS
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer, set_rate
+from pipeline.train.lr.collapse import CollapseWatch
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.saving.stateful import Stateful, ValuesOnly
 
@@ -106,6 +107,8 @@ class UserLRScheduler(ValuesOnly):
         self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # for checkpoints that record no other
         self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
+        has_cosine = any(isinstance(part, CosineAnnealingLR) for part in _nested(self._scheduler))
+        self._collapse = CollapseWatch(schedule.total_updates, may_rise=has_cosine)
         self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
 
         # Loading a checkpoint overwrites the script's schedule, which a resume with a new length may need again.
@@ -152,6 +155,19 @@ class UserLRScheduler(ValuesOnly):
                     self._steps += 1
                 self._update = update
                 self._remember(update)
+                self._warn_if_collapsed(update)
+
+    def _warn_if_collapsed(self, update: int) -> None:
+        collapse = self._collapse.observe(update, max(self._group_rates()))
+        if not collapse:
+            return
+        remedy = "give its steps in updates"
+        if not self._is_endless:
+            remedy += f", of which an epoch has {self._step_schedule.updates_per_epoch}"
+        logger.warning(
+            f"warning: {collapse}; fit steps {type(self._scheduler).__name__} after every update, so if it was meant "
+            f"for epochs, {remedy}"
+        )
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
