@@ -64,11 +64,11 @@ _is_srun_task = os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 _is_worker = _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}
 _is_split = SPLIT_ENTRY in sys.orig_argv  # its program sees no job
 if _is_worker and not _is_split:
-    from pipeline.cluster.early_device import select_gpu_early
+    from pipeline.cluster.early_device import is_importing_hook, select_gpu_early
 
-    select_gpu_early()  # a worker of any launcher, whose script may load its model next
+    if not is_importing_hook():  # a DDP program chooses its own GPU, and needs all ranks
+        select_gpu_early()  # a worker of any launcher, whose script may load its model next
+        if STARTED_FOR in os.environ and "RANK" in os.environ:  # its script may build TrainingArguments next
+            from pipeline.unchanged.accelerate_state import prepare_worker
 
-if STARTED_FOR in os.environ and "RANK" in os.environ and not _is_split:  # its script may build TrainingArguments next
-    from pipeline.unchanged.accelerate_state import prepare_worker
-
-    prepare_worker()
+            prepare_worker()

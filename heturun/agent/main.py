@@ -57,7 +57,7 @@ LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
 CLOSE_S = 5.0
-PASS_SIGNAL = "pass signal"  # type of the launcher's message: send the "signal" to the process of "rank"
+PASS_SIGNAL = "pass signal"  # type of the launcher's message: send the "signal" to the processes of "ranks"
 
 
 class Ended(NamedTuple):
@@ -296,8 +296,9 @@ class Agent:
                 self.saving_s = float(message.get("grace_s", 0.0))
             elif message["type"] == PREEMPT:
                 self.preempted.set()
-            elif message["type"] == PASS_SIGNAL and message["rank"] in self.children:
-                self.children[message["rank"]].pass_signal(int(message["signal"]))
+            elif message["type"] == PASS_SIGNAL:
+                for rank in self.children.keys() & set(message["ranks"]):
+                    self.children[rank].pass_signal(int(message["signal"]))
             elif message["type"] in ("stop", "kill"):
                 ranks = message.get("ranks")
                 self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
+from heturun.commands.ddp_option import apply_ddp, as_ddp_job
 from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
 from heturun.commands.split_option import apply_split, with_program_on_first_host
 from pipeline.cluster.slurm_env import in_job, step_tasks
@@ -50,6 +51,7 @@ EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
   heturun -w 2 --split python3 train.py --lr 0.1       a program with its own loop, on two devices
+  heturun -c config/w0_w1.yml --ddp python3 ddp.py     a program for torchrun, on all hosts
   heturun -c config/w0_w1.yml python3 train_resnet.py --preset resnet50-imagenet --data DIR
   heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --preset resnet50-imagenet --dataset synthetic
   heturun python3 train.py --placement 2x4             in a Slurm job: on its nodes and GPUs
@@ -84,6 +86,7 @@ def parser() -> Parser:
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
     add_trainer_option(result)
     add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
+    add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start a rank of it on every worker")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
@@ -229,6 +232,12 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     allocation = _allocation(options)
     cluster_file = None if options.config is None else load_cluster(options.config)
     command = options.command
+    if options.ddp:  # all arguments are the program's
+        options.guesses_layout = False
+        no_options = ScriptOptions.parse((), {})
+        cluster = cluster_file or _cluster(options, no_options, allocation)
+        return options, _plan(options, command, no_options, cluster, allocation)
+
     script_options = ScriptOptions.parse(command, _worker_variables(options, cluster_file))
     if script_options.preset is not None:
         options.env = [*options.env, f"{PRESET_VARIABLE}={script_options.preset.to_json()}"]
@@ -247,16 +256,12 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
 
 def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     """Return the launcher's options, checked, with those that they imply and with the command that a worker runs."""
-    from heturun.launch.script_options import with_early_import
-
     options: argparse.Namespace = parser().parse_args(argv)
-    launcher_flags = argv[: len(argv) - len(options.command)]
-    command = with_early_import(worker_command(options, without_dashes(options.command)))
-    if "--replan" in (*launcher_flags, *command):
-        command, replan_flags = without_replan_flags(command)
-        if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
-            options = parser().parse_args([*replan_flags, *launcher_flags])
-    options.command = command
+    if options.ddp:
+        options.command = list(without_dashes(options.command))
+        apply_ddp(options)
+    else:
+        options = _with_worker_command(options, launcher_flags=argv[: len(argv) - len(options.command)])
 
     _apply_invite(options)
     if options.split:
@@ -271,6 +276,19 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
         options.env = [*options.env, f"{NO_ENCRYPTION}=1"]
     if options.no_standby:
         options.env = [*options.env, f"{NO_STANDBY}=1"]
+    return options
+
+
+def _with_worker_command(options: argparse.Namespace, *, launcher_flags: Sequence[str]) -> argparse.Namespace:
+    """Return the options with the command that a worker runs, and with those of --replan that follow the script."""
+    from heturun.launch.script_options import with_early_import
+
+    command = with_early_import(worker_command(options, without_dashes(options.command)))
+    if "--replan" in (*launcher_flags, *command):
+        command, replan_flags = without_replan_flags(command)
+        if replan_flags:  # only the parser can tell where the command begins, so it has not seen these
+            options = parser().parse_args([*replan_flags, *launcher_flags])
+    options.command = command
     return options
 
 
@@ -403,9 +421,12 @@ def _plan(
 
     here = [] if allocation else local_hosts(cluster)  # Slurm knows all GPUs, and heturun may run on a login node
     layout: Placement | None
-    if options.split:
-        layout = with_program_on_first_host(_whole_cluster(cluster, one_pipeline=True))
+    if options.ddp:
+        layout = None
         notes = list[str]()
+    elif options.split:
+        layout = with_program_on_first_host(_whole_cluster(cluster, one_pipeline=True))
+        notes = []
     elif options.guesses_layout:
         layout = _whole_cluster(cluster, one_pipeline=True)
         notes = []
@@ -434,6 +455,8 @@ def _plan(
         options=script_options,
         launching_host=next(iter(here), hosts.LOCAL if allocation is None else cluster.chief.host),
     )
+    if options.ddp:
+        process_plan = as_ddp_job(process_plan)
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
     if may_lack_workers:
         process_plan = replace(process_plan, cluster=offered)
@@ -519,7 +542,10 @@ def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> li
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
     variables = [*(f"{name}={value}" for name, value in _cluster_variables(options, plan).items()), *options.env]
     argv = [word for variable in variables if not variable.startswith("HETURUN_GRACE=") for word in ("--env", variable)]
-    argv += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
+    if options.ddp:
+        argv.append("--ddp")
+    elif plan.cluster.servers:
+        argv += ["--servers", str(plan.cluster.servers)]
     for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
         if (value := getattr(options, name)) != parser().get_default(name):
             argv += [f"--{name.replace('_', '-')}", f"{value:g}" if isinstance(value, float) else str(value)]

@@ -34,7 +34,8 @@ def table(plan: ProcessPlan) -> str:
         (str(p.rank), p.host, "worker", str(p.local_rank), p.device, str(p.stage), str(p.pipeline), command)
         for p in plan.processes
     ]
-    for helper in plan.helpers:
+    helpers = () if plan.is_ddp else plan.helpers
+    for helper in helpers:
         helper_command = shown(helper.role.command) + (" (if the job asks for it)" if helper.role.on_demand else "")
         rows.append((str(helper.rank), helper.host, helper.name, "-", "-", "-", "-", helper_command))
     return "\n".join([*align_columns([COLUMNS, *rows]), *plan.notes])

@@ -1,4 +1,4 @@
-"""Remedies for the ssh and Python errors that occur when a host is unreachable or cannot start an agent."""
+"""Remedies for the errors of ssh, Python and torch when a host is unreachable, or a process cannot start."""
 
 from __future__ import annotations
 
@@ -17,6 +17,12 @@ REMEDIES = (  # (pattern in the error message, remedy)
     (r"timed out|no route|unreachable|no answer", "is it switched on, and are its `address:` and `port:` right?"),
     (r"no module named|no such file|not found", "install heturun and its dependencies there, at the same path as here"),
     (r"install openssh", "then try again"),
+)
+# As torch, Accelerate and a script that reads the variable word it.
+NO_RENDEZVOUS = re.compile(r"MASTER_(ADDR|PORT) (expected|env not set)|KeyError: 'MASTER_(ADDR|PORT)'")
+NO_RENDEZVOUS_REMEDY = (
+    "the program expects torchrun's variables; give heturun --ddp before the command, or --trainer to let heturun "
+    "train the model of a transformers Trainer"
 )
 
 

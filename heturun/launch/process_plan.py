@@ -100,6 +100,7 @@ class ProcessPlan:
     default_min_replicas: int | None  # the command's --min-replicas; None if the job is not elastic
     server_copies: int  # replication factor of the parameter servers' shards
     allocation: Allocation | None = None  # the Slurm job, if the processes on its nodes run as job steps
+    is_ddp: bool = False  # whether the command is a program for torchrun, under --ddp
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -141,6 +142,8 @@ class ProcessPlan:
     @property
     def training_script(self) -> TrainingScript | None:
         """The heturun training script that the command runs, if any."""
+        if self.is_ddp:
+            return None
         return find_training_script(self.command, Path(self.directory))
 
     @property

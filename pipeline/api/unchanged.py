@@ -29,7 +29,10 @@ from pipeline.unchanged.mapped_loading import install_hooks
 from pipeline.unchanged.script_barriers import name_barriers
 from pipeline.unchanged.trainer_program import divided_by_rank, mark_trainer_program
 
-_REMEDY = "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline"
+_REMEDY = (
+    "it adapts transformers' Trainer and its subclasses; for a loop of your own, use --split or heturun.Pipeline, or "
+    "--ddp if it runs under torchrun"
+)
 _DIVIDERS = {  # they reject a RANK beyond WORLD_SIZE, which counts the pipelines
     ("torch.utils.data.distributed", "__init__"): "DistributedSampler",
     ("datasets.arrow_dataset", "shard"): "shard or split_dataset_by_node",
@@ -130,3 +133,7 @@ def _refuse_other_training(name: str, follower: Follower) -> None:
         when_imported("torch.multiprocessing.spawn", partial(refuse, "start_processes", spawning))
     own_loop = UserError(f"--trainer: {name} trains with Accelerate and has built no Trainer; {_REMEDY}")
     when_imported("accelerate.accelerator", lambda module: refuse("backward", own_loop, module.Accelerator))
+    stock_ddp = UserError(f"--trainer: {name} builds DistributedDataParallel and no Trainer; use --ddp instead")
+    when_imported(
+        "torch.nn.parallel.distributed", lambda module: refuse("__init__", stock_ddp, module.DistributedDataParallel)
+    )

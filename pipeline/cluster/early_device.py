@@ -3,14 +3,18 @@
 A script loads its model first. `model.cuda()` and a quantised `from_pretrained` use the current GPU, which would be
 GPU 0 on every rank. Only the environment and the command line are known that early, so nothing is checked here, and
 `World.select_device` makes the final choice.
+
+A program that imports the hook for DDP chooses its GPU itself.
 """
 
 from __future__ import annotations
 
 import argparse
+import dis
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -26,6 +30,7 @@ _MPI_LOCAL_VARIABLES = (  # the local rank and size under Open MPI and MPICH
     ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
 )
+_HOOK_MODULE = "heturun.ddp"
 _has_ended = threading.Event()
 
 
@@ -86,6 +91,21 @@ def select_gpu_early() -> None:
     when_imported("transformers.training_args", _adapt_training_arguments)
 
 
+def is_importing_hook() -> bool:
+    """Return whether the import of heturun that is under way only leads to the hook's module."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if "importlib" in module:
+            if frame.f_locals.get("name") == _HOOK_MODULE:
+                return True
+        elif module not in (__name__, "heturun"):
+            # Under `from heturun import ddp`, only the importer's next instruction names the module.
+            later = (entry for entry in dis.get_instructions(frame.f_code) if entry.offset > frame.f_lasti)
+            following = next((entry for entry in later if entry.opname != "EXTENDED_ARG"), None)
+            return following is not None and (following.opname, following.argval) == ("IMPORT_FROM", "ddp")
+    return False
+
+
 def end_early_selection() -> None:
     """Leave the current GPU to the job, which knows the script's keyword arguments too."""
     _has_ended.set()
@@ -98,7 +118,7 @@ def _expected_here() -> ExpectedDevice:
 
 
 def _select_expected_gpu() -> None:
-    if _has_ended.is_set():
+    if _has_ended.is_set() or _HOOK_MODULE in sys.modules:
         return
     gpu = _expected_here().gpu
     if gpu:  # GPU 0 is the current one already, unless the script has chosen another

@@ -242,7 +242,7 @@ HIDDEN_GROUP = Patch(
 )
 OTHER_TRAINING = Patch(
     "torch",
-    "spawn.start_processes Accelerator.backward",
+    "spawn.start_processes Accelerator.backward DistributedDataParallel.__init__",
     "Every worker would start the program's own processes or loop, and train the whole model on all data.",
 )
 FOLLOWED_COMMANDS = Patch(
@@ -432,7 +432,8 @@ GUARDED_TENSORS = Patch(
 )
 ONE_DEVICE = Patch(
     "torch",
-    "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes SummaryWriter.add_graph",
+    "DataParallel.forward torch.compile distributed.init_process_group spawn.start_processes SummaryWriter.add_graph "
+    "DistributedDataParallel.__init__",
     "The program is one process with one device, which holds and runs only a part of the model.",
 )
 NO_REENTRY = Patch(

@@ -366,17 +366,23 @@ def _leave(link: Link) -> NoReturn:
 
 
 def _refuse_other_parallelism() -> None:
-    def refuse(what: str, *args: Any, **kwargs: Any) -> NoReturn:
+    for_ddp = "give --ddp in place of --split"
+
+    def refuse(what: str, alternative: str, *args: Any, **kwargs: Any) -> NoReturn:
         raise import_module("pipeline.split.refusal").refusal(
             f"the program uses {what}, but it must run as one process; turn its distributed training off, or "
-            f"{_FOR_REPLICAS}"
+            f"{alternative}"
         )
 
     def adapt_distributed(module: Any) -> None:
-        patches.ONE_DEVICE.set(module, init_process_group=partial(refuse, "a process group, as DDP needs"))
+        patches.ONE_DEVICE.set(module, init_process_group=partial(refuse, "a process group, as DDP needs", for_ddp))
+
+    def adapt_ddp(module: Any) -> None:
+        patches.ONE_DEVICE.set(module.DistributedDataParallel, __init__=partial(refuse, "DDP", for_ddp))
 
     def adapt_spawning(module: Any) -> None:
-        patches.ONE_DEVICE.set(module, start_processes=partial(refuse, "torch.multiprocessing.spawn"))
+        patches.ONE_DEVICE.set(module, start_processes=partial(refuse, "torch.multiprocessing.spawn", _FOR_REPLICAS))
 
     when_imported("torch.distributed", adapt_distributed)
+    when_imported("torch.nn.parallel.distributed", adapt_ddp)
     when_imported("torch.multiprocessing.spawn", adapt_spawning)

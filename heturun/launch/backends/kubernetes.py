@@ -370,6 +370,8 @@ def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequenc
     notes = []
     if plan.training_script is not None and plan.training_script.uses_trainer:
         notes.append("put output_dir on a volume; a restarted job continues only if the script resumes from there")
+    elif plan.is_ddp:
+        notes.append("a restarted job continues only if the program saves to a --volume, and resumes from there")
     elif plan.options.checkpoint is None:
         notes.append("found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the start")
     elif not plan.options.resumes:

@@ -293,6 +293,8 @@ def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -
             command = first.role.command
             directory = PACKAGE_PARENT
             nodes = plan.all_nodes
+        elif plan.is_ddp:
+            command = (*isolated_command("heturun.worker.ddp_rank"), *command)
         node = plan.node(first.host)
         alone = len(nodes) == 1
         return {

@@ -127,6 +127,9 @@ def _resumable(plan: ProcessPlan) -> tuple[str, bool]:
 
     Only train_resnet.py and its like get a default directory: others may reject it.
     """
+    if plan.is_ddp:
+        print("heturun: note: at its time limit the program gets SIGUSR1, and the job ends", file=sys.stderr)
+        return shlex.join(plan.command), False
     api_call = None
     if plan.training_script is not None and uses_api(plan.command):
         api_call = plan.training_script.api_call()

@@ -62,6 +62,7 @@ from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.coordinator_monitor import CoordinatorMonitor
+from heturun.launch.supervisor.ddp_program import DdpGracePeriod
 from heturun.launch.supervisor.elastic_policy import (
     AbandonPipeline,
     CleanUpPipeline,
@@ -185,6 +186,8 @@ class Job:
         self.grace = GracePeriod(self.control, lambda line: console.note(line))
         if plan.program_rank is not None:
             self.grace = ProgramGracePeriod(self.control, console.note, plan)
+        elif plan.is_ddp:
+            self.grace = DdpGracePeriod(self.control, console.note, plan)
 
     @property
     def _coordinator(self) -> HelperState:
@@ -333,6 +336,12 @@ class Job:
             grace.number = number if number in PREEMPTION_SIGNALS else None
         if grace.number is None or end == Signalled(signal.SIGINT):
             return end
+        if isinstance(grace, DdpGracePeriod):  # one rank may still be saving when the signal has ended another
+            assert grace.deadline is not None
+            self._until(lambda: self.job_state.closed, grace.deadline - time.monotonic())
+            if not self.job_state.closed and time.monotonic() >= grace.deadline:
+                self.console.note("the grace period has ended before the program; --grace S gives more time")
+            return Signalled(grace.number)
         if isinstance(end, RootCause | TooFewPipelines):
             verdict = end.first if isinstance(end, TooFewPipelines) else end
             self.console.note(self.report.describe(verdict), topic=Topic.FAULT)

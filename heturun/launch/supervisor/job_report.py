@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from heturun.launch.error_hints import NO_RENDEZVOUS, NO_RENDEZVOUS_REMEDY
 from heturun.launch.journal import Entry, Topic
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
@@ -65,6 +66,8 @@ class JobReport:
         lines = self._error_lines(verdict)
         if not lines:
             return [f"heturun: {self._headline(verdict)}"]
+        if not self.plan.is_ddp and any(map(NO_RENDEZVOUS.search, lines)):
+            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {NO_RENDEZVOUS_REMEDY}"]
         if not may_name_a_cause(lines[-1]):
             return [f"heturun: {self.describe(verdict)}:", *lines]
         return [f"heturun: {self._headline(verdict)}:", *lines]

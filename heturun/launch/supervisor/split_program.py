@@ -57,7 +57,7 @@ class ProgramGracePeriod(GracePeriod):
             number = signal.SIGTERM
         if number not in self._passed:
             self._passed.add(number)
-            self._control.announce({"type": PASS_SIGNAL, "rank": self._rank, "signal": int(number)})
+            self._control.announce({"type": PASS_SIGNAL, "ranks": [self._rank], "signal": int(number)})
         return True
 
     @override

@@ -1,0 +1,96 @@
+"""What `--ddp` changes in a launch: the command stays as it was typed, and every worker gets torchrun's variables."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from argparse import Namespace
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pipeline.cluster.slurm_env import in_job
+from pipeline.core.extra_arguments import STARTED_FOR
+from pipeline.core.python_command import launcher_in, with_plain_module_option
+from pipeline.errors import UserError
+
+if TYPE_CHECKING:
+    from heturun.launch.process_plan import ProcessPlan
+
+RUN_ID = "TORCHELASTIC_RUN_ID"  # by which torch and Lightning recognise a worker of torchrun
+
+_FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "wait_for_hosts", "listen", "relay", "min_replicas")
+
+
+def apply_ddp(options: Namespace) -> None:
+    """Check the options of a launch under --ddp, and set those that follow from it.
+
+    Raises:
+        UserError: an option or the command does not go with --ddp.
+    """
+    _check_options(options)
+    _check_command(options.command)
+    if options.print == "k8s":  # the pods set the variables of each rank
+        options.env = [f"{RUN_ID}=heturun", *options.env]
+    if options.launcher == "auto" and not options.print and not in_job(os.environ):
+        options.launcher = "ssh"  # the program needs no MPI
+
+
+def _check_options(options: Namespace) -> None:
+    for name in ("trainer", "split"):
+        if getattr(options, name):
+            raise UserError(f"--ddp and --{name} are two ways to run a program; give one of them")
+    for name in _FOR_FIXED_RANKS:
+        value = getattr(options, name)
+        if value is not None and value is not False:
+            raise UserError(
+                f"--{name.replace('_', '-')} with --ddp, whose program needs all its ranks from start to end; leave it "
+                "out, or use heturun.fit or --trainer in place of --ddp"
+            )
+    if options.servers is not None:
+        raise UserError("--servers with --ddp, whose program uses no parameter server; leave it out")
+    if options.max_restarts and options.print != "k8s":
+        raise UserError("--ddp cannot resume the program for --max-restarts; run it again with its own resume option")
+    if options.launcher == "threads":
+        raise UserError("--launcher threads has one process, but --ddp needs one for every rank; leave it out")
+    if options.print == "slurm" and options.config is None and options.workers is None:
+        raise UserError("--print slurm with --ddp has no layout to size the job by; give -c FILE.yml or -w N")
+
+
+def _check_command(command: Sequence[str]) -> None:
+    if not command:
+        return
+    launcher = launcher_in(with_plain_module_option(command))
+    if launcher is not None:
+        raise UserError(
+            f"--ddp: the command starts a launcher of its own ({launcher}), but heturun starts the ranks; give it the "
+            "program, as in heturun -w 2 --ddp python3 train.py"
+        )
+    if command[0].endswith(".py") and shutil.which(command[0]) is None:  # as torchrun would take it
+        raise UserError(f"--ddp: {command[0]} is not an executable on PATH; write python3 {command[0]}")
+
+
+def as_ddp_job(plan: ProcessPlan) -> ProcessPlan:
+    """Return a plan without a layout with torchrun's variables, but for those of `worker/ddp_rank.py`."""
+    hosts = [node.host for node in plan.nodes]
+    defaults = {
+        "MASTER_ADDR": None,  # those in a host's shell belong to another job
+        "MASTER_PORT": None,
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+    }
+    shared = {
+        "GROUP_WORLD_SIZE": str(len(hosts)),
+        "ROLE_NAME": "default",
+        "ROLE_WORLD_SIZE": str(len(plan.processes)),
+        "TORCHELASTIC_MAX_RESTARTS": "0",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        "TORCHELASTIC_USE_AGENT_STORE": "False",  # rank 0 serves the store
+        RUN_ID: secrets.token_hex(8),
+        STARTED_FOR: None,
+    }
+    processes = []
+    for process in plan.processes:
+        own = {"GROUP_RANK": str(hosts.index(process.host)), "ROLE_RANK": str(process.rank)}
+        processes.append(replace(process, env={**process.env, **own}))
+    return replace(plan, is_ddp=True, processes=tuple(processes), env={**defaults, **plan.env, **shared}, notes=())

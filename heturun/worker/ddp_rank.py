@@ -1,0 +1,77 @@
+"""One rank under `heturun --ddp`: learn where the ranks meet, then become the program. Does not import torch.
+
+    rank 0        picks a free port on its address ──► publishes both through the launcher
+    all ranks                                      ◄── MASTER_ADDR, MASTER_PORT
+
+The program does not get the launcher's address, so heturun's own API takes it for a worker of torchrun.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import socket
+import sys
+from collections.abc import MutableMapping
+from contextlib import suppress
+
+from heturun.agent.main import explain_spawn_error
+from pipeline.cluster.exit_handler import ERROR_STATUS, USER_STATUS
+from pipeline.cluster.interfaces import choose_address, networks, set_interface
+from pipeline.cluster.launcher_client import LauncherClient
+from pipeline.cluster.secure.channel import join_address, split_address
+from pipeline.cluster.tunnel import bind_to_tunnel
+from pipeline.core.limits import MAX_TIMEOUT_S
+from pipeline.errors import UserError
+
+MEETING = "ddp store"  # key: MASTER_ADDR and MASTER_PORT
+# Below the ephemeral ports, of which any connection could take one before the program has imported torch and listens.
+PORTS = range(20000, 30000)
+TRIED_PORTS = 100
+NOT_STARTED_STATUS = 127  # as in a shell
+
+
+def main() -> int:
+    """Replace this process by the command in its arguments; return an exit status only if that fails."""
+    command = sys.argv[1:]
+    try:
+        _meet(os.environ)
+    except (UserError, ConnectionError) as error:
+        print(f"heturun: {error}", file=sys.stderr)
+        return USER_STATUS if isinstance(error, UserError) else ERROR_STATUS
+    del os.environ["HETURUN_CONTROL"]
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a shell script would inherit that
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], command)
+    except OSError as error:
+        print(f"heturun: {explain_spawn_error(error, command, os.getcwd())}", file=sys.stderr)
+    return NOT_STARTED_STATUS
+
+
+def _meet(environment: MutableMapping[str, str]) -> None:
+    """Set the address of the store, unless the user has, and the interfaces of Gloo and NCCL."""
+    bind_to_tunnel(environment)
+    here = networks()
+    address = choose_address(environment, here, one_host=environment["GROUP_WORLD_SIZE"] == "1", towards=None)
+    set_interface(environment, address, here)
+
+    control = LauncherClient.from_environment()
+    assert control is not None
+    if environment["RANK"] == "0":
+        control.publish(MEETING, join_address(address, _free_port(address)))
+    meeting = control.lookup(MEETING, timeout_s=MAX_TIMEOUT_S)  # the launcher ends a job whose rank 0 does not start
+    control.close()
+    host, port = split_address(meeting)
+    environment.setdefault("MASTER_ADDR", host)
+    environment.setdefault("MASTER_PORT", str(port))
+
+
+def _free_port(address: str) -> int:
+    """Return a port that is free on all addresses of this kind, since torch listens on all."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    for port in random.sample(PORTS, TRIED_PORTS):
+        with suppress(OSError), socket.create_server(("", port), family=family):
+            return port
+    raise UserError(f"found no free port from {PORTS[0]} to {PORTS[-1]}; give one with --env MASTER_PORT=PORT")

@@ -1,0 +1,82 @@
+"""The processes that the launcher plans under --ddp."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+import yaml
+
+from heturun.commands.run import main, planned
+from heturun.launch.error_hints import NO_RENDEZVOUS
+from pipeline.errors import UserError
+
+HOSTS = "nodes:\n  - {host: w0.invalid, workers: 2, servers: 1, chief: true}\n  - {host: w1.invalid, workers: 1}\n"
+
+
+@pytest.fixture(autouse=True)
+def in_a_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "cluster.yml").write_text(HOSTS)
+    (tmp_path / "train.py").write_text("import accelerate\nprint()\nimport heturun\nheturun.fit(None)\n")
+    (tmp_path / "device_list.py").write_text("raise SystemExit('a program for torchrun has no layout')")
+
+
+def test_no_argument_of_the_program_is_read_as_heturuns(monkeypatch):
+    monkeypatch.setenv("HETURUN_ARGS", "--placement 3x1")
+    command = shlex.split("python3 train.py --device cpu --resume last --placement 1x2 --preduce --replan --split")
+    options, plan = planned(["-w", "3", "--ddp", *command])
+    assert list(plan.command) == command
+    assert (options.replan, plan.placement, len(plan.processes)) == (False, None, 3)
+    assert (plan.options.device, plan.options.resumes, plan.options.synchroniser) == (None, False, "allreduce")
+
+
+def test_every_rank_has_the_variables_of_torchrun_on_unequal_hosts():
+    _, plan = planned(["-c", "cluster.yml", "--ddp", "--env", "MASTER_PORT=1234", "python3", "train.py"])
+    names = ["RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"]
+    names += ["WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "MASTER_PORT"]
+    values = [" ".join({**plan.env, **process.env}[name] for name in names) for process in plan.processes]
+    assert values == ["0 0 0 0 3 2 2 1234", "1 1 0 1 3 2 2 1234", "2 0 1 2 3 1 2 1234"]
+    assert plan.env["TORCHELASTIC_RUN_ID"] and plan.env["MASTER_ADDR"] is None
+
+
+def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys):
+    command = "python3 train.py --resume last --checkpoint mine"
+    assert main(["-c", "cluster.yml", "--print", "slurm", "--ddp", *command.split()]) == 0
+    assert f" -m heturun --ddp {command} &" in capsys.readouterr().out
+    assert main(["-w", "2", "--print", "k8s", "--max-restarts", "2", "--ddp", *command.split()]) == 0
+    *_, job = yaml.safe_load_all(capsys.readouterr().out)
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert container["command"][-1].endswith(f"-- {command}")
+    assert "TORCHELASTIC_RUN_ID" in [variable["name"] for variable in container["env"]]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--replan python3 train.py", "--replan with --ddp"),
+        ("--invite key python3 train.py", "--invite with --ddp"),
+        ("--wait-for-hosts 0 python3 train.py", "--wait-for-hosts with --ddp"),
+        ("--min-replicas 1 python3 train.py", "--min-replicas with --ddp"),
+        ("-s 1 python3 train.py", "no parameter server"),
+        ("--trainer python3 train.py", "give one of them"),
+        ("--split python3 train.py", "give one of them"),
+        ("--max-restarts 1 python3 train.py", "its own resume option"),
+        ("--launcher threads python3 train.py", "one for every rank"),
+        ("torchrun train.py", r"launcher of its own \(torchrun\)"),
+        ("accelerate launch train.py", r"launcher of its own \(accelerate launch\)"),
+        ("train.py", "write python3 train.py"),
+        ("", "nothing to run"),
+    ],
+)
+def test_what_does_not_go_with_it_is_refused(words, message):
+    with pytest.raises(UserError, match=message):
+        planned(["-w", "2", "--ddp", *words.split()])
+
+
+def test_torchs_error_about_the_missing_address_is_recognised(monkeypatch):
+    import torch.distributed as dist
+
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    with pytest.raises(ValueError, match=NO_RENDEZVOUS):
+        next(dist.rendezvous("env://", rank=0, world_size=2))
