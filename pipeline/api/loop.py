@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from pipeline.api.evaluation import (
     as_batch,
@@ -200,7 +201,8 @@ class Pipeline:
             self._follow_loader(loaded)
             loop_data = self._inputs.open(loaded.data, loaded.collate or collate, "batches")
             check_stream(self._job.settings, loop_data.split)
-            return self._passes.over(loop_data, loaded)
+            keeps_workers = isinstance(data, DataLoader) and data.persistent_workers
+            return self._passes.over(replace(loop_data, keeps_workers=keeps_workers), loaded)
 
     def _follow_loader(self, loaded: Loaded) -> None:
         """Take a DataLoader's batch size and workers, unless flags override them."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -13,21 +13,30 @@ from pipeline.cluster.world import World
 from pipeline.errors import UserError
 from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.batch_source import BatchSource, Keys
-from pipeline.loading.loader import Batch, Key, MicrobatchFeed
+from pipeline.loading.loader import Batch, Key, MicrobatchFeed, pinned
 from pipeline.loading.split import Split
+from pipeline.loading.stream_processes import processes_for
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.rows import Rows, Samples
+from pipeline.torch_internals import tree_map_only
 from pipeline.train.loop.stepped import WholeBatches
 
 
 @dataclass(frozen=True, eq=False)
 class LoopData:
-    """A user's data set, with the `collate` that was given for it, and its readers."""
+    """A user's data set, with the `collate` that was given for it, and its readers.
+
+    Attributes:
+        keeps_workers: whether loader processes serve all passes, as a DataLoader's `persistent_workers` do. Otherwise
+            each pass forks its own, which see what the loop has changed in the data set.
+    """
 
     data: Any
     collate: Any
     source: BatchSource
     split: Split
+    keeps_workers: bool = False
+    kept_feeds: dict[int, MicrobatchFeed] = field(default_factory=dict)  # by their number of processes
 
     def is_for(self, data: Any, collate: Any) -> bool:
         """Return whether it reads this data set, which must not have changed its length."""
@@ -38,17 +47,29 @@ class LoopData:
     ) -> Iterator[tuple[Any, int]]:
         """Yield the assignment's batches as the loss takes them, with their sizes, read by `workers` processes."""
         sampler = WholeBatches(assignment, world.stage)
-        if workers and not self.source.stream:
+        pins = world.device.type == "cuda" and world.stage == 0  # the other stages' batches stay on the host
+        if workers and (self.split.is_collated_stream or not self.split.stream):
             samples = _Flattened(self.source, layout)
             feed = MicrobatchFeed(
-                samples, sampler, start_microbatch=assignment.first, workers=workers, timeout_s=world.timeout_s
+                samples,
+                sampler,
+                workers=workers,
+                pin_memory=pins,
+                timeout_s=world.timeout_s,
+                start_processes=processes_for(self.source.reader),
             )
+            if self.keeps_workers:
+                feed = self.kept_feeds.setdefault(workers, feed)
+            feed.follow(sampler, assignment.first, None)
             for _, (size, *tensors) in feed:
                 yield layout.unflatten(tuple(tensors)), int(size)
             return
         k = assignment.first
         while keys := sampler.keys(k):
-            yield self.source.batch(keys), len(keys)
+            batch = self.source.batch(keys)
+            if pins:  # the step pins the tensors of other containers
+                batch = tree_map_only(torch.Tensor, lambda tensor: pinned((tensor,))[0], batch)
+            yield batch, len(keys)
             k += 1
 
 

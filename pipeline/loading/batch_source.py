@@ -51,6 +51,11 @@ class BatchSource:
         return self._data
 
     @property
+    def is_collated_stream(self) -> bool:
+        """Whether it is a stream with a `collate` of the user's, which is work for loader processes."""
+        return self.stream and self._collator.has_function
+
+    @property
     def text_columns(self) -> Sequence[str]:
         """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
         return self._collator.text_columns

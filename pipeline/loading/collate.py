@@ -83,6 +83,11 @@ class Collator:
         if collate is None and tokenizer is not None:
             self._padding = Padding(tokenizer, model, self._label_names)
 
+    @property
+    def has_function(self) -> bool:
+        """Whether the user has given a `collate`."""
+        return self._collate is not None
+
     def with_function(self, collate: Collate | None) -> Collator:
         """Return the collator for a data set that may have a function of its own."""
         if collate is None:

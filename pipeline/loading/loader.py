@@ -149,6 +149,7 @@ class MicrobatchFeed:
         targets: are read with the samples; see `inputs_and_targets`.
         is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
             costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
+        start_processes: takes the arguments of `LoaderProcesses`; a stream needs those of `stream_processes.py`.
 
     Raises, while iterating:
         UserError: a sample is damaged or missing.
@@ -163,6 +164,7 @@ class MicrobatchFeed:
         start_microbatch: int = 0,
         stop_microbatch: int | None = None,
         workers: int = 0,
+        start_processes: Callable[..., LoaderProcesses] = LoaderProcesses,
         pin_memory: bool = False,
         timeout_s: float = 0.0,
         device: torch.device | None = None,
@@ -176,6 +178,7 @@ class MicrobatchFeed:
             samples, self._normalise = samples.split_normalisation(device) or (samples, None)
         self._samples = _BatchReader(samples, workers, targets)
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
+        self._start_processes = start_processes
         self._workers = workers
         self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
@@ -227,7 +230,7 @@ class MicrobatchFeed:
             )
             if by_pipe:
                 self._samples.stay_out_of_shared_memory()
-            self._processes = LoaderProcesses(
+            self._processes = self._start_processes(
                 self._samples, self._workers, received=self._received, timeout_s=self._timeout_s
             )
         return self._processes
@@ -502,7 +505,8 @@ def pinned(batch: Batch) -> Batch:
 
 
 def _can_pin(tensor: Tensor) -> bool:
-    return tensor.is_cpu and tensor.layout is torch.strided
+    is_dense = tensor.is_cpu and tensor.layout is torch.strided and not tensor.is_nested
+    return is_dense and 0 not in tensor.stride()  # torch cannot copy into an expanded tensor
 
 
 def _is_small_vector(tensor: Tensor) -> bool:

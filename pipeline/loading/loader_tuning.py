@@ -84,10 +84,22 @@ class LoadingMonitor:
 
     Args:
         busy_s: returns the seconds computed so far. A GPU may be busy while its host loads the next micro-batch.
+        stages: of its pipeline.
+        is_stream: whether the inputs come from an iterable data set.
     """
 
-    def __init__(self, *, workers: int, busy_s: Callable[[], float], now: Callable[[], float] = perf_counter) -> None:
+    def __init__(
+        self,
+        *,
+        workers: int,
+        busy_s: Callable[[], float],
+        stages: int = 1,
+        is_stream: bool = False,
+        now: Callable[[], float] = perf_counter,
+    ) -> None:
         self._workers = workers
+        self._stages = stages
+        self._is_stream = is_stream
         self._busy_s = busy_s
         self._now = now
         self._warned = False
@@ -128,12 +140,16 @@ class LoadingMonitor:
 
     def _describe(self, lost_share: float) -> str:
         percent = f"{100 * lost_share:.0f} % of the time"
+        first, last = ("the first stage", "the last stage") if self._stages > 1 else ("a worker", "a worker")
         if self._waited_s["labels"] > self._waited_s["inputs"]:
             return (
-                f"the last stage waits for its labels {percent}; it reads them without loader processes, so use "
-                "faster storage, or labels that can be read without their inputs"
+                f"{last} waits for its labels {percent}; it reads them without loader processes, so use faster storage"
             )
+        waits = f"{first} waits for its inputs {percent}, with {self._workers} loader process(es)"
+        if not self._is_stream:
+            return f"{waits}; raise --workers if cores are free, or use faster storage or smaller files"
         return (
-            f"the first stage waits for its inputs {percent}, with {self._workers} loader process(es); raise "
-            "--workers if cores are free, or use faster storage or smaller files"
+            f"{waits}; every pipeline reads the whole stream in its training process, so decode the samples in "
+            "heturun.fit's collate=, which runs in the processes of --workers, or use heturun.Pipeline with a loader "
+            "that is split by pipe.pipeline, as by split_dataset_by_node"
         )

@@ -18,6 +18,7 @@ class Split:
         places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
         reader: the reader of that iterable data set.
+        is_collated_stream: whether that has a `collate` of the user's, which loader processes can run.
         order: the user's sampler, which draws `size` samples in an epoch.
         max_predictions: the most masked tokens of a sample of BERT's, if that is known.
         shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
@@ -33,6 +34,7 @@ class Split:
     places: int = 0
     stream: bool = False
     reader: StreamReader | None = None
+    is_collated_stream: bool = False
     order: SamplerOrder | None = None
     shard_shuffle: ShardShuffle | None = None
 

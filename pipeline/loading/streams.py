@@ -37,12 +37,14 @@ from pipeline.models.sample_walker import SampleWalker
 logger = get_logger(__name__, rank_zero_only=True)
 
 WINDOW_BYTES = 64 << 20  # of recent samples, at first
+AHEAD_BYTES = 512 << 20  # of the samples that are read in advance for loader processes
 VALIDATION_BYTES = 2 << 30  # the most that a validation stream may hold
 _SAMPLE_BYTES = 4096  # the least that a sample is taken to cost
 _END = object()
 BOOKMARK_EVERY = 8  # samples, at least
 BOOKMARK_SHARE = 0.02  # of the time, at most
 BOOKMARKS = 4  # that are kept, since a reader may be ahead of the job
+MOST_BOOKMARKS = 64  # with those among the samples that are read in advance
 CHECKED_SAMPLES = 4
 
 
@@ -67,9 +69,9 @@ def is_stream(data: Any) -> bool:
 class StreamReader:
     """The training samples of a stream, by epoch and index.
 
-    Inputs and targets are read at different times, so recent samples are kept. Going back further starts the stream
-    again, and doubles what is kept. A stream without a length is one epoch of `ENDLESS` samples: it starts again
-    whenever it ends.
+    Recent samples are kept, since a job may go back, and workers that are threads share a reader. Going back further
+    starts the stream again, and doubles what is kept. A stream without a length is one epoch of `ENDLESS` samples: it
+    starts again whenever it ends.
     """
 
     def __init__(self, stream: Iterable[Any], seed: int) -> None:
@@ -83,8 +85,11 @@ class StreamReader:
         self._iterator: Iterator[Any] | None = None
         self._failed = False  # the last read raised, after which a generator seems to have ended
         self._epoch = self._next = self._passes = 0
-        self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with their bytes
-        self._bytes = 0
+        self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with `_bytes` before each
+        self._bytes = 0  # of all samples so far
+        self._held: tuple[int, int] | None = None  # the epoch and index of `hold_from`
+        self._bytes_before_held = 0
+        self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process
         self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
         self._first_state = self._state()
@@ -105,6 +110,8 @@ class StreamReader:
         Raises:
             UserError: the stream ends before it, or would have to start again and cannot.
         """
+        if self._sent is not None:
+            return self._sent[epoch, index]
         position = epoch * self._size + index
         with generator_lock(), as_one_process():
             behind = self._epoch * self._size + self._next - position
@@ -114,7 +121,6 @@ class StreamReader:
             self._failed = True
             if self._iterator is None or failed or behind > len(self._recent) or epoch > self._epoch + 1:
                 self._recent.clear()
-                self._bytes = 0
                 self._unload()
                 self._begin_epoch(epoch)
             elif epoch > self._epoch:
@@ -122,13 +128,32 @@ class StreamReader:
                     self._advance()  # another stage or pipeline of this process may still need the epoch's end
                 if self._next < self._size:
                     self._recent.clear()
-                    self._bytes = 0
                 self._begin_epoch(epoch)
             while self._epoch * self._size + self._next <= position:
                 self._advance()
             self._failed = False
             explain_answers()
             return self._recent[position - self._epoch * self._size - self._next][0]
+
+    def answer_with(self, samples: Mapping[tuple[int, int], Any]) -> None:
+        """In a loader process, let `read` return these samples by epoch and index, and never touch the stream."""
+        self._sent = samples
+
+    def hold_from(self, key: tuple[int, int]) -> None:
+        """Say that the job has come to this sample. Later ones are read in advance, and kept in case it needs them."""
+        with generator_lock():
+            behind = (self._epoch - key[0]) * self._size + self._next - key[1]
+            self._held = key
+            self._bytes_before_held = self._recent[-behind][1] if 0 < behind <= len(self._recent) else self._bytes
+
+    @property
+    def is_far_ahead(self) -> bool:
+        """Whether no more samples should be read in advance."""
+        return self._bytes_ahead >= AHEAD_BYTES
+
+    @property
+    def _bytes_ahead(self) -> int:
+        return 0 if self._held is None else self._bytes - self._bytes_before_held
 
     def skip(self, epoch: int, index: int, *, seconds: float) -> int:
         """Read towards a sample for about `seconds`; return how many samples are left before it."""
@@ -145,7 +170,7 @@ class StreamReader:
     def keep_bookmarks(self) -> None:
         """Take the stream's state now and then, if it has one."""
         with generator_lock():
-            self._bookmarks = deque(self._bookmarks, maxlen=0 if self._stateful is None else BOOKMARKS)
+            self._bookmarks = deque(self._bookmarks, maxlen=0 if self._stateful is None else MOST_BOOKMARKS)
 
     def bookmark(self, epoch: int, index: int) -> Bookmark | None:
         """Return the last bookmark before a sample in its epoch, if there is one."""
@@ -166,7 +191,6 @@ class StreamReader:
             self._recent.clear()
             self._epoch = mark.epoch
             self._next = mark.next
-            self._bytes = 0
             try:
                 self._begin_pass(mark.passes, mark)
                 following = [_checksum(self.read(mark.epoch, mark.next + n)) for n in range(len(mark.following))]
@@ -205,7 +229,8 @@ class StreamReader:
         if not marks.maxlen or self._stateful is None:
             return self._take()
         last = marks[-1] if marks and marks[-1].epoch == self._epoch and marks[-1].next <= self._next else None
-        if self._next and started >= self._bookmark_due and (last is None or self._next >= last.next + BOOKMARK_EVERY):
+        is_due = started >= self._bookmark_due and (last is None or self._next >= last.next + BOOKMARK_EVERY)
+        if self._next and is_due and self._make_room_for_bookmark():
             marks.append(last := Bookmark(self._epoch, self._next, self._passes, self._state(), []))
             self._bookmark_due = started + (perf_counter() - started) / BOOKMARK_SHARE
         sample = self._take()
@@ -217,6 +242,16 @@ class StreamReader:
                 last.following.append(_checksum(sample))
                 self._bookmark_due += (perf_counter() - started) / BOOKMARK_SHARE
         return sample
+
+    def _make_room_for_bookmark(self) -> bool:
+        """Drop the oldest of the bookmarks that the job has passed; return whether another one may be taken."""
+        marks = self._bookmarks
+        while len(marks) >= BOOKMARKS:
+            newer = marks[BOOKMARKS - 1]
+            if self._held is not None and (newer.epoch, newer.next) > self._held:
+                break
+            marks.popleft()
+        return len(marks) < MOST_BOOKMARKS
 
     def _begin_epoch(self, epoch: int) -> None:
         self._epoch = epoch
@@ -254,10 +289,11 @@ class StreamReader:
             expected = "give one that has samples" if self._size == ENDLESS else f"its length says {self._size}"
             raise UserError(f"the training stream ends after {self._next} samples; {expected}")
         self._next += 1
-        self._recent.append((sample, size := _size_bytes(sample)))
-        self._bytes += size
-        while self._bytes > self._most_bytes and len(self._recent) > 1:
-            self._bytes -= self._recent.popleft()[1]
+        self._recent.append((sample, self._bytes))
+        self._bytes += _size_bytes(sample)
+        most_bytes = self._most_bytes + min(self._bytes_ahead, AHEAD_BYTES)
+        while self._bytes - self._recent[0][1] > most_bytes and len(self._recent) > 1:
+            self._recent.popleft()
 
     def _take(self) -> Any:
         assert self._iterator is not None

@@ -105,6 +105,7 @@ class UserData:
             size=len(source),
             stream=source.stream,
             reader=source.reader,
+            is_collated_stream=source.is_collated_stream,
         )
 
 

@@ -61,6 +61,7 @@ class Hooks:
         learning_rate: update number, from 0 -> learning rate.
         rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
         answered: called with a micro-batch whose gradient has come, which the last stage has therefore begun.
+        computed_loss: called on the last stage after each micro-batch's forward in training.
         updated: called after each update with its last micro-batch.
         record: called with (action, start, end) for every action.
     """
@@ -71,6 +72,7 @@ class Hooks:
     learning_rate: Callable[[int], float] = lambda update: 0.0
     rate_at: Callable[[int], float] | None = None
     answered: Callable[[int], object] | None = None
+    computed_loss: Callable[[int], object] | None = None
     updated: Callable[[int], object] | None = None
     record: Record | None = None
 
@@ -458,6 +460,8 @@ class Executor:
             outputs = self.stage.forward(microbatch, inputs, targets, counts, chunk=buffers.chunk)
         if not buffers.last:
             buffers.outputs[microbatch] = outputs
+        elif self.hooks.computed_loss is not None:
+            self.hooks.computed_loss(microbatch)
 
     def _backward(self, action: Action) -> None:
         op, microbatch, stage = action

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.testing import assert_close
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import heturun
 from tests.conftest import thorough
@@ -182,3 +182,37 @@ def test_a_pipeline_takes_a_loader_that_is_split_by_pipeline():
         shards = torch.arange(len(X)).view(2, 2, 2, BATCH)  # loader process, pipeline, batch, sample
         batches = [shards[process, :, batch].flatten() for batch in range(2) for process in range(2)]
         assert_close(load_file("weights.safetensors"), plain_training(batches).state_dict())
+
+
+def decode(indices):
+    if get_worker_info() is not None:
+        Path(f"decoded-by-a-loader-of-{os.environ['RANK']}").touch()
+    return {"x": X[indices], "labels": Y[indices]}
+
+
+class Indices(IterableDataset):
+    def __iter__(self):
+        return iter(range(len(X)))
+
+
+@scenario("2x2")
+@thorough
+def test_the_first_stages_loader_processes_collate_a_stream_through_a_resume():
+    loader = DataLoader(Indices(), BATCH, num_workers=2, collate_fn=decode)
+    options = {"checkpoint": "saved", "resume": "", **SGD}
+    heturun.fit(Net(), loader, max_steps=5, **options)
+    heturun.fit(Net(), loader, max_steps=12, **options).export("weights.safetensors")
+    if is_first_rank():
+        assert_close(load_file("weights.safetensors"), plain_training(in_order(3)).state_dict())
+        assert len(list(Path().glob("decoded-by-a-loader-*"))) == 2
+
+
+@scenario("2x2")
+@thorough
+def test_loader_processes_do_not_change_the_weights_where_batches_are_dispatched():
+    for workers in (0, 2):
+        loader = DataLoader(Indices(), BATCH, num_workers=workers, collate_fn=decode)
+        heturun.fit(Net(), loader, sync="local_sgd", max_steps=12, **SGD).export(f"{workers}.safetensors")
+    if is_first_rank():
+        assert_close(load_file("2.safetensors"), load_file("0.safetensors"), rtol=0, atol=0)
+        assert len(list(Path().glob("decoded-by-a-loader-*"))) == 2

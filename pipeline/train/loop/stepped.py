@@ -4,6 +4,9 @@
     here             load ────────── begin_pass ───── step, step, ... ── end_pass ──── validate, save ── ...
 
 Each pass over a data set is one segment. Its length is known only when it begins, and so is the number of passes.
+
+A step of static replicas returns once its loss is known. A GPU is then still in the backward pass, which hides the
+caller's work, the next batch and the next vote.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from pipeline.errors import Fenced, UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.batch_assignment import BatchIndexSource, SegmentBatches
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, OpenSegments
-from pipeline.loading.loader import InputSupply, TargetSupply
+from pipeline.loading.loader import InputSupply, TargetSupply, pinned
 from pipeline.loading.sampler import TrainSampler
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.boundary import from_host_data, to_host_data
@@ -54,6 +57,7 @@ from pipeline.train.loop.build_replicas import plan_batches
 from pipeline.train.loop.session import Session
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
+from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
@@ -163,9 +167,13 @@ class SteppedWorker(Worker):
         self._own_segment: tuple[int, BatchIndexSource] | None = None
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
+        self._forwards_left = 0  # of the step
+        self._sums: dict[str, torch.Tensor] = {}  # the step's, in host memory once `_sums_copied` has happened
+        self._sums_copied: torch.Event | None = None
 
     def rebuild(self, make_task: Callable[[], Task]) -> None:
         """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
+        self._wait_for_device()
         old_stage = self.stage
         for loan in old_stage.borrowed:
             loan.receive(loan.value)
@@ -299,6 +307,7 @@ class SteppedWorker(Worker):
     def average_statistics(self) -> None:
         """Give static replicas the same buffers, if there was a step since the last time."""
         if not self._is_averaged and not self.collectives.is_elastic:
+            self._wait_for_device()
             self.replicas.final_sync()
         self._is_averaged = True
 
@@ -333,6 +342,20 @@ class SteppedWorker(Worker):
         report_step(self.world, self.steps)
         return means
 
+    @override
+    def _stop_clocks(self, started: float) -> None:
+        is_timed = bool(self.settings.trace) or self.settings.attempt is not None  # the latter under --replan
+        if is_timed or self.collectives.is_elastic:  # elastic replicas report the batch as done
+            super()._stop_clocks(started)
+            return
+        self.transport.flush()
+        self.live_stats.stop()
+        self.seconds += perf_counter() - started
+
+    def _wait_for_device(self) -> None:
+        if self.cuda_timer is not None:
+            self.cuda_timer.settle()
+
     def _check_has_resumed(self) -> None:
         """Refuse a restart whose loop has not loaded the job's last checkpoint because it cannot see that."""
         if self.settings.attempt is None:  # under --replan, a snapshot may stand in for it
@@ -360,7 +383,9 @@ class SteppedWorker(Worker):
         targets: Iterator[tuple[int, Tensors]] = (
             (number, (sample_weights,)) for number, sample_weights in enumerate(weights, first)
         )
-        self.hooks.inputs = InputSupply(enumerate(inputs, first))
+        self.hooks.inputs = InputSupply(enumerate(self._for_device(inputs), first))
+        self._forwards_left = microbatches
+        self.hooks.computed_loss = self._copy_sums_after_last
         self.hooks.targets = TargetSupply(
             targets,
             self.task.criterion,
@@ -373,13 +398,28 @@ class SteppedWorker(Worker):
         )
         return numbers
 
+    def _for_device(self, inputs: Sequence[Tensors]) -> Iterator[Tensors]:
+        """Pin each micro-batch when it is loaded, since a copy from pageable memory would wait for the GPU."""
+        return map(pinned, inputs) if self.world.device.type == "cuda" else iter(inputs)
+
     @override
     def after_update(self, microbatch: int) -> None:
         self._end_step()
 
+    def _copy_sums_after_last(self, microbatch: int) -> None:
+        """After a step's last forward, queue the copy of its sums to the host, ahead of the backward pass."""
+        self._forwards_left -= 1
+        if self._forwards_left:
+            return
+        self._sums = {name: value.to("cpu", non_blocking=True) for name, value in self.stage.take_sums().items()}
+        if self.world.device.type == "cuda":
+            self._sums_copied = torch.cuda.current_stream(self.world.device).record_event()
+
     def _step_means(self) -> dict[str, float]:
         criterion = self.task.criterion
-        sums = self.stage.take_sums()
+        if self._sums_copied is not None:
+            device_waiter(self.world).wait_event(self._sums_copied, "a forward pass")
+        sums = self._sums
         local_sums = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
         (values,) = self._from_stage(self.world.last_worker, (local_sums,))
         means = criterion.means(dict(zip(criterion.names, values.tolist(), strict=True)))
@@ -443,7 +483,10 @@ class SteppedWorker(Worker):
         """
         world = self.world
         weights = self._from_stage(0, weights)
-        hooks = Hooks(inputs=InputSupply(enumerate(inputs)), targets=lambda k: ((weights[k].to(world.device),), None))
+        hooks = Hooks(
+            inputs=InputSupply(enumerate(self._for_device(inputs))),
+            targets=lambda k: ((weights[k].to(world.device, non_blocking=True),), None),
+        )
         program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
         with recorder.recording():
             return run_validation(self.executor, self.transport, program, hooks)

@@ -40,6 +40,7 @@ from pipeline.loading.loader import (
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.sent_targets import SentTargets, Updates
+from pipeline.loading.stream_processes import processes_for
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
@@ -254,6 +255,7 @@ class Worker(ABC):
             pin_memory=is_on_gpu,
             device=world.device,
             timeout_s=world.timeout_s,
+            start_processes=processes_for(getattr(data, "reader", None)),
         )
         sent = None
         if is_read_with_inputs(data.targets):
@@ -386,7 +388,12 @@ class Worker(ABC):
             record=self.recorder.record if self.cuda_timer is None else None,
         )
         self.executor = self._make_executor()
-        self._loading = LoadingMonitor(workers=self._workers, busy_s=lambda: self.executor.busy_s)
+        self._loading = LoadingMonitor(
+            workers=self._workers,
+            busy_s=lambda: self.executor.busy_s,
+            stages=world.num_stages,
+            is_stream=task.train is not None and is_stream(task.train),
+        )
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
@@ -554,8 +561,8 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
     """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
     if task.train is None:
         return given or 0
-    if is_stream(task.train):  # each process would read all of it, and many streams shard themselves by process
-        return 0
+    if is_stream(task.train):  # the training process reads it, and the others can only collate its samples
+        return (given or 0) if getattr(task.train, "is_collated_stream", False) else 0
     if given is not None:
         return given
     on_gpu = world.device.type == "cuda"

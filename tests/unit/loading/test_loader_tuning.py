@@ -1,5 +1,6 @@
 """The default number of loader processes, and the warning about slow data."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -87,3 +88,15 @@ def test_the_warning_comes_once_and_only_when_loading_costs_a_tenth(
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == (percent is not None)
     assert all(f"waits for its {what} {percent} % of the time" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("is_stream", "remedies"), [(False, ["raise --workers"]), (True, ["collate=", "split by pipe.pipeline"])]
+)
+def test_the_warning_names_remedies_that_work_for_the_data(capsys, is_stream, remedies):
+    clock = itertools.count()
+    monitor = LoadingMonitor(workers=0, busy_s=lambda: 0.0, is_stream=is_stream, now=lambda: next(clock))
+    assert len(list(monitor.watch(iter(range(100))))) == 100
+    warning = capsys.readouterr().err
+    assert all(remedy in warning for remedy in remedies)
+    assert ("raise --workers" in warning) != is_stream
