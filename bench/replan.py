@@ -1,13 +1,15 @@
 """How long a job with --replan pauses, and how fast it is afterwards.
 
-    python bench/replan.py                   all three scenarios
+    python bench/replan.py                   all scenarios
     python bench/replan.py --only slow       one of them
 
 slow    one of three emulated stages turns three times slower
+mild    the device of one of four replicas is 1.2 times slower
+loader  one of four replicas reads its samples three times slower, in two loader processes
 kill    one of the three hosts of a pipeline is switched off; each host has only its own disk
 join    a third host joins a pipeline of two, without ssh and in another directory
 
-The hosts are network namespaces, which need root.
+The hosts of the last two are network namespaces, which need root.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ PORT = 7000  # inside a namespace
 SNAPSHOT_S = 5
 SLOW_FROM_S = 5
 LIMIT_S = 180.0
+ANSWER_S = 1200.0
+SAMPLE_S = 0.003  # as in replan_script.py
 SPEED = r"Speed: ([\d.]+)"
 BATCH = r"Batch \[(\d+)\]"
 
@@ -152,6 +156,36 @@ def slow(folder: Path, lines: int) -> str:
         )
 
 
+def replicas_command(*flags: str) -> list[str]:
+    """Return the command of four replicas that compute a sample for `SAMPLE_S`."""
+    return [str(ROOT / "bench" / "replan_script.py"), *flags]
+
+
+def _one_slow_replica(folder: Path, lines: int, factor: float, *flags: str) -> str:
+    """Run replicas of which one takes `factor` times as long per sample. At the limit, none would ever wait."""
+    limit = (3 + 1 / factor) / SAMPLE_S
+    with ReplanJob(folder, replicas_command(*flags), [["localhost"] * 4]) as job:
+        began = job.wait_for_training(0)
+        job.wait_until(lambda: "the job pauses" in job.text(), within_s=ANSWER_S, what="the pause")
+        paused = time.monotonic()
+        before = median(job.numbers(SPEED, 0)[-lines:])
+        job.wait_for_training(1, lines)
+        (speed, _) = speed_of(job, 1, 2 * lines)
+        return (
+            f"{len(job.relaunches())} relaunch after {paused - began:.0f} s; from {before / limit:.0%} to "
+            f"{speed / limit:.0%} of the limit\n    {job.relaunches()[0]}"
+        )
+
+
+def mild(folder: Path, lines: int) -> str:
+    return _one_slow_replica(folder, lines, 1.2, "--device-factor", "1.2")
+
+
+def loader(folder: Path, lines: int) -> str:
+    """The others' two processes just keep up with their devices."""
+    return _one_slow_replica(folder, lines, 3, "--loader-factor", "3", "--loaders", "2", "--read-s", f"{2 * SAMPLE_S}")
+
+
 def kill(folder: Path, lines: int) -> str:
     command = [*emulated(), "--snapshot-every", f"{SNAPSHOT_S}s"]
     with two_hosts("w2", private=True) as net, ReplanJob(folder, command, [[host] for host in HOSTS], net=net) as job:
@@ -185,7 +219,7 @@ def join(folder: Path, lines: int) -> str:
         )
 
 
-SCENARIOS = {"slow": slow, "kill": kill, "join": join}
+SCENARIOS = {"slow": slow, "mild": mild, "loader": loader, "kill": kill, "join": join}
 
 
 def main() -> None:
@@ -195,7 +229,7 @@ def main() -> None:
     options = parser.parse_args()
     print(f"`python bench/replan.py {' '.join(sys.argv[1:])}`: {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     for name in [options.only] if options.only else SCENARIOS:
-        if name != "slow" and (reason := why_not()) is not None:
+        if name in ("kill", "join") and (reason := why_not()) is not None:
             print(f"{name}: skipped: {reason}")
             continue
         with tempfile.TemporaryDirectory(prefix="replan-", ignore_cleanup_errors=True) as folder:
