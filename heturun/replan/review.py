@@ -286,8 +286,10 @@ class Review:
         self, job: ReplannedJob, forecast: Forecast, compute_s: Mapping[int, float], loading: Mapping[int, Loading]
     ) -> None:
         """Advise once if loading holds back every pipeline, since no layout helps against that."""
+        if not loading:
+            return
         factors = []
-        for pipeline in range(forecast.placement.num_pipelines if loading else 0):
+        for pipeline in range(forecast.placement.num_pipelines):
             ranks = forecast.placement.ranks_of(pipeline)
             busiest_s = max(compute_s.get(rank, 0.0) for rank in ranks)
             if busiest_s:

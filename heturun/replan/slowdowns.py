@@ -265,7 +265,9 @@ class SpeedMonitor:
         """Return each worker's medians in the newest `count` measurements."""
         medians = Estimates({}, {})
         recent = self.measurements[-count:]
-        for worker in recent[-1].timings if recent else ():
+        if not recent:
+            return medians
+        for worker in recent[-1].timings:
             timings = [measurement.timings[worker] for measurement in recent if worker in measurement.timings]
             medians.compute_ratios[worker] = median(timing.compute_ratio for timing in timings)
             loading = [timing.loading for timing in timings if timing.loading is not None]
