@@ -38,7 +38,7 @@ SNAPSHOT_S = 5
 SLOW_FROM_S = 5
 LIMIT_S = 180.0
 ANSWER_S = 1200.0
-SAMPLE_S = 0.003  # as in replan_script.py
+SAMPLE_S = 0.003  # as in replan_replicas.py
 SPEED = r"Speed: ([\d.]+)"
 BATCH = r"Batch \[(\d+)\]"
 
@@ -157,8 +157,8 @@ def slow(folder: Path, lines: int) -> str:
 
 
 def replicas_command(*flags: str) -> list[str]:
-    """Return the command of four replicas that compute a sample for `SAMPLE_S`."""
-    return [str(ROOT / "bench" / "replan_script.py"), *flags]
+    """Return the command of replicas that compute a sample for `SAMPLE_S`."""
+    return [str(ROOT / "bench" / "replan_replicas.py"), *flags]
 
 
 def _one_slow_replica(folder: Path, lines: int, factor: float, *flags: str) -> str:

@@ -22,6 +22,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from time import perf_counter
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -134,6 +135,12 @@ class Forecasting(Protocol):
         """Return another sampler, and its numbers for this micro-batch and the likely next ones, `most` in all."""
 
 
+class ReadListener(Protocol):
+    """Is told how long some samples took to read, in one of `processes` worker processes (0: in this process)."""
+
+    def __call__(self, seconds: float, samples: int, *, processes: int) -> None: ...
+
+
 class MicrobatchFeed:
     """Fetches a sampler's micro-batches in order, with `workers` prefetching processes (0: in this process).
 
@@ -147,6 +154,7 @@ class MicrobatchFeed:
 
     Args:
         targets: are read with the samples; see `inputs_and_targets`.
+        on_read: is told of every micro-batch that is taken.
         is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
             costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
         start_processes: takes the arguments of `LoaderProcesses`; a stream needs those of `stream_processes.py`.
@@ -170,6 +178,7 @@ class MicrobatchFeed:
         device: torch.device | None = None,
         targets: Samples | None = None,
         is_held: bool = False,
+        on_read: ReadListener | None = None,
     ) -> None:
         if workers < 0:
             raise UserError(f"{workers} loader workers; give 0 (read in the training process) or more")
@@ -182,6 +191,7 @@ class MicrobatchFeed:
         self._workers = workers
         self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
+        self._on_read = on_read
         self._processes: LoaderProcesses | None = None
 
     def follow(self, plan: MicrobatchSampler, start_microbatch: int, stop_microbatch: int | None) -> None:
@@ -218,7 +228,14 @@ class MicrobatchFeed:
 
     def read_here(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         """Read a micro-batch in this process."""
-        return self._received(self._samples.__getitems__(keys))
+        started = perf_counter()
+        loaded = self._received(self._samples.__getitems__(keys))
+        self.note_read(keys, perf_counter() - started)
+        return loaded
+
+    def note_read(self, keys: list[tuple[int, int]], seconds: float) -> None:
+        if self._on_read is not None and keys != [EMPTY_KEY]:
+            self._on_read(seconds, len(keys), processes=self._workers)
 
     def processes(self, keys: list[tuple[int, int]]) -> LoaderProcesses:
         """Return the worker processes; if there are none, start them for micro-batches like that of `keys`."""
@@ -287,7 +304,9 @@ class Reads:
             if keys:
                 loaded = self._feed.read_here(keys)
         elif self._processes is not None and self._numbers.get(microbatch) in self._reads:
-            loaded = self._processes.result(self._reads.pop(self._numbers[microbatch]))
+            read = self._reads.pop(self._numbers[microbatch])
+            loaded = self._processes.result(read)
+            self._feed.note_read(read.keys, read.seconds)
         if isinstance(loaded, _ReadError):
             raise loaded.exception()
         return loaded

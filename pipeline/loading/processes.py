@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from threading import Event
-from time import monotonic
+from time import monotonic, perf_counter
 from typing import Any, Protocol
 
 import numpy as np
@@ -68,11 +68,16 @@ class Reader(Protocol):
 
 @dataclass(eq=False)
 class Read:
-    """A request for one micro-batch, to the process with the number `process`."""
+    """A request for one micro-batch, to the process with the number `process`.
+
+    Attributes:
+        seconds: for how long it has occupied that process, once it is done.
+    """
 
     keys: Keys
     process: int
     future: Future[Any] = field(default_factory=Future)
+    seconds: float = 0.0
 
 
 class LoaderProcesses:
@@ -163,7 +168,7 @@ class _Process:
 
     def __init__(self, reader: Reader, number: int, count: int, received: Callable[[Any], Any]) -> None:
         self._received = received
-        self._requests: SimpleQueue[tuple[Keys, Future[Any]] | None] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[Read, Future[Any]] | None] = SimpleQueue()
         self._pipe_error = ""
         # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
         context = multiprocessing.get_context("fork")
@@ -186,7 +191,7 @@ class _Process:
         torch.set_num_threads(threads)  # the thread's own setting has also become the default of later threads
 
     def request(self, read: Read) -> None:
-        self._requests.put((read.keys, read.future))
+        self._requests.put((read, read.future))
 
     def is_alive(self) -> bool:
         return self._process.is_alive() and self._thread.is_alive()
@@ -218,15 +223,16 @@ class _Process:
         self._is_set_up.set()
         with self._pipe:
             try:
-                for keys, future in iter(self._requests.get, None):
+                for read, future in iter(self._requests.get, None):
                     if future.set_running_or_notify_cancel():
-                        self._pipe.send(keys)
-                        self._receive(future)
+                        self._ask(read, future)
                 self._pipe.send(None)
             except (OSError, EOFError) as error:
                 self._pipe_error = repr(error)
 
-    def _receive(self, future: Future[Any]) -> None:
+    def _ask(self, read: Read, future: Future[Any]) -> None:
+        started = perf_counter()
+        self._pipe.send(read.keys)
         try:
             loaded = self._pipe.recv()
             if not isinstance(loaded, ExceptionWrapper):
@@ -236,6 +242,7 @@ class _Process:
         except Exception as error:
             future.set_exception(error)
         else:
+            read.seconds = perf_counter() - started
             future.set_result(loaded)
 
 

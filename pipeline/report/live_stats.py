@@ -1,4 +1,4 @@
-"""A worker's recent throughput and time shares, for `heturun top`.
+"""A worker's recent throughput and time shares, for `heturun top`, --replan and the launcher's advice.
 
 update  │ │ │ │ │ │ │ │ │  sync  │ │ │ │ │ │
 mark    ▼   ▼   ▼   ▼   ▼  point ▼   ▼   ▼        counters, sampled at most every EVERY_S; sync points do not count
@@ -7,14 +7,19 @@ mark    ▼   ▼   ▼   ▼   ▼  point ▼   ▼   ▼        counters, samp
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
+
+from pipeline.core.loading_time import Loading
 
 EVERY_S = 0.5
 MARKS = 20
 WARM_UP_UPDATES = 4  # in which replicas select kernels and fill their loaders, each at its own pace
 RECENT_WAITS = 32
+RECENT_READS = 128  # at most, from which the loading time is taken
+READING_S = 1.0  # and only those of this time up to the newest, so that one stall does not seem to last
 
 
 class Mark(NamedTuple):
@@ -25,6 +30,15 @@ class Mark(NamedTuple):
     samples: int
     busy_s: float
     waited_s: float
+
+
+class _Read(NamedTuple):
+    """How long some samples took to read, in one of `processes` loader processes (0: in the training process)."""
+
+    time: float
+    seconds: float
+    samples: int
+    processes: int
 
 
 class RecentThroughput(NamedTuple):
@@ -80,7 +94,7 @@ class LiveStats:
     Attributes:
         trains: whether the worker is training, as opposed to starting or at a sync point.
         updates: the updates so far.
-        reduce_waits_s: how long each of some recent updates has waited for the replicas' gradients.
+        reduce_waits_s: how long each of some recent updates has waited for the replicas.
     """
 
     def __init__(self, spent: Callable[[], tuple[float, float]], *, now: Callable[[], float]) -> None:
@@ -94,6 +108,8 @@ class LiveStats:
         self.updates = 0
         self.reduce_waits_s: tuple[float, ...] = ()
         self._reductions = 0
+        self._vote_s = 0.0
+        self._reads = deque[_Read](maxlen=RECENT_READS)
 
     def begin(self, samples: int) -> None:
         """Start or resume the clock; `samples` is the total so far."""
@@ -115,10 +131,36 @@ class LiveStats:
             self._mark(now, samples)
 
     def reduced(self, waited_s: float) -> None:
-        """Note an update's wait for the replicas' gradients."""
+        """Note an update's wait for the replicas' counts and gradients."""
         self._reductions += 1
         if self._reductions > WARM_UP_UPDATES:
-            self.reduce_waits_s = (*self.reduce_waits_s, waited_s)[-RECENT_WAITS:]
+            self.reduce_waits_s = (*self.reduce_waits_s, self._vote_s + waited_s)[-RECENT_WAITS:]
+
+    def prepared(self, seconds: float) -> None:
+        """Count a time between two steps of the caller's loop as training, such as the wait for its next batches."""
+        self._stood_s -= seconds
+
+    def voted(self, waited_s: float) -> None:
+        """Note the wait for the replicas in the vote before a step of the caller's loop."""
+        self._vote_s = waited_s
+
+    def read(self, seconds: float, samples: int, *, processes: int) -> None:
+        """Note how long it has taken to read some training samples.
+
+        Args:
+            processes: the number of loader processes, of which one has read them; 0 for the training process.
+        """
+        self._reads.append(_Read(self._now(), seconds, samples, processes))
+
+    def loading(self) -> Loading | None:
+        """Return the recent loading time, or None if this worker reads nothing that a smaller share would spare it."""
+        reads = self._reads.copy()
+        if not reads:
+            return None
+        newest = reads[-1]
+        recent = [read for read in reads if read.time > newest.time - READING_S]
+        sample_s = sum(read.seconds for read in recent) / max(1, sum(read.samples for read in recent))
+        return Loading(sample_s / max(1, newest.processes), in_processes=newest.processes > 0)
 
     def computed(self) -> tuple[int, float] | None:
         """Return the updates and the compute seconds at the end of a recent update, or None before the first."""

@@ -321,6 +321,19 @@ class SteppedJob:
             self._worker.begin_own_batches()
         return self._worker.step(inputs, weights)
 
+    def note_loading(self, waited_s: float, reads: Iterable[tuple[float, int]], *, processes: int) -> None:
+        """Tell --replan how the next step's batches were loaded; needs no other rank.
+
+        Args:
+            waited_s: for how long the loop has waited for them.
+            reads: the seconds and the samples of each read of this pipeline's own rows.
+            processes: the loader's; 0 if it reads in this process.
+        """
+        live_stats = self._worker.live_stats
+        live_stats.prepared(waited_s)
+        for seconds, samples in reads:
+            live_stats.read(seconds, samples, processes=processes)
+
     def pass_gradients_to(self, receive: Callable[[list[tuple[nn.Parameter, Tensor | None]]], None]) -> None:
         """Call `receive` in each step from now on, with this stage's parameters and their clipped gradients."""
         stage = self._worker.stage

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from time import perf_counter
 from typing import Any
 
 from torch import nn
@@ -160,7 +161,12 @@ class SteppedRank:
         if self.worker.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
             return record
+        started = perf_counter()
         vote = self.agree(JobCall.STEP, Vote(rebuild=bool(changed), record=record))
+        waited_s = perf_counter() - started
+        self.worker.live_stats.prepared(waited_s)
+        if self.worker.world.stage == 0:  # the other stages end a step earlier, and wait here for the first
+            self.worker.live_stats.voted(waited_s)
         if vote.rebuild:
             self.worker.rebuild(self._new_task)
             self._note_parameters()

@@ -14,7 +14,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated
+from bench.fault_injection import FaultyJob
+from bench.replan import BATCH, LIMIT_S, LISTEN, SPEED, ReplanJob, emulated, replicas_command
 from tests.conftest import quick, thorough
 from tests.helpers.deadlines import QUICK_HOST_LOSS, set_deadlines
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, heturun
@@ -131,6 +132,35 @@ def test_a_slow_replica_with_one_micro_batch_gets_fewer_samples(tmp_path: Path) 
     fast, slow = map(int, re.search(r"batch sizes (\d+),(\d+)", job.relaunches()[0]).groups())
     assert fast + slow == 200 and fast > 4 * slow
     assert f"{fast},{slow}" in job.text().partition(job.relaunches()[0])[2]
+
+
+SLOW_READS = {
+    "in processes": "--loaders 2 --read-s 0.003 --loader-factor 6",
+    "in the training process": "--read-s 0.001 --loader-factor 9",
+    "under a Trainer": "--loaders 2 --read-s 0.003 --loader-factor 6 --with-trainer",
+}
+
+
+@thorough
+@pytest.mark.parametrize("flags", SLOW_READS.values(), ids=SLOW_READS)
+def test_a_replica_that_loads_slowly_gets_fewer_samples_once(tmp_path: Path, flags: str) -> None:
+    if "--with-trainer" in flags:
+        pytest.importorskip("transformers")
+    command = replicas_command("--replicas", "2", *flags.split())
+    with ReplanJob(tmp_path, command, [[HERE] * 2], more=["--replan-after", "4"]) as job:
+        job.wait_for_training(1, 45)  # at least three times the patience
+    (relaunch,) = job.relaunches()
+    assert re.match(r"rank 1 .* loads its data slowly, and is \d\.\d times slower", relaunch)
+    fast, slow = map(int, re.search(r"batch sizes (\d+),(\d+)", relaunch).groups())
+    assert fast + slow == 128 and fast > 1.5 * slow
+
+
+@thorough
+def test_without_replan_the_job_names_a_replica_that_loads_slowly(tmp_path: Path) -> None:
+    command = replicas_command("--replicas", "2", *SLOW_READS["in the training process"].split())
+    with FaultyJob(tmp_path, stages=1, pipelines=2, command=command) as job:
+        job.wait_until(lambda: "a slow replica is the cause" in job.text(), within_s=2 * LIMIT_S)
+    assert re.search(r"waits for its all-reduce \d+% .*: pipeline 1 on \S+ loads its data slowly", job.text())
 
 
 @thorough

@@ -613,7 +613,7 @@ class FitLoop(Worker):
                 self.task.criterion,
                 ends_update=updates.ends,
                 device=self.world.device,
-                shared=self.replicas.reducer.share,
+                shared=self._share_counts,
                 shares=lambda microbatch: (
                     may_differ or assignment.plan.is_unequal(microbatch // self.plan.microbatches)
                 ),

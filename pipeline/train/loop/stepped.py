@@ -391,7 +391,7 @@ class SteppedWorker(Worker):
             self.task.criterion,
             ends_update=spec.ends_update,
             device=self.world.device,
-            shared=self.replicas.reducer.share,
+            shared=self._share_counts,
             copies=lambda _: (
                 self.assignment.copies(self._counted * self.assignment.plan.microbatches) if self._is_in_pass else 1
             ),

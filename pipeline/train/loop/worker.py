@@ -80,7 +80,7 @@ from pipeline.train.saving.stateful import (
 )
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
 from pipeline.transport import device_waiter
-from pipeline.transport.protocol import Transport
+from pipeline.transport.protocol import Tensors, Transport
 
 TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
@@ -113,7 +113,8 @@ class Worker(ABC):
         self.world.last_worker = plan.spec.last_worker
         self.samples = 0  # trained by this pipeline
         self.seconds = 0.0  # spent on training them
-        self._host_reduce_s = 0.0  # of which it has waited for the replicas' gradients
+        self._host_reduce_s = 0.0  # of which it has waited for the replicas' counts and gradients
+        self._counts_wait_s = 0.0  # since the last reduction
         self.guard = RLock()  # held while the weights change, and while they are copied
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
@@ -264,7 +265,11 @@ class Worker(ABC):
         feeds = StageFeeds()
         if world.stage == 0:
             is_held = sent is not None and updates.length > 1
-            feed = make_feed(inputs, workers=self._workers, targets=targets if sent else None, is_held=is_held)
+            # Every pipeline reads the whole of a stream, so a smaller share would not shorten that.
+            on_read = self.live_stats.read if data is self.task.train and not is_stream(data) else None
+            feed = make_feed(
+                inputs, workers=self._workers, targets=targets if sent else None, is_held=is_held, on_read=on_read
+            )
             if self._workers:
                 feed = self._feeds.first_of(data.inputs, data.targets, feed, is_held=is_held)
                 feed.follow(sampler, start, stop)
@@ -295,6 +300,7 @@ class Worker(ABC):
             "updates": self.live_stats.updates,
             "step": self.stage.updates + self.stage.skipped_updates,
             "computed": self.live_stats.computed(),
+            "loading": self.live_stats.loading(),
             "trained": self.live_stats.trained(),
             "reduce_waits": self.live_stats.reduce_waits_s,
             "batches_left": self.batches_left,
@@ -345,9 +351,22 @@ class Worker(ABC):
             waited_s = perf_counter() - started
             self._host_reduce_s += waited_s
             if self.cuda_timer is None:
-                self.live_stats.reduced(waited_s)
+                self.live_stats.reduced(self._counts_wait_s + waited_s)
+            self._counts_wait_s = 0.0
 
         return {**handlers, Op.REDUCE: timed}
+
+    def _share_counts(self, counts: Tensors) -> Tensors:
+        """Average a loss's counts over the replicas. A replica that loads slowly makes the others wait here."""
+        share = partial(self.replicas.reducer.share, counts)
+        if self.cuda_timer is not None:
+            return self.cuda_timer.waiting_for_replicas(share)
+        started = perf_counter()
+        shared = share()
+        waited_s = perf_counter() - started
+        self._host_reduce_s += waited_s
+        self._counts_wait_s += waited_s
+        return shared
 
     def _busy_and_blocked_s(self) -> tuple[float, float]:
         return self.executor.busy_s, self.replicas.sync_stats().get("replicas_s", 0.0)
@@ -471,15 +490,18 @@ class Worker(ABC):
             return None
         reducer = self.replicas.reducer
         has_one_backward = self.plan.microbatches * self.settings.accumulate == 1
+        delay_reduce = None
         if isinstance(reducer, GradientReducer) and has_one_backward and has_batch_norm(self.task.model):
             # The timer needs a few backwards without an all-reduce. The very first also selects kernels.
             reducer.updates_without_overlap = 1 + REFERENCE_BACKWARDS
+            delay_reduce = partial(setattr, reducer, "updates_without_overlap", 1)
         return make_cuda_timer(
             self.world.device,
             record=self.recorder.record,
             end_step=self.recorder.end_step,
             reduced=lambda seconds: self.live_stats.reduced(seconds),
             reduces_early=lambda: isinstance(reducer, GradientReducer) and not reducer.updates_without_overlap,
+            delay_reduce=delay_reduce,
             waiter=device_waiter(self.world),
         )
 
@@ -571,12 +593,15 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
         sample_s = seconds_per_sample(task.train.inputs)
         if sample_s is not None:
             busy_cores = plan.peak_samples_per_s * sample_s
+    share = share_of_cores(plan, world)
+    if plan.settings.attempt is not None:  # --replan may have given it a small batch because it loads slowly
+        share = max(share, 1 / max(1, len(input_ranks(world))))
     return default_loader_workers(
         on_gpu=on_gpu,
         decodes=task.imagenet_style,
         augments=isinstance(task.train.inputs, DeviceNormalisable),
         is_text=plan.settings.task == "bert" and isinstance(task.train.inputs, BatchSamples),
-        spare_cores=int((threads_per_worker(1) - world.local_size) * share_of_cores(plan, world)),
+        spare_cores=int((threads_per_worker(1) - world.local_size) * share),
         stages=world.num_stages,
         microbatches=plan.steps.batches_per_epoch * plan.microbatches,
         busy_cores=busy_cores,

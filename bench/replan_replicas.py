@@ -1,4 +1,4 @@
-"""The program of `bench/replan.py`'s four replicas, whose devices and data sleep. The last replica is the slow one."""
+"""The program of `bench/replan.py`'s replicas, whose devices and data sleep. The last replica is the slow one."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from torch import nn
 
 import heturun
 
-REPLICAS = 4
 BATCH = 64  # of each replica
 SAMPLE_S = 0.003  # to compute
 
 parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--replicas", type=int, default=4, help="those of the layout")
 parser.add_argument("--device-factor", type=float, default=1.0, help="how many times slower its device is")
 parser.add_argument("--loader-factor", type=float, default=1.0, help="how many times slower it reads")
 parser.add_argument("--read-s", type=float, default=0.0, help="how long the others read a sample")
@@ -24,13 +24,13 @@ parser.add_argument("--with-trainer", action="store_true", help="use heturun.Tra
 parser.add_argument("--placement", required=True)
 options = parser.parse_args()
 rank = int(os.environ["RANK"])
-is_slow = rank == REPLICAS - 1
+is_slow = rank == options.replicas - 1
 pass_starts = [0.0]
 
 
 class Rows(torch.utils.data.Dataset):
     def __len__(self) -> int:
-        return 1000 * REPLICAS * BATCH
+        return 1000 * options.replicas * BATCH
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
         if options.read_s:
@@ -42,7 +42,7 @@ def occupy_device(samples: int) -> None:
     """Sleep for a pass. A replica makes one in each update, so the time between two gives the job's speed."""
     pass_starts.append(time.monotonic())
     if rank == 0:
-        print(f"Speed: {REPLICAS * BATCH / (pass_starts[-1] - pass_starts[-2]):.1f}", flush=True)
+        print(f"Speed: {options.replicas * BATCH / (pass_starts[-1] - pass_starts[-2]):.1f}", flush=True)
     time.sleep(samples * SAMPLE_S * (options.device_factor if is_slow else 1))
 
 
