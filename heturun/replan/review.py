@@ -119,7 +119,7 @@ class Review:
         self._devices = replanner.launch.devices
         self._has_advised = False
         self._announced: set[tuple[bool, bool]] = set()  # kinds of waits, since speeds were last steady
-        self._loads_slowly = 0  # measurements in a row in which all pipelines have
+        self._loads_slowly = 0  # measurements in a row in which all pipelines have done so
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
 
@@ -184,11 +184,17 @@ class Review:
     def _plan(self, job: ReplannedJob, decision: Decision, lost: frozenset[int]) -> None:
         """Start planning. New speeds stay in a draft, so that the measurements still show how long a change lasts."""
         monitor = self.state.monitor
+        is_for_loading = False
         if decision.change is not None:
-            replanner = self._replanner.draft()
-            _calibrate(replanner, job, self.state.estimates())
             if self._ends_mild_slowdown(job, decision.change):
                 decision = decision._replace(restores=True)
+            is_for_loading = not lost and all(map(monitor.is_of_loading, monitor.confirmed))
+            is_mild = all(change.size < CLEAR for change in monitor.confirmed)
+            if is_for_loading and is_mild and self._loads_slowly and not decision.restores:
+                self.calibrate(job)  # all replicas load slowly, and probably only compete for the same storage
+                return
+            replanner = self._replanner.draft()
+            _calibrate(replanner, job, self.state.estimates())
         elif decision.retries:
             replanner = self._replanner.draft()
             replanner.forget_slowdowns(decision.retries)
@@ -199,7 +205,7 @@ class Review:
         propose = corrected_proposer(
             replanner, self.trials, self._hosts.working(), afresh=self.guessed, without=self._hosts.failed_devices()
         )
-        if decision.change is not None and not lost and all(map(monitor.is_of_loading, monitor.confirmed)):
+        if is_for_loading:
             propose = replanner.share_proposer(self._hosts.working())
         first_host = job.plan.who(0).host
         proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))

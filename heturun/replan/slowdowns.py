@@ -288,7 +288,7 @@ class SpeedMonitor:
         estimates = Estimates({}, {})
         for worker in compute_ratios.keys() - without:
             estimates.compute_ratios[worker] = compute_ratios[worker]
-            if worker in loading:
+            if worker in loading and self.is_full:  # the first reads also start processes and open files
                 estimates.loading[worker] = loading[worker]._replace(sample_s=samples_s[worker])
         return estimates
 

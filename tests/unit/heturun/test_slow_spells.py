@@ -177,8 +177,12 @@ def test_loading_that_the_computation_hides_changes_nothing():
     assert not outcome.relaunches and not outcome.notes and not outcome.advice
 
 
-@pytest.mark.parametrize("slowdowns", [steady, slow_until(DAY_S, 2)], ids=["equal devices", "a slow device"])
-def test_a_job_whose_replicas_all_load_slowly_gets_advice_and_no_relaunch(slowdowns):
-    outcome = run(slowdowns, 300, replicas=4, pause_s=10, tick_s=10, loaders=loaders(4, 4, 4, 4))
+@pytest.mark.parametrize(
+    ("slowdowns", "first"),
+    [(steady, 4), (slow_until(DAY_S, 2), 4), (steady, 4.8)],
+    ids=["equal", "a slow device", "one a little more"],
+)
+def test_a_job_whose_replicas_all_load_slowly_gets_advice_and_no_relaunch(slowdowns, first):
+    outcome = run(slowdowns, 300, replicas=4, pause_s=10, tick_s=10, loaders=loaders(first, 4, 4, 4))
     (line,) = outcome.advice.values()
     assert not outcome.relaunches and "every replica loads its data slowly" in line and "--workers" in line
