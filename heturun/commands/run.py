@@ -148,7 +148,7 @@ def _add_replan_options(parser: Parser) -> None:
         "--replan-after",
         type=float,
         metavar="S",
-        help="seconds for which a worker must be off its speed (default: 30, or more if pauses are long)",
+        help="seconds that a slowdown or a recovery must last (default: 30, or more for long pauses and small gains)",
     )
     add(
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
