@@ -234,7 +234,7 @@ class MicrobatchFeed:
         return loaded
 
     def note_read(self, keys: list[tuple[int, int]], seconds: float) -> None:
-        if self._on_read is not None and keys != [EMPTY_KEY]:
+        if self._on_read is not None and seconds and keys != [EMPTY_KEY]:
             self._on_read(seconds, len(keys), processes=self._workers)
 
     def processes(self, keys: list[tuple[int, int]]) -> LoaderProcesses:

@@ -76,7 +76,9 @@ class StreamProcesses(LoaderProcesses):
         if outcome is None:
             return self._received(self._local_reader.read_for_sending(read.keys))
         self._read_ahead()
-        return super().result(outcome)
+        loaded = super().result(outcome)
+        read.seconds = outcome.seconds
+        return loaded
 
     def _read_ahead(self) -> None:
         while self._unread and not self._stream.is_far_ahead:

@@ -265,8 +265,9 @@ class Worker(ABC):
         feeds = StageFeeds()
         if world.stage == 0:
             is_held = sent is not None and updates.length > 1
-            # Every pipeline reads the whole of a stream, so a smaller share would not shorten that.
-            on_read = self.live_stats.read if data is self.task.train and not is_stream(data) else None
+            # Every pipeline reads the whole of a stream. A smaller share shortens only its processes' `collate`.
+            shrinks_with_share = not is_stream(data) or self._workers > 0
+            on_read = self.live_stats.read if data is self.task.train and shrinks_with_share else None
             feed = make_feed(
                 inputs, workers=self._workers, targets=targets if sent else None, is_held=is_held, on_read=on_read
             )
