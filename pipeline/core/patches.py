@@ -278,7 +278,22 @@ GLOBAL_LOADER = Patch(
     "transformers",
     "Trainer.get_train_dataloader Trainer._train_batch_size Trainer.data_collator "
     "TrainingArguments.per_device_train_batch_size",
-    "Every rank reads the global batch, and keeps its samples to collate micro-batches from.",
+    "Every rank's sampler yields the global batch, and its samples are kept to collate micro-batches from.",
+)
+OWN_ROWS = Patch(
+    "accelerate",
+    "DataLoaderShard.base_dataloader DataLoaderShard.device",
+    "A copy of the loader reads one pipeline's rows, and leaves them on the host until a stage needs them.",
+)
+COLLATOR_SEED = Patch(
+    "transformers",
+    "DataCollatorForLanguageModeling.seed DataCollatorForLanguageModeling.generator",
+    "Its own generator would give the rows of every pipeline the same masks.",
+)
+STATE_IN_UPDATE = Patch(
+    "transformers",
+    "TrainerState.global_step TrainerState.epoch TrainerState.num_input_tokens_seen",
+    "What compute_loss has logged is known only after the update has been counted.",
 )
 AS_PROCESS_ZERO = Patch(
     "accelerate",
@@ -338,8 +353,8 @@ DPO_PRECOMPUTE = Patch(
 )
 TRL_RECORDS = Patch(
     "trl",
-    "Trainer._metrics Trainer._total_train_tokens",
-    "TRL records one value per batch, while compute_loss runs once per micro-batch.",
+    "Trainer._metrics Trainer._stored_metrics Trainer._total_train_tokens",
+    "TRL records one value per batch, while compute_loss runs once per micro-batch, or in another pipeline.",
 )
 
 # --- a Trainer's evaluation
@@ -357,7 +372,7 @@ EVALUATION_IN_PARTS = Patch(
 )
 SHARED_EVALUATION = Patch(
     "transformers",
-    "Trainer.prediction_step Trainer.preprocess_logits_for_metrics CallbackHandler.on_prediction_step",
+    "Trainer.prediction_step Trainer.preprocess_logits_for_metrics",
     "The pipelines divide the batches, and Trainer's loop then collects their results.",
 )
 

@@ -1,7 +1,8 @@
 """Divide the batches of a Trainer's step among the pipelines and into micro-batches, without changing the loss.
 
-Every rank loads the global batches that one process would. Trainer adds up one loss per batch j, which is either a mean
-over the batch's n_j items, or their sum divided by `num_items_in_batch`, N. Its micro-batch i, of n_i items, gets
+The global batches are those of one process; a rank has loaded them, or its pipeline's rows of them (`feed.py`). Trainer
+adds up one loss per batch j, which is either a mean over the batch's n_j items, or their sum divided by
+`num_items_in_batch`, N. Its micro-batch i, of n_i items, gets
 
     weight = n_i / n_j        num_items_in_batch = N * weight
 
@@ -36,29 +37,30 @@ class _Samples:
     samples: Sequence[Any]
 
 
-class KeepingCollator:
-    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers.
+class StandIn:
+    """Has the attributes of a part of the program's loader, which subclasses and libraries read and set."""
 
-    Its attributes are those of the collator, which subclasses read and set when they build their loaders.
-    """
+    _original: Any
 
-    _collate: Callable[[Any], Any]
-
-    def __init__(self, collate: Callable[[Any], Any]) -> None:
-        vars(self)["_collate"] = collate
+    def __init__(self, original: Any) -> None:
+        vars(self)["_original"] = original
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_collate" or name.startswith("__"):  # as while it is unpickled in a loader's process
+        if name == "_original" or name.startswith("__"):  # as while it is unpickled in a loader's process
             raise AttributeError(name)
-        return getattr(self._collate, name)
+        return getattr(self._original, name)
 
     @override
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._collate, name, value)
+        setattr(self._original, name, value)
+
+
+class KeepingCollator(StandIn):
+    """Adds its samples to a batch that has no row per sample, such as packed sequences or pairs of answers."""
 
     def __call__(self, samples: Sequence[Any]) -> Any:
         copies = _copies(samples)
-        batch = self._collate(samples)
+        batch = self._original(samples)
         if not isinstance(batch, Mapping):
             return batch
         rows = Rows(dict(batch)).samples(len(samples))
@@ -67,13 +69,21 @@ class KeepingCollator:
         return {**batch, SAMPLES: _Samples(copies)}
 
 
+def without_samples(inputs: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in inputs.items() if key != SAMPLES}
+
+
 def _copies(samples: Sequence[Any]) -> list[Any]:
     """Return samples that a collator may remove keys from."""
     return [dict(sample) if isinstance(sample, Mapping) else sample for sample in samples]
 
 
-class GlobalBatch:
-    """A batch of all pipelines. `prepare` is applied to whatever has been collated.
+class Batch:
+    """A batch of all pipelines, or one pipeline's rows of it.
+
+    Args:
+        prepare: is applied to whatever has been collated.
+        is_for_another_device: whether the stage copies its parts, which may then be views, and so stay pinned.
 
     Attributes:
         size: the number of its samples.
@@ -83,7 +93,14 @@ class GlobalBatch:
         UserError: it is no dict.
     """
 
-    def __init__(self, inputs: Mapping[str, Any], collate: Callable[[Any], Any], prepare: Callable[[Any], Any]) -> None:
+    def __init__(
+        self,
+        inputs: Mapping[str, Any],
+        collate: Callable[[Any], Any],
+        prepare: Callable[[Any], Any],
+        *,
+        is_for_another_device: bool = False,
+    ) -> None:
         if not hasattr(inputs, "items"):
             raise UserError(
                 f"the loader yields a {type(inputs).__name__}, but heturun can only divide a dict of tensors; let the "
@@ -92,7 +109,8 @@ class GlobalBatch:
         self._kept = inputs.get(SAMPLES)
         self._collate = collate
         self._prepare = prepare
-        self.inputs = dict(prepare({key: value for key, value in inputs.items() if key != SAMPLES}))
+        self._has_views = is_for_another_device
+        self.inputs = dict(prepare(without_samples(inputs)))
         if self._kept is not None:
             self.size = len(self._kept.samples)
             self.is_divisible = True
@@ -110,13 +128,15 @@ class GlobalBatch:
         """Return the batch of these samples; after the last comes the first again."""
         if rows == range(self.size):
             return self.inputs
+        if self._kept is None and self._has_views and isinstance(rows, range) and rows.stop <= self.size:
+            return dict(Rows(self.inputs).select(self.size, slice(rows.start, rows.stop)))
         indices = [row % self.size for row in rows]
         if self._kept is None:
             return dict(Rows(self.inputs).select(self.size, indices))
         samples = _copies([self._kept.samples[index] for index in indices])
         return dict(self._prepare(self._collate(samples)))
 
-    def subset(self, rows: Sequence[int]) -> GlobalBatch:
+    def subset(self, rows: Sequence[int]) -> Batch:
         """Return these samples as a batch that can be divided further."""
         subset = copy.copy(self)
         subset.inputs = self.part(rows)
@@ -125,7 +145,7 @@ class GlobalBatch:
             subset._kept = _Samples([self._kept.samples[row] for row in rows])
         return subset
 
-    def with_padding(self, rows: range, labels: LabelCount) -> GlobalBatch | None:
+    def with_padding(self, rows: range, labels: LabelCount) -> Batch | None:
         """Return the batch with the last third of these rows turned into padding; None if they cannot be."""
         shape = self.inputs[labels.key].shape
         if self._kept is not None or shape[-1] < 3 or not self.inputs[labels.key].is_signed():
@@ -179,17 +199,58 @@ def microbatch(
     return {"inputs": inputs, **tensors}
 
 
+class Usage(NamedTuple):
+    """What Trainer's loop counts of some batches, and the `shape` of one batch's main input."""
+
+    flos: float
+    tokens: int
+    shape: tuple[int, ...] = ()
+
+
+class Shares(NamedTuple):
+    """What a pipeline has read of the global batches of an update.
+
+    Attributes:
+        samples: of each batch. Where there are none, another pipeline's sample stands in.
+        order: a checksum of the indices of all pipelines' samples.
+        digests: what the ranks compare of their data, in the first update of a training.
+        read_whole: returns the step of the global batches; None if a subclass has changed the rows.
+    """
+
+    samples: Sequence[int]
+    usage: Sequence[Usage]
+    order: int
+    digests: list[int | None] | None
+    read_whole: Callable[[], Step] | None
+
+    def size_of(self, index: int, batch: Batch) -> int:
+        return batch.size if batch.is_divisible else self.samples[index]
+
+
+class Total(NamedTuple):
+    """The size of a global batch, the number that its loss is a mean of, and its `least` and `most` in a sample."""
+
+    samples: int
+    counted: float
+    least: float = 0.0
+    most: float = 0.0
+
+
 class Step(NamedTuple):
     """The batches of one update.
 
     Attributes:
         items: Trainer's `num_items_in_batch`.
         is_scaled: whether Trainer adds the batches' losses up, rather than averaging them.
+        needs_loss_at_once: as in `StepTotals`.
+        shares: None if the batches are the global ones; else they and `items` are of this pipeline's rows.
     """
 
-    batches: Sequence[GlobalBatch]
-    items: Any
+    batches: Sequence[Batch]
+    items: float | None
     is_scaled: bool
+    needs_loss_at_once: bool
+    shares: Shares | None = None
 
 
 class Part(NamedTuple):
@@ -212,11 +273,13 @@ class Division:
         count: what the loss is a mean of; None for the samples.
         parts: the micro-batches that a pipeline makes of its share.
         min_samples: the smallest micro-batch that the model accepts.
+        compares_samples: whether it matters if all samples of a batch have the same weight.
     """
 
     count: Count | None
     parts: int = 1
     min_samples: int = 1
+    compares_samples: bool = False
 
     def weight(self, part: Mapping[str, Any], whole: Mapping[str, Any], of_samples: float) -> float:
         """Return the fraction of a batch's loss that a part with this fraction of its samples stands for."""
@@ -224,32 +287,50 @@ class Division:
             return of_samples
         return float(self.count(part)) / (float(self.count(whole)) or 1.0)
 
-    def is_even(self, batch: GlobalBatch) -> bool:
-        """Whether all samples of a batch have the same weight."""
-        return self.count is None or len({float(self.count(batch.part([row]))) for row in range(batch.size)}) == 1
+    def total_of(self, batch: Batch) -> Total:
+        if self.count is None:
+            return Total(batch.size, batch.size)
+        counts = _counts_of_rows(batch, self.count) if self.compares_samples else [0.0]
+        return Total(batch.size, float(self.count(batch.inputs)), min(counts), max(counts))
 
-    def microbatches(self, step: Step, rows_of: Callable[[int], range], numbers: Iterator[int]) -> list[Part]:
-        """Return one pipeline's micro-batches of a step.
+    def microbatches(
+        self, step: Step, totals: Sequence[Total], own_rows: Sequence[range], numbers: Iterator[int]
+    ) -> list[Part]:
+        """Return one pipeline's micro-batches of a step, whose `items` are those of all pipelines.
 
         Args:
-            rows_of: the size of a batch -> the pipeline's rows of it.
+            totals, own_rows: of each global batch, and the pipeline's rows of the step's batch.
             numbers: gives each micro-batch its number.
         """
-        scale: float = sum(self.count is None or self.count(batch.inputs) > 0 for batch in step.batches)
+        scale: float = sum(total.counted > 0 for total in totals)
         if not step.is_scaled:
             scale /= len(step.batches)
         parts = []
-        for index, batch in enumerate(step.batches):
-            share = rows_of(batch.size)
+        for index, (batch, total, share) in enumerate(zip(step.batches, totals, own_rows, strict=True)):
             count = max(1, min(self.parts, len(share) // self.min_samples)) if batch.is_divisible else 1
             for rows in filter(None, shares(share, [1] * count)):
                 inputs = batch.part(rows)
-                weight = self.weight(inputs, batch.inputs, len(rows) / batch.size)
-                parts.append(Part(microbatch(inputs, weight, step.items, scale, next(numbers)), len(rows), index))
+                samples = len(rows)
+                if step.shares is not None and not batch.is_divisible:
+                    samples = step.shares.size_of(index, batch)
+                weight = samples / total.samples
+                if self.count is not None:
+                    weight = float(self.count(inputs)) / (total.counted or 1.0)
+                parts.append(Part(microbatch(inputs, weight, step.items, scale, next(numbers)), samples, index))
         if parts:
             return parts
 
         # A pipeline without samples must still make the step.
         batch = step.batches[0]
-        rows = range(min(self.min_samples, batch.size))
+        rows = range(min(self.min_samples, totals[0].samples) if batch.is_divisible else batch.size)
         return [Part(microbatch(batch.part(rows), 0.0, step.items), len(rows), None)]
+
+
+def _counts_of_rows(batch: Batch, count: Count) -> list[float]:
+    """Return the count of each sample of a batch."""
+    if isinstance(count, LabelCount) and batch.has_rows:
+        labels = batch.inputs[count.key][..., 1:] if count.shifted else batch.inputs[count.key]
+        is_counted = labels.long() != count.ignored
+        counts: list[float] = is_counted.reshape(batch.size, -1).sum(1).tolist()
+        return counts
+    return [float(count(batch.part([row]))) for row in range(batch.size)]

@@ -19,6 +19,7 @@ from pipeline.core.shares import proportional_shares
 from pipeline.core.tested_versions import tested_range
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
+from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.models.python_state import is_ours, names_in
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import FOR_TRAINER
@@ -34,6 +35,7 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "training_step": "model inputs num_items_in_batch",
     "get_total_train_batch_size": "args",
     "_get_num_items_in_batch": "batch_samples device",
+    "_track_num_input_tokens": "inputs",
     "_prepare_inputs": "inputs",
     "_move_model_to_device": "model device",
     "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
@@ -186,6 +188,15 @@ def check_overrides(kind: type, names: Iterable[str]) -> None:
         raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
 
 
+def is_overridden(trainer: Any, name: str) -> bool:
+    """Whether the program or a framework has replaced a method; the overrides of transformers and TRL are known."""
+    owners = [base for base in type(trainer).__mro__ if name in vars(base) and base is not trl_class(trainer)]
+    modules = [base.__module__ for base in owners]
+    if name in vars(trainer):
+        modules.append(str(getattr(vars(trainer)[name], "__module__", None)))
+    return not all(is_ours(module) or module.startswith("transformers.") for module in modules)
+
+
 def check_arguments(args: Any) -> None:
     """Raise `UserError` if `TrainingArguments` ask for something that a pipeline cannot do."""
     refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
@@ -194,7 +205,7 @@ def check_arguments(args: Any) -> None:
         refused = [(name, why) for name, why in refused if name != "average_tokens_across_devices"]
     problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
     if args.accelerator_config.dispatch_batches:
-        problems.append(("dispatch_batches=True in accelerator_config", "every rank reads the global batch"))
+        problems.append(("dispatch_batches=True in accelerator_config", "every pipeline reads its own batches"))
     optim = getattr(args.optim, "value", args.optim)
     if "lomo" in optim or "layerwise" in optim:
         problems.append((f"optim={optim}", "it updates the weights during the backward pass"))

@@ -2,6 +2,7 @@
 
     a data set or sampler says that it is one rank's share    refuse: the other shares would not be trained on
     the ranks would make different numbers of steps           refuse
+    the same samples and indices, other random numbers        each pipeline reads its own rows
     the same samples in another order                         all use one rank's batches
     other samples, as after an unseeded split                 the same, with a warning
     a sampler that may leave samples out                      the same, with a warning
@@ -90,11 +91,14 @@ class TrainingData:
         return {"digests": sorted(digests), "is_complete": is_complete}
 
 
-def judge(ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: int) -> Verdict:
+def judge(
+    ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: int, have_one_order: bool = False
+) -> Verdict:
     """Return the verdict on each rank's `describe_loop` and `describe_samples`.
 
     Args:
         source: the rank whose batches all pipelines can use; None if they cannot send each other any.
+        have_one_order: whether the ranks' samplers are known to yield the same indices.
     """
     digests = [set(rank["digests"]) for rank in ranks]
     have_common_samples = bool(set.intersection(*digests))
@@ -106,6 +110,8 @@ def judge(ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: 
     if refusal is not None:
         return Verdict(refusal=refusal)
 
+    if have_same_samples and have_one_order:
+        return Verdict()
     is_shared = source is not None and (have_common_samples or pipelines == 1)
     read_all = all(rank["reads_all"] for rank in ranks)  # else a sampler of the user's may divide them by rank
     if have_same_samples and read_all and (is_shared or pipelines == 1):

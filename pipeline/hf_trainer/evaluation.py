@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
-from itertools import cycle, islice
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import transformers
-from accelerate.utils import send_to_device
 from torch import nn
-from transformers.trainer_utils import has_length
 
 from pipeline.core import patches
 from pipeline.frontend.own_module import replaced
+from pipeline.hf_trainer.checks import is_overridden
 from pipeline.hf_trainer.dpo_precompute import Precomputing
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.evaluation_steps import EvaluationSteps
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.row_reading import why_whole
+from pipeline.hf_trainer.shared_evaluation import SharedEvaluation, inform_of_unshared
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
-from pipeline.models.global_rng import kept_generators
 
 
 class Evaluations:
@@ -55,6 +54,13 @@ class Evaluations:
         self._inherited_step = inherited_step
         self._evaluation_loops = 0  # that have run
         self._evaluation_steps: EvaluationSteps | None = None  # of the loop that is running
+        self._shared: SharedEvaluation | None = None  # likewise
+        self._persistent_loaders = WeakKeyDictionary[Any, Any]()
+
+    @property
+    def has_voted(self) -> bool:
+        """Whether the ranks have voted on the evaluation's batch at hand already, and none had a signal."""
+        return self._shared is not None and self._shared.has_voted
 
     def share_metrics_of(self, name: str) -> None:
         """Make a method return the main rank's metrics. An override could not: a subclass may add some after it."""
@@ -124,13 +130,15 @@ class Evaluations:
         job = self._jobs.ensure_started(dataloader)
         job.synchronise()
         loss_only = trainer.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
-        batches: Any = EvaluationBatches(dataloader, job.peers.batch_group)
+        own_step = trainer.prediction_step if is_overridden(trainer, "prediction_step") else None
+        batches = self._batches_of(dataloader, own_step=own_step, loss_only=loss_only, ignore_keys=ignore_keys)
         with job.methods.evaluating(), ExitStack() as stack:
             stack.callback(setattr, trainer.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
             if job.is_split or job.batch.max_microbatches > 1:
                 stack.enter_context(self._stepping_through_the_stages())
-            if self._may_share(dataloader):
-                stack.enter_context(self._predicting_ahead(batches, loss_only, ignore_keys))
+            if isinstance(batches, SharedEvaluation):
+                stack.enter_context(replaced(self, _shared=batches))
+                stack.callback(batches.close)
             output: Any = self._stock.evaluation_loop(batches, description, loss_only, ignore_keys, metric_key_prefix)
         self._evaluation_loops += 1
         job.compare_evaluation_data(batches.checksum, metric_key_prefix)
@@ -169,48 +177,20 @@ class Evaluations:
     def _steps_of_transformers(self) -> tuple[Callable[..., Any], ...]:
         return self._inherited_step, transformers.Seq2SeqTrainer.prediction_step
 
-    def _may_share(self, loader: Any) -> bool:
-        """Whether the pipelines may divide an evaluation: none may be lost, and no subclass sees the batches."""
-        trainer = self._trainer
-        kind = type(trainer)
-        has_stock_step = kind.prediction_step in self._steps_of_transformers()
-        is_stock = has_stock_step and kind.compute_loss is transformers.Trainer.compute_loss
-        has_peers = self._jobs.world.num_pipelines > 1 and not self._jobs.running.settings.elastic
-        return is_stock and has_peers and has_length(loader) and not trainer.args.batch_eval_metrics
-
-    @contextmanager
-    def _predicting_ahead(self, loader: Any, loss_only: bool, ignore_keys: list[str] | None) -> Iterator[None]:
-        """Let the pipelines take the batches in turn; in the body, `prediction_step` returns their results."""
-        trainer = self._trainer
+    def _batches_of(self, loader: Any, *, own_step: Any, loss_only: bool, ignore_keys: list[str] | None) -> Any:
+        """Return what Trainer's loop iterates in place of the loader."""
         job = self._jobs.running
-        handler = trainer.callback_handler
-        results = deque[Any]()
-        handler.eval_dataloader = loader
-        preprocess = trainer.preprocess_logits_for_metrics
-        trainer.model.eval()
-        with kept_generators(self._jobs.world.device):  # so that the loop draws the same batches
-            batches = iter(loader)
-            while turn := list(islice(batches, job.num_pipelines)):
-                if job.pipeline < len(turn):
-                    inputs = turn[job.pipeline]
-                    loss, logits, labels = trainer.prediction_step(
-                        trainer.model, inputs, loss_only, ignore_keys=ignore_keys
-                    )
-                    if preprocess is not None and logits is not None:
-                        logits = preprocess(logits, labels)
-                    results.append(send_to_device((loss, logits, labels), "cpu"))
-                for _ in turn:
-                    trainer.control = handler.on_prediction_step(trainer.args, trainer.state, trainer.control)
-        sources = cycle(range(job.num_pipelines))
-
-        def prediction_step(*_: Any, **__: Any) -> Any:
-            source = next(sources)
-            return job.peers.from_pipeline(source, results.popleft() if source == job.pipeline else None)
-
-        with (
-            patches.SHARED_EVALUATION.applied(
-                trainer, prediction_step=prediction_step, preprocess_logits_for_metrics=None
-            ),
-            patches.SHARED_EVALUATION.applied(handler, on_prediction_step=lambda args, state, control: control),
-        ):
-            yield
+        if job.num_pipelines > 1:
+            reason = why_whole(loader, is_elastic=job.settings.elastic)
+            if reason is None:
+                return SharedEvaluation(
+                    self._trainer,
+                    job,
+                    loader,
+                    self._persistent_loaders,
+                    own_step=own_step,
+                    loss_only=loss_only,
+                    ignore_keys=ignore_keys,
+                )
+            inform_of_unshared(job, reason)
+        return EvaluationBatches(loader, job.peers.batch_group)

@@ -30,6 +30,7 @@ from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import NOT_FOR_THE_MODEL
+from pipeline.hf_trainer.exchange import checksum_of_tensors
 from pipeline.hf_trainer.forward_passes import NotInStages, StoresObjects
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.hf_trainer.loss_mean import Mean
@@ -39,7 +40,6 @@ from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.side_effects import SideEffects
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.loading.counting import Count, LabelCount
-from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.modes import all_modules
 from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import tree_map_only
@@ -287,7 +287,8 @@ class EvaluationSteps:
 
         def run(microbatches: Sequence[Mapping[str, Any]], is_test: bool) -> list[Output]:
             watched = {**code, **job.loss.added_to_state()}
-            effects = SideEffects(job.model, self._device, watched, self._owners(), job.loss.other_models())
+            owners = owners_of_attributes(self._trainer, job)
+            effects = SideEffects(job.model, self._device, watched, owners, job.loss.other_models())
             results = job.passes.run(
                 lambda model, part: as_plain(tuple(function(model, part))),
                 microbatches,
@@ -315,14 +316,6 @@ class EvaluationSteps:
             )
         return output
 
-    def _owners(self) -> dict[str, object]:
-        """Return, by name, the trainer, its state, and the modules whose attributes the loss was seen to assign."""
-        owners: dict[str, object] = {"self": self._trainer, "self.state": self._trainer.state}
-        for name in self._job.cut_plan.assigned:
-            path = name.rpartition(".")[0]
-            owners[f"model.{path}".rstrip(".")] = self._job.model.get_submodule(path)
-        return owners
-
     def _may_split(self) -> bool:
         """Whether a batch's rows may be independent. Under TRL they are, since its losses pair them after the model."""
         kind = self._job.loss_kind
@@ -335,13 +328,22 @@ class EvaluationSteps:
         job = self._job
         plan = job.cut_plan
         is_training = any(module.training for module in all_modules(job.model))
-        batch_checksum = checksum_of_inputs(tensors_in(sorted(batch.items())))
+        batch_checksum = checksum_of_tensors(tensors_in(sorted(batch.items()))) if job.world.num_stages > 1 else 0
         if not job.passes.are_alike([batch_checksum, is_training]):
             raise NotInStages("the stages have different inputs")
         if is_training:
             raise NotInStages("the model is in training mode")
         if any(plan.attributes.values()) or plan.carried:
             raise NotInStages("the forward leaves values in the model's attributes")
+
+
+def owners_of_attributes(trainer: Any, job: TrainerJob) -> dict[str, object]:
+    """Return, by name, the trainer, its state, and the modules whose attributes the loss was seen to assign."""
+    owners: dict[str, object] = {"self": trainer, "self.state": trainer.state}
+    for name in job.cut_plan.assigned:
+        path = name.rpartition(".")[0]
+        owners[f"model.{path}".rstrip(".")] = job.model.get_submodule(path)
+    return owners
 
 
 def _moved(value: T, device: torch.device | str) -> T:

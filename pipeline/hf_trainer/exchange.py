@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from pipeline.models.checksums import checksum_of_inputs
+from pipeline.models.checksums import checksum_of_inputs, fast_checksum
 from pipeline.models.replay.structure import Described, Known
 
 MAX_METRIC_CHARACTERS = 1 << 16  # of one metric as JSON; the coordinator's messages are limited
+COPIED_ELEMENTS = 1 << 16  # of the largest tensor that is copied to the host for a checksum
 
 
 def sendable(metrics: Mapping[Any, Any]) -> dict[str, Any]:
@@ -39,4 +40,11 @@ def digest(value: Any) -> int:
         value = {key: value[key] for key in sorted(value, key=str)}
     described = Described(value, Known())
     dense = [tensor for tensor in described.tensors if tensor.layout is torch.strided and not tensor.is_nested]
-    return zlib.crc32(json.dumps(described.tree).encode(), checksum_of_inputs(dense))
+    return zlib.crc32(json.dumps(described.tree).encode(), checksum_of_tensors(dense))
+
+
+def checksum_of_tensors(tensors: Sequence[Tensor]) -> int:
+    """Return a checksum for which no large tensor leaves its device."""
+    small = [tensor for tensor in tensors if tensor.numel() <= COPIED_ELEMENTS]
+    of_large = [fast_checksum(tensor) for tensor in tensors if tensor.numel() > COPIED_ELEMENTS]
+    return zlib.crc32(repr(of_large).encode(), checksum_of_inputs(small))

@@ -14,12 +14,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from pipeline.cluster.world import World
+from pipeline.core.agreement import Record, decode_inner_record, encode_record
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost, UserError
 from pipeline.export.model_files import ModelFiles
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.start import describe_batch
-from pipeline.hf_trainer.batches import GlobalBatch, Step, microbatch
+from pipeline.hf_trainer.batches import Batch, Step, microbatch
 from pipeline.hf_trainer.checks import options_of
 from pipeline.hf_trainer.differing_data import SEED_REMEDY, TrainingData
 from pipeline.hf_trainer.exchange import sendable
@@ -28,6 +29,8 @@ from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.loss_mean import LossKind, Mean, MeanTest
 from pipeline.hf_trainer.model_methods import ModelMethods
+from pipeline.hf_trainer.step_report import StepReport
+from pipeline.hf_trainer.step_totals import StepTotals
 from pipeline.hf_trainer.updates import Updates
 from pipeline.hf_trainer.whole.saving import Saving
 from pipeline.hf_trainer.whole.state import ModelState
@@ -138,6 +141,11 @@ class TrainerJob:
         return self._loop.batch
 
     @property
+    def batch_sizes(self) -> tuple[int, ...]:
+        """Of each pipeline; known before the start."""
+        return self.batch.sizes if self.is_started else BatchPlan.of(self.settings, self.num_pipelines).sizes
+
+    @property
     def least_samples(self) -> int:
         return self._loop.least_samples
 
@@ -199,7 +207,7 @@ class TrainerJob:
 
     # --- training
 
-    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any], *, for_training: bool) -> None:
+    def start(self, batch: Batch, count_items: Callable[[Any], Any], *, for_training: bool) -> None:
         """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
         while self._running:
             self._running.pop().close()
@@ -252,7 +260,7 @@ class TrainerJob:
                 "stage; to keep it, resume from a checkpoint or give --partition"
             )
 
-    def _may_keep_records(self, test: MeanTest, batch: GlobalBatch) -> bool:
+    def _may_keep_records(self, test: MeanTest, batch: Batch) -> bool:
         loss = self.loss
         return loss.has_own_log and loss.is_custom and not (loss.has_labels and test.depends_on_records(batch))
 
@@ -268,7 +276,7 @@ class TrainerJob:
                 "for several calls, heturun --split in place of --trainer leaves each stage only its share"
             )
 
-    def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
+    def _data_of(self, batch: Batch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
         """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
 
         def as_microbatch(inputs: Mapping[str, Any]) -> dict[str, Any]:
@@ -289,13 +297,24 @@ class TrainerJob:
         )
         return replace(data, batches=data.batches.with_samples(sample))
 
-    def update(self, step: Step, data: TrainingData) -> float:
-        """Make one update, and return the loss of the global batches; the same on all ranks."""
+    def update(self, step: Step, data: TrainingData) -> StepTotals:
+        """Make one update, and return what the ranks have agreed on before it. Its report is then due."""
         undoing_records = nullcontext() if self.loss.keeps_records else self.loss.undoing_records(keeps_state=True)
         with undoing_records, self.call():
             update = self._updates.run(step, data, self.gradients)
         self.is_mid_training = True
-        return self._updates.join(step, data, update)
+        self._updates.prepare_report(update)
+        return update.totals
+
+    def report(self) -> None:
+        """Agree on the last update's report if it is due, after which `last_loss` and `log_calls` are known."""
+        if self.is_started and self._updates.due_report is not None:
+            self._updates.take_report(self.peers.agree(self._updates.due_report))
+
+    @property
+    def last_loss(self) -> float:
+        """The loss of the last update's global batches; the same on all ranks."""
+        return self._updates.loss
 
     @property
     def was_skipped(self) -> bool:
@@ -317,6 +336,11 @@ class TrainerJob:
         """Whether the ranks have loaded different training batches."""
         return self._updates.data_differ
 
+    @property
+    def uses_one_ranks_batches(self) -> bool:
+        """Whether, for that reason, one rank sends all pipelines their rows."""
+        return self._updates.uses_one_ranks_batches
+
     # --- between two updates
 
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
@@ -324,10 +348,21 @@ class TrainerJob:
         with self.call(runs_model=False):
             return self._loop.vote(wishes)
 
+    def vote_after_update(self, wishes: Iterable[str]) -> Vote:
+        """Like `vote`, and `report` in the same agreement."""
+        report = self._updates.due_report
+        if report is None:
+            return self.vote(wishes)
+        with self.call(runs_model=False):
+            vote = self._loop.vote(wishes, encode_record(report))
+        self._updates.take_report(decode_inner_record(StepReport, vote.record))
+        return vote
+
     def synchronise(self) -> None:
-        """Give all pipelines the same weights and statistics."""
+        """Give all pipelines the same weights and statistics, and the records of all updates."""
         with self.call():
             self._loop.synchronise()
+        self.report()
 
     def stop(self, vote: Vote, step: int) -> None:
         """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
@@ -386,6 +421,12 @@ class TrainerJob:
             )
 
     # --- evaluation
+
+    def vote_in_evaluation(self, record: Record) -> tuple[Vote, Record]:
+        """Return the job's signals, and the fold of the ranks' records."""
+        with self.call(runs_model=False):
+            vote = self._loop.vote((), encode_record(record), JobCall.EVALUATE)
+        return vote, decode_inner_record(type(record), vote.record)
 
     def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
         """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""

@@ -17,7 +17,7 @@ from pipeline.errors import UserError
 from pipeline.frontend.job import join_job
 from pipeline.frontend.options import resolve_options
 from pipeline.hf_trainer import checks
-from pipeline.hf_trainer.batches import GlobalBatch, KeepingCollator
+from pipeline.hf_trainer.batches import Batch, KeepingCollator
 from pipeline.hf_trainer.identity import describe_trainer
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.hf_trainer.loss import TrainerLoss
@@ -121,7 +121,7 @@ class Jobs:
             return nullcontext()
         return patches.MODEL_SIZE.applied(self._trainer.model, num_parameters=lambda **_: self._model_size)
 
-    def start(self, batch: GlobalBatch) -> None:
+    def start(self, batch: Batch) -> None:
         trainer = self._trainer
         self.count_parameters()
         settle_models(trainer.model, others=vars(trainer).values())
@@ -143,14 +143,14 @@ class Jobs:
             with kept_generators(self.world.device):
                 if trainer.train_dataset is not None:
                     loader = self.global_loader(partial(type(trainer).get_train_dataloader, trainer))
-                batch = self.global_batch(next(iter(loader)))
+                batch = self.batch_of(next(iter(loader)))
             labels = [batch.inputs.get(name) is not None for name in trainer.label_names] or [trainer.can_return_loss]
             job.loss.has_labels = trainer.train_dataset is not None or all(labels)
             self.start(batch)
         return job
 
-    def global_batch(self, inputs: Any) -> GlobalBatch:
-        return GlobalBatch(inputs, self._trainer.data_collator, self._trainer._prepare_inputs)
+    def batch_of(self, inputs: Any) -> Batch:
+        return Batch(inputs, self._trainer.data_collator, self._trainer._prepare_inputs)
 
     def global_loader(self, make_loader: Any) -> Any:
         """Return the loader that a single process would have for the batches of all pipelines."""

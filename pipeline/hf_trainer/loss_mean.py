@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.hf_trainer.batches import Division, GlobalBatch, microbatch
+from pipeline.hf_trainer.batches import Batch, Division, microbatch
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.models.global_rng import kept_generators, seeded
@@ -159,7 +159,7 @@ class MeanTest:
             return self._sum_class_weights
         return self.labels
 
-    def run(self, batch: GlobalBatch) -> Mean:
+    def run(self, batch: Batch) -> Mean:
         """Return what the loss is, or what the user has stated.
 
         Raises:
@@ -184,7 +184,7 @@ class MeanTest:
         )
         return mean
 
-    def depends_on_records(self, batch: GlobalBatch) -> bool:
+    def depends_on_records(self, batch: Batch) -> bool:
         """Return whether the loss changes by what its earlier calls have stored in the trainer."""
         example = batch.subset(range(min(batch.size, 2))) if batch.is_divisible else batch
         once = _Setting(perturbation=0.0, is_late=True)
@@ -209,7 +209,7 @@ class MeanTest:
         self.couples_samples = values.get("couples_samples", _has_batch_norm(self._model))
         return Mean[values["mean"]]
 
-    def _find(self, batch: GlobalBatch, example: Mapping[str, Any], stated: Mean | None) -> Mean:
+    def _find(self, batch: Batch, example: Mapping[str, Any], stated: Mean | None) -> Mean:
         self.labels = choose_count(self._model, example, loss=None, count=None, conditions=self._conditions)
         if stated is Mean.LABELS and self.labels is None:
             raise UserError(
@@ -228,7 +228,7 @@ class MeanTest:
                 self.couples_samples = self._couples_in_training(compared, whole_losses)
             return mean
 
-    def _couples_in_training(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> bool:
+    def _couples_in_training(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> bool:
         """Return whether training mode couples samples. Where the loss is random there, only BatchNorm is found."""
         in_evaluation = next(iter(whole_losses), _Setting())
         training = replace(in_evaluation, is_training=True)
@@ -256,7 +256,7 @@ class MeanTest:
             )
         return _STATED[stated]
 
-    def _unequal_rows(self, batch: GlobalBatch) -> list[int]:
+    def _unequal_rows(self, batch: Batch) -> list[int]:
         """Return a few rows: the first third has the fewest labels or the lowest classes, and the rest the most."""
         rows = list(range(min(batch.size, SEARCHED_SAMPLES)))
         if isinstance(self.labels, LabelCount):
@@ -276,7 +276,7 @@ class MeanTest:
             del rows[first_third : first_third - COMPARED_SAMPLES]
         return rows
 
-    def _test(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> Mean:
+    def _test(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> Mean:
         if self._has_router_loss:
             return Mean.ROUTER
         if not whole_losses or batch.size == 1:
@@ -291,7 +291,7 @@ class MeanTest:
                 return self._test_with_padding(batch, list(whole_losses))
         return mean
 
-    def _whole_losses(self, batch: GlobalBatch) -> dict[_Setting, float]:
+    def _whole_losses(self, batch: Batch) -> dict[_Setting, float]:
         """Return the batch's loss in the settings to compare in; none if it cannot be computed."""
         settings = [_Setting(), _Setting(perturbation=0.0)]
         if _may_convert_to_float32(self._model):
@@ -315,7 +315,7 @@ class MeanTest:
                     whole_losses[late] = late_loss
         return whole_losses
 
-    def _test_with_padding(self, batch: GlobalBatch, settings: Sequence[_Setting]) -> Mean:
+    def _test_with_padding(self, batch: Batch, settings: Sequence[_Setting]) -> Mean:
         """Tell a mean over labels from one over samples, given samples that all have equally many labels."""
         labels = self.labels
         if not isinstance(labels, LabelCount) or batch.inputs[labels.key].dim() < 2:
@@ -340,7 +340,7 @@ class MeanTest:
             return [Mean.CLASS_WEIGHTS, Mean.LABELS, Mean.SAMPLES]
         return [Mean.LABELS, Mean.SAMPLES, Mean.CLASS_WEIGHTS]
 
-    def _closest(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> Mean:
+    def _closest(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> Mean:
         errors: dict[Mean, float] = {}
         for mean in self._candidates():
             errors[mean] = max(
@@ -356,7 +356,7 @@ class MeanTest:
         limit = min(tolerance, TIE_FACTOR * max(smallest, EXACT))
         return next((mean for mean, error in errors.items() if error <= limit), Mean.NONE)
 
-    def _effect_of_rounding(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> float:
+    def _effect_of_rounding(self, batch: Batch, whole_losses: Mapping[_Setting, float]) -> float:
         """Return how far the loss moves when the weights change just enough for every operation to round anew."""
         setting, whole = next(iter(whole_losses.items()))
         nudge = self._watch.tolerance / 20
@@ -366,10 +366,10 @@ class MeanTest:
             differences.append(_difference(self._whole_loss(batch, nudged), whole))
         return max(filter(math.isfinite, differences), default=0.0)
 
-    def _whole_loss(self, batch: GlobalBatch, setting: _Setting) -> float:
+    def _whole_loss(self, batch: Batch, setting: _Setting) -> float:
         return self._trial_loss(microbatch(batch.inputs, items=self._count_items(batch.inputs)), setting)
 
-    def _loss_in_parts(self, batch: GlobalBatch, mean: Mean, setting: _Setting) -> float:
+    def _loss_in_parts(self, batch: Batch, mean: Mean, setting: _Setting) -> float:
         division = Division(self.count_of(mean))
         items = self._count_items(batch.inputs)
         total = 0.0
@@ -524,7 +524,7 @@ def _is_alias(result: Tensor, args: Any) -> bool:
     return any(base_of(result) is base_of(tensor) for tensor in tensors_in(args))
 
 
-def _parts(batch: GlobalBatch) -> tuple[range, range]:
+def _parts(batch: Batch) -> tuple[range, range]:
     first_third = math.ceil(batch.size / 3)
     return range(first_third), range(first_third, batch.size)
 

@@ -14,7 +14,7 @@ class StepReport(NamedTuple):
     A pipeline's loss and metrics are given by its first stage, whose micro-batches are the ones that run.
 
     Attributes:
-        checksum: of the first batch that the ranks have loaded; None if they differ.
+        checksum: of the first batch, if all ranks have loaded it whole; None if they differ.
         recorded_in: see `TrainerLoss`.
         live: the pipelines that have made the update.
         weighted_loss: the mean loss times its `weight`.

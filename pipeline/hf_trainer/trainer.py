@@ -1,10 +1,11 @@
 """`heturun.Trainer`, `heturun.Seq2SeqTrainer` and `heturun.adapt_trainer`.
 
-Every rank runs Trainer's own loop, as a single process would on the global batch. The class stands between a subclass
+Every rank runs Trainer's own loop, with the steps that a single process would make. The class stands between a subclass
 and `transformers.Trainer`, so overrides that call `super()` reach it. Its own overrides delegate to these parts, each
 of which uses only those below it:
 
     training.py          the updates, and what the ranks agree on after each
+    feed.py              the batches that a pipeline reads for them
     evaluation.py        `evaluate` and `predict`
     checkpoints.py       saving, resuming and snapshots
     dpo_precompute.py    DPO's reference, ahead of these calls

@@ -6,8 +6,11 @@ optimiser. After each update the ranks agree on whether to log, evaluate, save o
 
 from __future__ import annotations
 
+import inspect
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache
 from typing import Any, NoReturn
 
 import torch
@@ -28,14 +31,16 @@ from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks, gradients, records
 from pipeline.hf_trainer.adafactor_rate import correct_adafactor_rates
-from pipeline.hf_trainer.batches import GlobalBatch, Step
 from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.differing_data import TrainingData
 from pipeline.hf_trainer.evaluation import Evaluations
+from pipeline.hf_trainer.feed import Feed
 from pipeline.hf_trainer.jobs import Jobs
 from pipeline.hf_trainer.out_of_memory import explaining_lack_of_memory
+from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.models.modes import all_modules, are_in_training_mode
+from pipeline.models.python_state import is_ours, names_in
 from pipeline.report.log_format import metrics_line
 from pipeline.stepped.job import Vote
 from pipeline.train.choices.outer_advice import warn_of_few_rounds
@@ -45,6 +50,7 @@ from pipeline.unchanged.trainer_program import SPLIT_REMEDY, divided_by_rank
 logger = get_logger(__name__)
 
 _WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+_PROGRESS = ("global_step", "epoch", "num_input_tokens_seen")  # what `log` takes from Trainer's state
 
 
 class Training:
@@ -69,7 +75,11 @@ class Training:
         self._handover = handover
         self._checkpoints = checkpoints
         self._evaluations = evaluations
-        self._batches: list[GlobalBatch] = []  # of the current update
+        self._feed = Feed(trainer, jobs)
+        self._fresh_runs = 0  # the calls of `train` that have resumed nothing
+        self._has_own_loop_code = False  # whether a subclass's override gets the loss of an update
+        self._state_in_update: dict[str, Any] = {}  # Trainer's, when the last update began
+        self._is_loss_due = False  # whether Trainer's loop lacks that update's loss
         self._data_of_run = TrainingData(trainer)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
@@ -110,7 +120,7 @@ class Training:
         )
 
     def _check_has_stepped(self) -> None:
-        if not self._batches:
+        if not self._feed.batches:
             self._refuse_own_step()
 
     def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
@@ -157,11 +167,15 @@ class Training:
 
         settings = resolve_options(checks.options_of(trainer.args), []).settings
         self._checkpoints.begin_training(settings)
+        self._fresh_runs += not resume_from_checkpoint
+        feed = Feed(trainer, self._jobs, run=max(0, self._fresh_runs - 1))
+        overrides = (checks.is_overridden(trainer, name) for name in ("training_step", "_maybe_log_save_evaluate"))
+        self._has_own_loop_code = any(overrides)
         with (
             saving_on_signals(settings.grace_s, self._jobs.world.control),
             patches.GLOBAL_LOADER.applied(trainer, get_train_dataloader=get_train_dataloader),
             patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=lambda *_: trainer.optimizer),
-            replaced(self, _data_of_run=TrainingData(trainer), _batches=[], _is_first_loss_due=True),
+            replaced(self, _data_of_run=TrainingData(trainer), _feed=feed, _is_first_loss_due=True, _is_loss_due=False),
             patches.TRAINING_LOG.applied(trainer, _maybe_log_save_evaluate=log_save_evaluate),
             self._guarding_gradients(),
             self._lending_weights(),
@@ -198,6 +212,7 @@ class Training:
 
         def training_step(*more: Any, **named: Any) -> Any:
             with ExitStack() as stack, replaced(self, _rest_of_step=stack):
+                stack.enter_context(self._feed.drawing_own_numbers("before"))
                 return run_step(*more, **named)
 
         def on_substep_end(*more: Any, **named: Any) -> Any:
@@ -247,29 +262,37 @@ class Training:
         """Train no further after an earlier attempt's last step; Trainer's loop checks for the end only after one."""
         if self._checkpoints.has_ended:
             self._trainer.control.should_training_stop = True
-        else:
-            self._stock._run_epoch(*more, **named)
+            return
+        call = inspect.signature(transformers.Trainer._run_epoch).bind(self._trainer, *more, **named).arguments
+        del call["self"]
+        call["train_dataloader"] = self._feed.loader_of_epoch(call["train_dataloader"], call["epoch"])
+        self._stock._run_epoch(**call)
 
-    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, *more: Any, **named: Any) -> Any:
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any, *more: Any, **named: Any) -> Any:
+        def load(*leading: Any) -> Any:
+            return self._stock.get_batch_samples(*leading, *more, **named)
+
         with group_hidden(with_ranks=True):
-            batches, items = self._stock.get_batch_samples(epoch_iterator, num_batches, *more, **named)
+            batches, items = self._feed.load_update(load, epoch_iterator, num_batches, device)
         ends_early = len(batches) < num_batches and has_length(self._trainer.callback_handler.train_dataloader)
         if ends_early and self._jobs.is_started and self._jobs.running.data_differ:
             raise UserError(divided_by_rank("a sampler that yields fewer samples than its length"))
         return batches, items
 
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any) -> Tensor:
-        """Return 0 for all batches of an update but the last, and for that the loss of them all."""
+        """Return 0 for all batches of an update but the last, and for that the loss of them all, if it is needed."""
         trainer = self._trainer
+        batches = self._feed.batches
         rest_of_step = self._rest_of_step
         if rest_of_step is not None:
             rest_of_step.close()
-        if not self._batches:
+        if not batches:
             self._jobs.count_parameters()
-        self._batches.append(self._jobs.global_batch(inputs))
-        if len(self._batches) > trainer.current_gradient_accumulation_steps:
+            self._state_in_update = {name: getattr(trainer.state, name) for name in _PROGRESS}
+        self._feed.add(inputs)
+        if len(batches) > trainer.current_gradient_accumulation_steps:
             self._refuse_own_step()
-        is_last = len(self._batches) == trainer.current_gradient_accumulation_steps
+        is_last = len(batches) == trainer.current_gradient_accumulation_steps
         # `train()` is slow, and the modes of the model's parts matter only when the update runs.
         if not model.training or (is_last and not are_in_training_mode(all_modules(model))):
             model.train()
@@ -279,13 +302,14 @@ class Training:
         if rest_of_step is not None:
             reader = f"{type(trainer).__name__}.training_step"
             rest_of_step.enter_context(gradients.refusing_reads(trainer.model, reader, gradients.WITHIN_UPDATE))
-        return torch.tensor(loss, device=trainer.args.device)
+            rest_of_step.enter_context(self._feed.drawing_own_numbers("after"))
+        return torch.full((), loss, device=trainer.args.device)
 
     def _update_pipeline(self, num_items_in_batch: Any) -> float:
         trainer = self._trainer
         job = self._jobs.running
         if not job.is_started:
-            self._jobs.start(self._batches[0])
+            self._jobs.start(self._feed.batch_to_start_on())
         if not trainer.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
             job.peers.warn_once(
                 f"the stream ends within an update: transformers {transformers.__version__} would carry these "
@@ -304,18 +328,57 @@ class Training:
             is_counted = trainer.model_accepts_loss_kwargs and num_items_in_batch is not None
             is_scaled = is_counted or trainer.compute_loss_func is not None
         with group_hidden(with_ranks=True):
-            loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
-        if self._is_first_loss_due:
-            self._is_first_loss_due = False
-            self._print_loss(loss)
-        if job.loss.log_lacks_records:
-            patches.TRAINING_LOG.set(trainer, log=self._log_with_records)
-        for logs in job.log_calls:
-            self._log_for_the_loss(logs)
+            step = self._feed.step(num_items_in_batch, is_scaled=is_scaled, needs_loss_at_once=self._needs_loss_at_once)
+            totals = job.update(step, self._data_of_run)
+            if totals.needs_loss_at_once:
+                job.report()
+        loss = 0.0
+        self._is_loss_due = not totals.needs_loss_at_once
+        if totals.needs_loss_at_once:
+            loss = job.last_loss
+            self._log_update()
+        self._feed.after_update(totals)
         empties_cache_every = trainer.args.torch_empty_cache_steps
         if empties_cache_every and trainer.state.global_step % empties_cache_every == 0:
             clear_device_cache()
         return loss
+
+    @property
+    def _needs_loss_at_once(self) -> bool:
+        """Whether an update's report cannot wait for the vote after it. An elastic job has no vote before it."""
+        trainer = self._trainer
+        job = self._jobs.running
+        if self._is_first_loss_due or self._has_own_loop_code or job.log_calls or job.peers.is_elastic:
+            return True
+        if self._jobs.world.size == 1 or not trainer.accelerator.sync_gradients:
+            return True
+        callbacks = trainer.callback_handler.callbacks
+        return trl_class(trainer) is not None and any(_may_log(type(callback)) for callback in callbacks)
+
+    def _log_update(self) -> None:
+        job = self._jobs.running
+        if self._is_first_loss_due:
+            self._is_first_loss_due = False
+            self._print_loss(job.last_loss)
+        if job.loss.log_lacks_records:
+            patches.TRAINING_LOG.set(self._trainer, log=self._log_with_records)
+        for logs in job.log_calls:
+            self._log_for_the_loss(logs)
+
+    def _add_due_loss(self) -> None:
+        """Do for the last update what the loop and `compute_loss` would have done when `training_step` returned."""
+        trainer = self._trainer
+        self._is_loss_due = False
+        loss = self._jobs.running.last_loss
+        if trainer.args.logging_nan_inf_filter and not math.isfinite(loss):
+            steps = 1 + self._state_in_update["global_step"] - trainer._globalstep_last_logged
+            loss = trainer._tr_loss / steps
+        trainer._tr_loss.add_(loss)
+
+        should_log = trainer.control.should_log  # which any call of `log` resets
+        with patches.STATE_IN_UPDATE.applied(trainer.state, **self._state_in_update):
+            self._log_update()
+        trainer.control.should_log = should_log
 
     def _print_loss(self, loss: float) -> None:
         """Print the current step's loss, but not through `log`, which would give it to callbacks and `log_history`."""
@@ -348,14 +411,18 @@ class Training:
     def maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
         """Let all ranks do what a callback has asked of any, and save and stop after a signal."""
         trainer = self._trainer
-        self._batches.clear()
+        self._feed.batches.clear()
         if not self._jobs.is_started:
             self._stock._maybe_log_save_evaluate(*more, **named)
             return
         control = trainer.control
         vote = self._agree()
+        if self._is_loss_due:
+            self._add_due_loss()
+            if self._jobs.running.log_calls:  # callbacks have run
+                vote = self._agree()
         correct_adafactor_rates(trainer.lr_scheduler, self._jobs.running.peers)
-        if self._jobs.running.data_differ:  # the loop has counted this rank's own batches
+        if self._jobs.running.data_differ and not self._feed.has_shares:  # the loop has counted this rank's own batches
             counted = [trainer.current_flos, trainer.state.num_input_tokens_seen]
             trainer.current_flos, trainer.state.num_input_tokens_seen = self._jobs.running.peers.of_main(counted)
         if vote.signal:
@@ -374,7 +441,7 @@ class Training:
 
     def _agree(self) -> Vote:
         trainer = self._trainer
-        vote = self._jobs.running.vote(name for name in _WISHES if getattr(trainer.control, name))
+        vote = self._jobs.running.vote_after_update(name for name in _WISHES if getattr(trainer.control, name))
         for name in vote.wishes.intersection(_WISHES):
             setattr(trainer.control, name, True)
         self._jobs.follow_main()
@@ -382,7 +449,7 @@ class Training:
 
     def _interrupt_evaluation(self) -> None:
         """Give up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
-        if self._trainer.is_in_train and self._jobs.is_started:
+        if self._trainer.is_in_train and self._jobs.is_started and not self._evaluations.has_voted:
             self._stop_if_signalled(self._jobs.running.vote())
 
     def _stop_if_signalled(self, vote: Vote) -> None:
@@ -393,6 +460,18 @@ class Training:
                 trainer._save_checkpoint(trainer.model, None)
                 trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
             self._jobs.running.stop(vote, trainer.state.global_step)
+
+
+@cache
+def _may_log(callback: type) -> bool:
+    """Whether a callback of the program's may call the trainer's `log`, which takes TRL's metrics, or read those."""
+    bases = [
+        base
+        for base in callback.__mro__
+        if not (is_ours(base.__module__) or base.__module__.startswith("transformers."))
+    ]
+    methods = [method for base in bases for method in vars(base).values() if inspect.isfunction(method)]
+    return any(name in ("log", "_metrics") for method in methods for name in names_in(method.__code__))
 
 
 class _SteppedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]

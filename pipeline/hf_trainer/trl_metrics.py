@@ -17,6 +17,7 @@ from pipeline.core import patches
 from pipeline.loading.counting import Count
 
 TOKENS = "num_tokens"  # a running total
+_RECORDS = ("_metrics", "_stored_metrics")  # mode -> metric -> its value in each batch
 RULES = {  # class -> metric -> "min", "max", or what it is a mean over
     "SFTTrainer": {"entropy": "labels", "mean_token_accuracy": "labels", "aux_loss": "labels"},
     "DPOTrainer": {
@@ -125,6 +126,31 @@ class TrlMetrics:
                 records[name] = [trainer._total_train_tokens]
             else:
                 records[name].append(value)
+
+
+@contextmanager
+def taking_evaluation_records(trainer: Any) -> Iterator[dict[str, Any]]:
+    """Leave the records of any trainer of TRL as they are; after the body, the dict has those that it made."""
+    taken: dict[str, Any] = {}
+    records: dict[str, Any] = {}
+    if any(base.__module__.startswith("trl.") for base in type(trainer).__mro__):
+        names = [name for name in _RECORDS if isinstance(getattr(trainer, name, None), dict)]
+        records = {name: defaultdict(lambda: defaultdict(list)) for name in names}
+    with patches.TRL_RECORDS.applied(trainer, **records):
+        yield taken
+    for name, by_mode in records.items():
+        taken[name] = {mode: dict(values) for mode, values in by_mode.items() if values}
+
+
+def add_evaluation_records(trainer: Any, taken: Mapping[str, Any]) -> None:
+    """Give the trainer the records of a batch that `taking_evaluation_records` has taken."""
+    for name, by_mode in taken.items():
+        for mode, metrics in by_mode.items():
+            records = getattr(trainer, name)[mode]
+            for metric, values in metrics.items():
+                earlier = [] if metric == TOKENS else records.get(metric, [])
+                earlier.extend(values)
+                records[metric] = earlier
 
 
 def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> dict[str, int]:

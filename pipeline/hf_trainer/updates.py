@@ -1,40 +1,47 @@
-"""The updates of a Trainer: its global batches as this pipeline's micro-batches, and the loss of them all."""
+"""The updates of a Trainer: its batches as this pipeline's micro-batches, and the loss of all pipelines.
+
+The ranks agree twice: on `StepTotals` in the vote before an update, and on a `StepReport` in the vote after Trainer's
+callbacks. Where the program may look at the results in between, the report gets an agreement of its own.
+"""
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from pipeline.cluster.world import World
+from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.hf_trainer.batches import Division, Part, Step, shares
+from pipeline.hf_trainer.batches import Division, Part, Step, Total, shares
 from pipeline.hf_trainer.differing_data import TrainingData, Verdict, judge
-from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.exchange import COPIED_ELEMENTS, digest
 from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import Collected, TrainerLoss
 from pipeline.hf_trainer.loss_mean import LossKind, Mean
 from pipeline.hf_trainer.records import add_log_calls, mean_log_calls
 from pipeline.hf_trainer.step_report import StepReport
+from pipeline.hf_trainer.step_totals import StepTotals
 from pipeline.hf_trainer.trl_metrics import ByBatch, MetricTerms, sizes_of
 from pipeline.models.checksums import checksum_of_inputs
 from pipeline.models.tensor_access import tensors_in
 from pipeline.stepped.job import SteppedJob
+from pipeline.unchanged.hidden_group import group_hidden
+from pipeline.unchanged.trainer_program import is_trainer_program
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-_CHECKED_ELEMENTS = 1 << 16
-
-
 class LocalUpdate(NamedTuple):
-    """One pipeline's part of an update: its micro-batches, their mean loss, and what they have recorded."""
+    """One pipeline's part of an update: its batches and micro-batches, their mean loss, and what they have recorded."""
 
+    step: Step
+    totals: StepTotals
     parts: list[Part]
     loss: float
     collected: Collected
@@ -50,6 +57,8 @@ class Updates:
     Attributes:
         live: the pipelines that have made the last update.
         was_skipped: whether it was left out after an overflow.
+        due_report: this rank's on it, until the ranks have agreed on that. The next two are known from then on.
+        loss: of its global batches.
         log_calls: what its `compute_loss` would have passed to `self.log` for the whole batches.
     """
 
@@ -65,6 +74,8 @@ class Updates:
     ) -> None:
         self.live = list(range(loop.world.num_pipelines))
         self.was_skipped = False
+        self.due_report: StepReport | None = None
+        self.loss = 0.0
         self.log_calls: list[dict[str, Any]] = []
         self._loop = loop
         self._world = loop.world
@@ -74,13 +85,16 @@ class Updates:
         self._mean = kind.mean
         self._couples_samples = kind.couples_samples
         self._labels = kind.labels
-        self._division = Division(kind.count, min_samples=loop.least_samples)
+        self._division = Division(
+            kind.count, min_samples=loop.least_samples, compares_samples=kind.mean is Mean.EVEN_BATCHES
+        )
         self._accumulate = accumulate
         self._must_split = must_split
         self._microbatch_numbers = itertools.count()
         self._recorded_in_state: set[str] = set()  # on any rank, up to the last update
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
+        self._has_one_order = False  # whether the ranks' samplers are known to have agreed so far
         loop.allow_accumulation(accumulate)
         if self._divides_batches and loss.has_labels and not kind.mean.needs_whole_batches:
             logger.info(f"the loss of a batch is {kind.mean.value}; if not, set trainer.loss_is_mean_over")
@@ -96,45 +110,60 @@ class Updates:
             UserError: before the first update on `data`, if the ranks' data differ in a way that cannot be trained on.
         """
         loop = self._loop
-        loop.before_step(loop.batch.global_size * self._accumulate)
+        own_totals = StepTotals.of(step, self._division, is_first_stage=self._world.stage == 0)
+        agreed = loop.before_step(loop.batch.global_size * self._accumulate, encode_record(own_totals))
+        totals = decode_inner_record(StepTotals, agreed)
         if data is not self._compared_data:
-            self._compare_data(data, step)
-        parts = self._own_parts(step)
+            self._compare_data(data, step, totals)
+        elif self._has_one_order and totals.order is None:
+            self._has_one_order = False
+            self._judge_in_training(data)
+        if step.shares is not None and step.shares.read_whole is not None and self.uses_one_ranks_batches:
+            step = step.shares.read_whole()
+        parts = self._own_parts(step, totals)
         if self._loss.reference is not None:
             self._loss.reference.complete(self._passes, [part.microbatch for part in parts])
-        self._share_state(0)  # a callback may have reset a count on the first rank alone
+        self._share_state(0, self._recorded_in_state)  # a callback may have reset a count on the first rank alone
         gradients.keep_next()
         skipped_before = loop.skipped_steps
         with self._loss.collecting() as collected:
             loss = loop.step([(part.microbatch, part.samples) for part in parts], begins_pass=True)["loss"]
         # Under local SGD each pipeline overflows by itself, but all must keep to one schedule of learning rates.
         self.was_skipped = loop.skipped_steps > skipped_before and not self._peers.is_elastic
-        return LocalUpdate(parts, loss, collected)
+        return LocalUpdate(step, totals, parts, loss, collected)
 
-    def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:
-        """Return the loss of the global batches, and give the trainer their records."""
-        report = self._peers.agree(self._report(step, update))
+    def prepare_report(self, update: LocalUpdate) -> None:
+        """Set `due_report`, and give this pipeline's stages what the loss has stored in the trainer's state."""
+        self.due_report = self._report(update.step, update)
+        self._share_state(self._world.last_worker, self._recorded_in_state)
+
+    def take_report(self, report: StepReport) -> None:
+        """Take the fold of the ranks' reports, and give the trainer the records of the global batches."""
+        self.due_report = None
         self.live = sorted(report.live)
+        self.loss = report.weighted_loss / (report.weight or 1.0)
         self._record(report)
         if report.checksum is None and not self.data_differ:
-            problem = self._judge(data).refusal
-            if problem:
-                self._peers.warn_once(problem)  # a refusal now would lose the steps so far
-        return report.weighted_loss / (report.weight or 1.0)
+            assert self._compared_data is not None
+            self._judge_in_training(self._compared_data)
 
-    def _own_parts(self, step: Step) -> list[Part]:
+    def _own_parts(self, step: Step, agreed: StepTotals) -> list[Part]:
         """Return this pipeline's micro-batches."""
-        splits = self._may_split(step)
-        if self._verdict is None or not self._verdict.is_shared:
-            return self._parts_of(self._world.pipeline, step, splits=splits)
-        all_parts = [self._parts_of(pipeline, step, splits=splits) for pipeline in range(self._world.num_pipelines)]
-        return list(self._peers.batch_group.share(all_parts)[self._world.pipeline])
+        if step.shares is None:
+            totals = [self._division.total_of(batch) for batch in step.batches]
+        else:
+            totals = [agreed.total_of(index) for index in range(len(step.batches))]
+            step = step._replace(items=None if step.items is None else agreed.items)
+        parts_of = partial(self._parts_of, step, totals, splits=self._may_split(totals))
+        if step.shares is None and self.uses_one_ranks_batches:
+            return list(self._peers.batch_group.scatter(parts_of))
+        return parts_of(self._world.pipeline)
 
-    def _may_split(self, step: Step) -> bool:
-        """Whether a pipeline's share of this step's batches runs in several micro-batches; warns if it is no mean."""
+    def _may_split(self, totals: Sequence[Total]) -> bool:
+        """Whether a pipeline's share of these batches runs in several micro-batches; warns if the loss is no mean."""
         is_mean = not self._mean.needs_whole_batches
         if self._mean is Mean.EVEN_BATCHES:
-            is_mean = all(map(self._division.is_even, step.batches))
+            is_mean = all(total.least == total.most for total in totals)
         if not is_mean and self._divides_batches:
             is_split = self._must_split and self._loop.batch.max_microbatches > 1
             self._peers.warn_once(_not_a_mean(self._mean, self._world, is_split=is_split))
@@ -155,7 +184,7 @@ class Updates:
                 f"{whole}, so the result differs from the stock class's; give --microbatches 1 if memory allows"
             )
 
-    def _parts_of(self, pipeline: int, step: Step, *, splits: bool) -> list[Part]:
+    def _parts_of(self, step: Step, totals: Sequence[Total], pipeline: int, *, splits: bool) -> list[Part]:
         planned = self._loop.batch
         sizes = [planned.sizes[index] if index in self.live else 0 for index in range(self._world.num_pipelines)]
         count = planned.microbatches[pipeline] if splits else 1  # a checkpoint may change it
@@ -163,15 +192,23 @@ class Updates:
         # The live pipelines take over the samples of the lost ones.
         growth = math.ceil(planned.global_size / sum(sizes))
         division = replace(self._division, parts=count * growth)
-        return division.microbatches(step, lambda size: shares(range(size), sizes)[pipeline], self._microbatch_numbers)
+        if step.shares is None:
+            rows = [shares(range(batch.size), sizes)[pipeline] for batch in step.batches]
+        else:
+            pairs = zip(step.batches, step.shares.samples, strict=False)
+            rows = [range(batch.size if samples else 0) for batch, samples in pairs]
+        return division.microbatches(step, totals, rows, self._microbatch_numbers)
 
     def _report(self, step: Step, update: LocalUpdate) -> StepReport:
         weight = 0.0
         if self._world.stage == 0:
             weight = sum(float(part.microbatch["weight"]) for part in update.parts)
         terms = self._metric_terms(step, update)
+        checksum = 0
+        if step.shares is None and self._world.size > 1 and not self.data_differ:
+            checksum = checksum_of_inputs(tensors_in(sorted(step.batches[0].inputs.items())), limit=COPIED_ELEMENTS)
         return StepReport(
-            checksum=checksum_of_inputs(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
+            checksum=checksum,
             recorded_in=frozenset(self._loss.recorded_in),
             live=frozenset({self._world.pipeline}),
             weighted_loss=update.loss * weight if weight else 0.0,  # the mean of nothing may be NaN
@@ -222,15 +259,16 @@ class Updates:
                 trl_metrics.record(trl_metrics.of_batch(terms, batch))
         self.log_calls = mean_log_calls(report.log_sums)
         self._loss.recorded_in.update(report.recorded_in)
+        known = self._recorded_in_state
         self._recorded_in_state = self._loss.recorded_in_state
-        self._share_state(self._world.last_worker)
+        self._share_state(self._world.last_worker, self._recorded_in_state - known)
         if report.recorded_in:
             self._explain_records()
 
-    def _share_state(self, stage: int) -> None:
-        """Give all stages this one's version of the numbers that the loss stores in `trainer.state`."""
-        if self._recorded_in_state:
-            self._loss.share_state(self._recorded_in_state, partial(self._peers.from_stage, stage))
+    def _share_state(self, stage: int, names: set[str]) -> None:
+        """Give all stages this one's version of these numbers that the loss stores in `trainer.state`."""
+        if names:
+            self._loss.share_state(names, partial(self._peers.from_stage, stage))
 
     def _explain_records(self) -> None:
         recorded_in = self._loss.recorded_in
@@ -267,20 +305,31 @@ class Updates:
         """Whether the ranks have loaded different training batches."""
         return self._verdict is not None
 
-    def _compare_data(self, data: TrainingData, step: Step) -> None:
+    @property
+    def uses_one_ranks_batches(self) -> bool:
+        return self._verdict is not None and self._verdict.is_shared
+
+    def _compare_data(self, data: TrainingData, step: Step, totals: StepTotals) -> None:
         self._verdict = None
+        self._has_one_order = step.shares is not None and totals.order is not None
         if self._world.size > 1:
-            first_batch = digest(step.batches[0].inputs)
-            if not self._peers.are_alike([first_batch, data.describe_loop()]):
+            digests = digest(step.batches[0].inputs) if step.shares is None else step.shares.digests
+            if not self._peers.are_alike([digests, data.describe_loop()]) or totals.order is None:
                 problem = self._judge(data).refusal
                 if problem:
                     raise UserError(problem)
         self._compared_data = data
 
+    def _judge_in_training(self, data: TrainingData) -> None:
+        problem = self._judge(data).refusal
+        if problem:
+            self._peers.warn_once(problem)  # a refusal now would lose the steps so far
+
     def _judge(self, data: TrainingData) -> Verdict:
         source = None if self._peers.is_elastic else self._peers.batch_group.source
-        description = data.describe_loop() | data.describe_samples()
-        decide = partial(judge, source=source, pipelines=self._world.num_pipelines)
+        with group_hidden(with_ranks=True):
+            description = data.describe_loop() | data.describe_samples()
+        decide = partial(judge, source=source, pipelines=self._world.num_pipelines, have_one_order=self._has_one_order)
         verdict = Verdict(*self._peers.decide_on_lowest(description, decide))
         if verdict.warning is not None:
             self._peers.warn_once(verdict.warning)
@@ -296,7 +345,15 @@ def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
         batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
         clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you give --microbatches")
     if world.num_pipelines > 1:
-        clauses.append("as under DDP, it differs from the loss of the global batch")
+        clauses.append("the losses of the pipelines' rows are averaged, which is not the loss of the global batch")
+    if world.num_pipelines > 1 and mean in (Mean.NONE, Mean.CHOSEN):
+        blind = (
+            "neither torch.distributed nor Accelerate shows it" if is_trainer_program() else "Accelerate shows it no"
+        )
+        clauses.append(
+            f"{blind} other ranks, so a loss that gathers its negatives that way has fewer than it would have with "
+            "DDP, unless you use one pipeline"
+        )
     clauses.append("trainer.loss_is_mean_over states what it is a mean of")
     return "; ".join(clauses)
 

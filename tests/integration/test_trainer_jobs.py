@@ -214,7 +214,7 @@ def test_a_term_that_starts_at_zero_keeps_a_batch_in_one_piece(outcome, stock):
     if len(outcome.depths) == 1:
         assert_same(outcome.folder, stock("anchored"), outcome.ranks)
     else:
-        assert "as under DDP, it differs from the loss of the global batch" in warning
+        assert "which is not the loss of the global batch" in warning
 
 
 @in_jobs("unseeded_split")

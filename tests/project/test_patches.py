@@ -52,6 +52,7 @@ NO_PATCHES = {
     # of an exception, which is marked with where it arose
     "core/error_report.py": "*",
     # of a copy that is being built
+    "hf_trainer/row_reading.py": "*",
     "split/failures.py": "*",
     "split/link.py": "*",
     "split/pickling.py": "*",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -146,17 +146,26 @@ def keeping_if_needed(run: Callable[[Conditions], T], conditions: Conditions) ->
     return keeping_if_needed(run, replace(conditions, keeps=True))
 
 
-@contextmanager
-def without_collectives(in_stages: bool) -> Iterator[None]:
+def without_collectives(in_stages: bool) -> AbstractContextManager[None]:
     """Refuse this thread's collectives in a model that is to run `in_stages`, where they would wait for ever."""
+
+    def refuse(_: dist.ProcessGroup, name: str) -> None:
+        raise collective_in_stages(name.strip("_").replace("all", "all_", 1))
+
+    return checking_collectives(refuse) if in_stages else nullcontext()
+
+
+@contextmanager
+def checking_collectives(check: Callable[[dist.ProcessGroup, str], None]) -> Iterator[None]:
+    """Call `check` with the group and the method's name before each of this thread's collectives in the body."""
     thread = threading.get_ident()
     group = dist.ProcessGroup
-    methods = {name: vars(group)[name] for name in _COLLECTIVES if in_stages and name in vars(group)}
+    methods = {name: vars(group)[name] for name in _COLLECTIVES if name in vars(group)}
 
     def guarded(name: str, method: Any) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
             if threading.get_ident() == thread:
-                raise collective_in_stages(name.strip("_").replace("all", "all_", 1))
+                check(args[0], name)
             return method(*args, **kwargs)
 
         return call

@@ -1,0 +1,293 @@
+"""The batches of one call of a Trainer's `train`, from its loader to the `Step` of each update.
+
+With several pipelines, each reads its own rows (`row_reading.py`), and the ranks add up what they have counted
+(`step_totals.py`). Otherwise, and for the reasons in `why_whole`, every rank reads the global batch.
+
+Batches stay on the host, where counting waits for no device, unless a subclass's code would see them there.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.hf_trainer.batches import Batch, Shares, Step, Usage, shares, without_samples
+from pipeline.hf_trainer.checks import is_overridden
+from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.row_reading import (
+    Request,
+    Requests,
+    RowReader,
+    checksum_of_order,
+    drawing_from,
+    is_prepared,
+    on_device_of,
+    prepared_like,
+    request_loader,
+    seed_of,
+    why_whole,
+)
+from pipeline.hf_trainer.step_totals import StepTotals, main_shape, usage_of
+from pipeline.torch_internals import tree_flatten
+
+_SEEING_BATCHES = (  # the methods of Trainer that get a batch before the pipeline does
+    *("get_batch_samples", "_get_num_items_in_batch", "training_step", "_prepare_inputs", "_prepare_input"),
+    "floating_point_ops",
+)
+
+
+@dataclass(frozen=True)
+class _Share:
+    """A pipeline's rows of a batch, as the loader has read them.
+
+    Attributes:
+        leaves: the batch's values, and `versions` the counters that a write to its tensors increases.
+    """
+
+    request: Request
+    usage: Usage
+    leaves: list[Any]
+    versions: list[int]
+
+    def is_unchanged_in(self, inputs: Mapping[str, Any]) -> bool:
+        leaves = _leaves_of(inputs)
+        if len(leaves) != len(self.leaves) or _versions_of(leaves) != self.versions:
+            return False
+        return all(leaf is own for leaf, own in zip(leaves, self.leaves, strict=True))
+
+
+class Feed:
+    """Construct it before heturun wraps the trainer's methods.
+
+    Args:
+        run: how many trainings the trainer has begun anew before; each draws other random numbers.
+
+    Attributes:
+        batches: those of the current update that have reached `training_step`.
+    """
+
+    def __init__(self, trainer: Any, jobs: Jobs, run: int = 0) -> None:
+        self.batches: list[Batch] = []
+        self._trainer = trainer
+        self._jobs = jobs
+        self._run = run
+        self._epoch = 0
+        self._has_own_sampling = is_overridden(trainer, "get_batch_samples")
+        self._has_own_step = is_overridden(trainer, "training_step")
+        is_seen = any(is_overridden(trainer, name) for name in _SEEING_BATCHES)
+        self._stays_on_host = not is_seen and not callable(trainer.loss_is_mean_over)
+        self._global_loader: Any = None
+        self._loader: Any = None
+        self._reader: RowReader | None = None
+        self._why_whole: str | None = None
+        self._has_made_step = False
+        self._is_packed = False
+
+        # Of the current update:
+        self._shares: list[_Share] = []
+        self._are_as_loaded = True  # whether its batches have reached `training_step` unchanged
+        self._first_inputs: Any = None
+        self._first_whole: Any = None  # the global batch, in the first update
+        self._whole_usage: Usage | None = None  # if it has been read again
+
+    # --- loading
+
+    def loader_of_epoch(self, loader: Any, epoch: int) -> Any:
+        """Return what Trainer's loop is to iterate in place of the loader of the global batches."""
+        self._epoch = epoch
+        if loader is not self._global_loader:
+            self._global_loader = loader
+            self._loader = self._replacement(loader)
+        return self._loader
+
+    def _replacement(self, loader: Any) -> Any:
+        self._reader = None
+        if self._jobs.world.num_pipelines > 1:
+            self._why_whole = why_whole(loader, is_elastic=self._jobs.running.settings.elastic)
+            if self._has_own_sampling:
+                self._why_whole = f"{type(self._trainer).__name__} overrides get_batch_samples"
+            if self._why_whole is None:
+                self._reader = RowReader(loader, self._trainer.data_collator)
+                requests = Requests(loader.batch_sampler, lambda: self._requests(iter(loader.batch_sampler)))
+                return prepared_like(loader, request_loader(loader, self._reader, requests, tuple))
+        if self._stays_on_host and is_prepared(loader):
+            return prepared_like(loader, loader.base_dataloader)
+        return loader
+
+    def _requests(self, batches: Iterator[Sequence[Any]]) -> Iterator[Request]:
+        """A resume skips some of these, so the rest have the seeds of an uninterrupted run."""
+        for number, indices in enumerate(batches):
+            seed = seed_of(self._trainer.args.seed, self._run, self._epoch, number)
+            yield Request(tuple(indices), self._rows_of(len(indices)), seed)
+
+    @property
+    def _uses_one_ranks_batches(self) -> bool:
+        return self._has_made_step and self._jobs.running.uses_one_ranks_batches
+
+    def _rows_of(self, size: int) -> range:
+        if self._uses_one_ranks_batches:
+            return range(size)
+        job = self._jobs.running
+        return shares(range(size), job.batch_sizes)[job.pipeline]
+
+    def load_update(self, load: Callable[..., Any], batches: Iterator[Any], count: int, device: Any) -> tuple[Any, Any]:
+        """Return the next `count` batches and their `num_items_in_batch`. `load` is Trainer's `get_batch_samples`."""
+        if self._stays_on_host:
+            device = torch.device("cpu")
+        self._shares = []
+        self._whole_usage = None
+        if self._reader is not None:
+            batches = itertools.starmap(self._take, batches)
+        loaded, items = load(batches, count, device)
+        stand_ins = [inputs for inputs, share in zip(loaded, self._shares, strict=False) if not share.request.rows]
+        if stand_ins and items is not None:
+            items = items - self._trainer._get_num_items_in_batch(stand_ins, device)
+        return loaded, items
+
+    def _take(self, inputs: Any, request: Request) -> Any:
+        rows = self._rows_of(len(request.indices))
+        if rows != request.rows:  # the loader has read ahead of the start, or of a verdict on the ranks' data
+            request = replace(request, rows=rows)
+            inputs = self._read(request)
+        elif not self._stays_on_host:
+            inputs = on_device_of(self._global_loader, inputs)
+        if hasattr(inputs, "items") and not self._uses_one_ranks_batches:
+            leaves = _leaves_of(inputs)
+            self._shares.append(_Share(request, usage_of(self._trainer, inputs), leaves, _versions_of(leaves)))
+        return inputs
+
+    def _read(self, request: Request) -> Any:
+        assert self._reader is not None
+        inputs = self._reader.read(request)
+        return inputs if self._stays_on_host else on_device_of(self._global_loader, inputs)
+
+    # --- Trainer's `training_step`
+
+    def drawing_own_numbers(self, place: str) -> AbstractContextManager[None]:
+        """Return a context for a subclass's code "before" or "after" `training_step`, which may augment its rows."""
+        index = len(self.batches) - (place == "after")
+        if not self._has_own_step or index >= len(self._shares):
+            return nullcontext()
+        return drawing_from(seed_of(self._shares[index].request.seed, place), self._jobs.world.device)
+
+    def add(self, inputs: Any) -> None:
+        """Take a batch that has reached `training_step`."""
+        index = len(self.batches)
+        if not index:
+            self._first_inputs = inputs
+            self._are_as_loaded = True
+        seed = None
+        if index < len(self._shares):
+            seed = self._shares[index].request.seed
+            self._are_as_loaded &= not self._has_own_step or self._shares[index].is_unchanged_in(inputs)
+        self.batches.append(self._batch_of(inputs, seed))
+
+    def _batch_of(self, inputs: Any, seed: int | None) -> Batch:
+        """With a `seed`, whatever the batch collates and prepares draws numbers of its own."""
+        trainer = self._trainer
+        device = self._jobs.world.device
+        calls = itertools.count()
+
+        def drawing(function: Callable[[Any], Any], argument: Any) -> Any:
+            if seed is None:
+                return function(argument)
+            with drawing_from(seed_of(seed, next(calls)), device):
+                return function(argument)
+
+        collate = partial(drawing, trainer.data_collator)
+        if self._stays_on_host:
+            return Batch(inputs, collate, dict, is_for_another_device=device.type != "cpu")
+        return Batch(inputs, collate, partial(drawing, trainer._prepare_inputs))
+
+    def batch_to_start_on(self) -> Batch:
+        """Return the first global batch; this pipeline's rows, if a subclass has changed them on their way."""
+        if self._shares and self._are_as_loaded:
+            return self._jobs.batch_of(self._read_first_whole())
+        if self._stays_on_host:
+            return self._jobs.batch_of(self._first_inputs)
+        return self.batches[0]
+
+    def _read_first_whole(self) -> Any:
+        if self._first_whole is None:
+            self._first_whole = self._read(self._shares[0].request.whole())
+        return self._first_whole
+
+    def step(self, items: Any, *, is_scaled: bool, needs_loss_at_once: bool) -> Step:
+        """Return the current update."""
+        step = Step(list(self.batches), _as_number(items), is_scaled, needs_loss_at_once)
+        if self._shares:
+            requests = [share.request for share in self._shares]
+            own_shares = Shares(
+                samples=[len(request.rows) for request in requests],
+                usage=[share.usage for share in self._shares],
+                order=checksum_of_order([request.indices for request in requests]),
+                digests=None if self._has_made_step else self._digests(),
+                read_whole=partial(self._whole_step, step) if self._are_as_loaded else None,
+            )
+            step = step._replace(shares=own_shares)
+        return step
+
+    def _digests(self) -> list[int | None]:
+        """Return what the ranks compare: the first global batch, and a few samples from all over the data set."""
+        assert self._reader is not None
+        whole = self._read_first_whole()
+        shape = main_shape(self._trainer, whole)
+        self._is_packed = shape[:1] == (1,) and len(self._shares[0].request.indices) > 1
+        size = len(self._reader) if hasattr(self._global_loader.dataset, "__len__") else 0
+        return [digest(without_samples(whole)), *self._reader.digests(range(size))]
+
+    def _whole_step(self, step: Step) -> Step:
+        loaded = [self._read(share.request.whole()) for share in self._shares]
+        self._whole_usage = _sum([usage_of(self._trainer, inputs) for inputs in loaded])
+        items = self._trainer._get_num_items_in_batch(loaded, self._jobs.world.device)
+        return step._replace(batches=[self._batch_of(inputs, None) for inputs in loaded], items=_as_number(items))
+
+    def after_update(self, totals: StepTotals) -> None:
+        """Add the other pipelines' rows to Trainer's counts, and say so if every pipeline reads them."""
+        trainer = self._trainer
+        self._has_made_step = True
+        self._first_whole = None
+        if self._shares:
+            counts_padding = trainer.args.include_num_input_tokens_seen != "non_padding"
+            whole = self._whole_usage or totals.usage(is_packed=self._is_packed, counts_padding=counts_padding)
+            own = _sum([share.usage for share in self._shares])
+            trainer.current_flos += whole.flos - own.flos
+            trainer.state.num_input_tokens_seen += whole.tokens - own.tokens
+
+        pipelines = self._jobs.world.num_pipelines
+        reason = self._why_whole
+        if reason is None and self._uses_one_ranks_batches:
+            reason = "the ranks' batches differ"
+        if reason is not None and pipelines > 1:
+            self._jobs.running.peers.inform_once(
+                f"each of the {pipelines} pipelines reads the whole global batch, and not only its rows, since {reason}"
+            )
+
+    @property
+    def has_shares(self) -> bool:
+        """Whether the last update was read in shares, so that Trainer's counts are those of all pipelines."""
+        return bool(self._shares) and self._whole_usage is None
+
+
+def _leaves_of(inputs: Mapping[str, Any]) -> list[Any]:
+    return tree_flatten(list(inputs.items()))[0]
+
+
+def _versions_of(leaves: Sequence[Any]) -> list[int]:
+    return [leaf._version for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_inference()]
+
+
+def _as_number(items: Any) -> float | None:
+    return None if items is None else float(items)
+
+
+def _sum(usage: Sequence[Usage]) -> Usage:
+    return Usage(sum(part.flos for part in usage), sum(part.tokens for part in usage))

@@ -1,0 +1,199 @@
+"""Loaders that read only some rows of the batches of a Trainer's loader.
+
+    the loader's batch sampler ──► global indices ──► a `Request` ──► `RowReader`, in a loader process if there are any
+
+Every rank still runs the sampler, so all know every batch. A read draws from generators that are seeded for it alone.
+So pipelines draw different numbers, the stages of one draw the same, and samplers find the global generators untouched.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+import transformers
+from accelerate.data_loader import DataLoaderShard
+from accelerate.utils import send_to_device
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from pipeline.core import patches
+from pipeline.core.log import get_logger
+from pipeline.hf_trainer.batches import StandIn, without_samples
+from pipeline.hf_trainer.exchange import digest
+from pipeline.models.global_rng import kept_torch_generators, seeded
+
+logger = get_logger(__name__)
+
+COMPARED_SAMPLES = 8  # that all ranks read, to notice different data
+_LOADER_OPTIONS = (
+    *("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context", "generator"),
+    *("prefetch_factor", "persistent_workers", "pin_memory_device", "in_order"),
+)
+
+
+def why_whole(loader: Any, *, is_elastic: bool) -> str | None:
+    """Return why every pipeline has to read all of a loader's batches; the text completes "since"."""
+    if is_elastic:
+        return "under --local-sgd any pipeline may be lost"
+    if isinstance(getattr(loader, "dataset", None), IterableDataset):
+        return "the data are a stream; a data set with indices is divided"
+    is_plain = type(loader) is DataLoader or is_prepared(loader)
+    if not is_plain or loader.batch_sampler is None or isinstance(loader.sampler, BatchSampler):
+        return "the loader is no plain DataLoader with a batch_size or a batch_sampler"
+    return None
+
+
+def is_prepared(loader: Any) -> bool:
+    """Whether Accelerate has wrapped a loader, and keeps no state of it."""
+    return type(loader) is DataLoaderShard and not loader.use_stateful_dataloader
+
+
+def seed_of(*values: Any) -> int:
+    return int.from_bytes(hashlib.sha256(repr(values).encode()).digest()[:8], "little") >> 1
+
+
+@contextmanager
+def drawing_from(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators, also that of `device`, for the body alone."""
+    with kept_torch_generators(device), seeded(seed):
+        if device.type == "cuda":
+            torch.cuda.default_generators[device.index].manual_seed(seed)
+        yield
+
+
+@dataclass(frozen=True)
+class Request:
+    """Some rows of a batch. It is no container, so that loaders leave it alone.
+
+    Attributes:
+        indices: of all samples of the batch.
+        rows: the positions among them to read. If there are none, the first sample stands in.
+        batch_seed: the same on all ranks.
+    """
+
+    indices: tuple[Any, ...]
+    rows: range
+    batch_seed: int
+
+    @staticmethod
+    def for_all(indices: Sequence[Any], batch_seed: int) -> Request:
+        return Request(tuple(indices), range(len(indices)), batch_seed)
+
+    @property
+    def seed(self) -> int:
+        return seed_of(self.batch_seed, self.rows.start, self.rows.stop)
+
+    def whole(self) -> Request:
+        return replace(self, rows=range(len(self.indices)))
+
+
+def checksum_of_order(batches: Sequence[Sequence[Any]]) -> int:
+    return zlib.crc32(repr([list(indices) for indices in batches]).encode())
+
+
+class RowReader(StandIn):
+    """Stands for a loader's data set, and reads and collates what a `Request` asks for.
+
+    Args:
+        collator: the trainer's. If it is transformers' with a `seed`, it draws from the global generators instead,
+            since its own would give every pipeline the same masks.
+    """
+
+    _collate: Callable[[Any], Any]
+    _collator: Any
+
+    def __init__(self, loader: Any, collator: Any = None) -> None:
+        super().__init__(loader.dataset)
+        vars(self).update(_collate=loader.collate_fn, _collator=collator)
+
+    def __len__(self) -> int:
+        return len(self._original)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._original[index]
+
+    def __getitems__(self, request: Request) -> tuple[Any, Request]:
+        return self.read(request), request
+
+    def read(self, request: Request) -> Any:
+        dataset = self._original
+        indices = [request.indices[row] for row in request.rows] or list(request.indices[:1])
+        with seeded(request.seed), self._without_own_seed():
+            if getattr(dataset, "__getitems__", None):
+                return self._collate(dataset.__getitems__(indices))
+            return self._collate([dataset[index] for index in indices])
+
+    @contextmanager
+    def _without_own_seed(self) -> Iterator[None]:
+        collator = self._collator
+        is_masking = isinstance(collator, transformers.DataCollatorForLanguageModeling)
+        if is_masking and getattr(collator, "seed", None) is not None:
+            with patches.COLLATOR_SEED.applied(collator, seed=None, generator=None):
+                yield
+        else:
+            yield
+
+    def digests(self, indices: Sequence[Any]) -> list[int | None]:
+        """Return the digests of a few samples, from the first of these indices to the last."""
+        last = len(indices) - 1
+        steps = range(min(COMPARED_SAMPLES, len(indices)))
+        digests: list[int | None] = []
+        for step in steps:
+            index = indices[last * step // max(1, len(steps) - 1)]
+            try:
+                digests.append(digest(without_samples(self.read(Request.for_all([index], batch_seed=0)))))
+            except Exception as error:  # a collator may need several samples, and a loader reports a damaged one
+                logger.debug("sample %s cannot be compared: %r", index, error)
+                digests.append(None)
+        return digests
+
+
+class Requests(StandIn):
+    """Stands for a batch sampler, whose epoch Trainer sets through it, and yields what `make` returns."""
+
+    _make: Callable[[], Iterator[Request]]
+
+    def __init__(self, batch_sampler: Any, make: Callable[[], Iterator[Request]]) -> None:
+        super().__init__(batch_sampler)
+        self.use(make)
+
+    def use(self, make: Callable[[], Iterator[Request]]) -> None:
+        vars(self)["_make"] = make
+
+    def __len__(self) -> int:
+        return len(self._original)
+
+    def __iter__(self) -> Iterator[Request]:
+        return self._make()
+
+
+def request_loader(
+    loader: Any, reader: RowReader, requests: Requests, collate: Callable[[Any], Any], **options: Any
+) -> DataLoader[Any]:
+    """Return a loader with the options of `loader`. `collate` gets each batch together with its `Request`."""
+    inherited = {name: getattr(loader, name) for name in _LOADER_OPTIONS if hasattr(loader, name)}
+    batch_sampler: Any = requests
+    dataset: Any = reader
+    return DataLoader(dataset, batch_sampler=batch_sampler, collate_fn=collate, **inherited | options)
+
+
+def prepared_like(loader: Any, base: Any) -> Any:
+    """Return `base` in a copy of Accelerate's wrapper around `loader`, if it has one. The batches stay on the host."""
+    if not is_prepared(loader):
+        return base
+    twin = object.__new__(DataLoaderShard)
+    vars(twin).update(vars(loader))
+    patches.OWN_ROWS.set(twin, base_dataloader=base, device=None)
+    return twin
+
+
+def on_device_of(loader: Any, batch: Any) -> Any:
+    """Return a batch on the device to which `loader` would have sent it."""
+    if not is_prepared(loader) or loader.device is None:
+        return batch
+    return send_to_device(batch, loader.device, non_blocking=True)

@@ -1,0 +1,338 @@
+"""An evaluation whose batches the pipelines divide among themselves, in proportion to their shares of training.
+
+    a round:   each pipeline reads and evaluates its batches ──► all exchange the results ──► Trainer's loop gets them
+
+Each batch is the one that a single process would have, and so are the results. That does not hold for code that also
+keeps something of a batch (`side_effects.py`) or waits for other ranks. Its round is undone, and from there on every
+pipeline evaluates every batch. So it does if the ranks' data differ.
+"""
+
+from __future__ import annotations
+
+import heapq
+import zlib
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cached_property, partial
+from operator import itemgetter
+from typing import Annotated, Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from accelerate.data_loader import DataLoaderStateMixin
+from accelerate.state import GradientState
+from accelerate.utils import send_to_device
+from torch.utils.data import DataLoader
+
+from pipeline.core import patches
+from pipeline.core.agreement import Fold
+from pipeline.errors import UserError
+from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.hf_trainer.evaluation_steps import owners_of_attributes
+from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.row_reading import (
+    Request,
+    Requests,
+    RowReader,
+    checksum_of_order,
+    drawing_from,
+    is_prepared,
+    on_device_of,
+    prepared_like,
+    request_loader,
+    seed_of,
+)
+from pipeline.hf_trainer.side_effects import SideEffects
+from pipeline.hf_trainer.trl_metrics import add_evaluation_records, taking_evaluation_records
+from pipeline.models.replay.trial import checking_collectives
+from pipeline.train.evaluation.last_stages import as_bytes, from_bytes
+
+BATCHES_PER_ROUND = 4  # of a pipeline with an average share
+_DATA_DIFFER = "the ranks' batches differ"
+_WAITS = "its code waits for other ranks"
+_PURPOSE = "shared evaluation"  # in `ForwardPasses.storing_objects`
+
+
+class _Round(NamedTuple):
+    """What the ranks agree on before the first round, and after each.
+
+    Attributes:
+        data: what the ranks compare of their data; None if they differ.
+        problem: why the round does not count; it completes "since".
+        lengths: the bytes of each rank's results.
+    """
+
+    data: Annotated[list[int | None] | None, Fold.SAME] = []  # noqa: RUF012
+    problem: Annotated[str | None, Fold.FIRST] = None
+    stores_objects: Annotated[bool, Fold.ANY] = False
+    lengths: Annotated[dict[int, int], Fold.MAX] = {}  # noqa: RUF012
+
+
+class _NeedsAllRanks(BaseException):
+    """A step has called a collective of the whole job. It is no `Exception`, which the step might catch."""
+
+
+def assign(batches: int, sizes: Sequence[int]) -> list[int]:
+    """Return the pipeline of each batch, such that any run of them is divided in proportion to `sizes`.
+
+    >>> assign(5, [4, 4]), assign(8, [6, 2])
+    ([0, 1, 0, 1, 0], [0, 0, 0, 1, 0, 0, 0, 1])
+    """
+    taken = [0] * len(sizes)
+    ends = sorted((1 / size, pipeline) for pipeline, size in enumerate(sizes) if size)
+    pipelines = []
+    for _ in range(batches):
+        _, pipeline = ends[0]
+        pipelines.append(pipeline)
+        taken[pipeline] += 1
+        heapq.heapreplace(ends, ((taken[pipeline] + 1) / sizes[pipeline], pipeline))
+    return pipelines
+
+
+class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
+    """Stands for a loader. While Trainer's loop has one of its batches, `prediction_step` returns that batch's result.
+
+    Args:
+        persistent: the loaders whose processes outlive an evaluation, by the loaders that they stand for.
+        own_step: the trainer's `prediction_step`, if the program has its own.
+
+    Attributes:
+        has_voted: whether the ranks have voted on the batch at hand already, and none had a signal.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        job: TrainerJob,
+        loader: Any,
+        persistent: WeakKeyDictionary[Any, DataLoader[Any]],
+        *,
+        own_step: Any,
+        loss_only: bool,
+        ignore_keys: list[str] | None,
+    ) -> None:
+        self.has_voted = False
+        self.gradient_state = GradientState()
+        self._trainer = trainer
+        self._job = job
+        self._loader = loader
+        self._persistent = persistent
+        self._own_step = getattr(own_step, "__func__", own_step)
+        self._loss_only = loss_only
+        self._ignore_keys = ignore_keys
+        self._reader = RowReader(loader)
+        self._seed = seed_of(zlib.crc32(torch.get_rng_state().numpy().tobytes()), trainer.state.global_step)
+        self._sampled: Iterator[Sequence[Any]] = iter(())
+        self._unshared: EvaluationBatches | None = None
+        self._iteration = self._iterate()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iteration
+
+    def close(self) -> None:
+        """Give the trainer its methods back, also if its loop has failed."""
+        self._iteration.close()
+
+    @property
+    def checksum(self) -> int:
+        """Of the batches that all ranks have loaded."""
+        return 0 if self._unshared is None else self._unshared.checksum
+
+    def _iterate(self) -> Generator[Any, None, None]:
+        job = self._job
+        own_batches = iter(self._own_loader())  # its processes read while the ranks compare their data
+        samples = [index for indices in self._indices for index in indices]
+        data = [checksum_of_order(self._indices), *self._reader.digests(samples)]
+        problem = None
+        if job.vote_in_evaluation(_Round(data))[1].data is None:
+            problem = _DATA_DIFFER
+        elif _PURPOSE in job.passes.storing_objects:
+            problem = "its code stores objects"
+
+        # `batch_eval_metrics` is for logits that are too large to be kept.
+        length = job.num_pipelines * (1 if self._trainer.args.batch_eval_metrics else BATCHES_PER_ROUND)
+        left = range(len(self._indices))
+        while left and problem is None:
+            results, problem = self._run_round(left[:length], own_batches)
+            for number, result in zip(left, results, strict=False):
+                with self._at_batch(number), self._replaying(result) as inputs:
+                    yield inputs
+            left = left[len(results) :]
+        self.has_voted = False
+        del own_batches
+        if problem is not None:
+            inform_of_unshared(job, problem)
+            yield from self._without_sharing(left)
+
+    # --- reading
+
+    @cached_property
+    def _indices(self) -> list[Sequence[Any]]:
+        return [tuple(indices) for indices in self._sampled]
+
+    @cached_property
+    def _pipelines(self) -> list[int]:
+        return assign(len(self._indices), self._job.batch_sizes)
+
+    def _request(self, number: int) -> Request:
+        return Request.for_all(self._indices[number], seed_of(self._seed, number))
+
+    def _own_loader(self) -> DataLoader[Any]:
+        """Its start takes from the global generator what that of the trainer's loader would."""
+        loader = self._loader
+        if is_prepared(loader):
+            loader.set_epoch(loader.iteration)
+
+        def own_requests() -> Iterator[Request]:
+            for number, pipeline in enumerate(self._pipelines):
+                if pipeline == self._job.pipeline:
+                    yield self._request(number)
+
+        def begin_sampling() -> Iterator[Request]:
+            self._sampled = iter(loader.batch_sampler)
+            return own_requests()
+
+        own_loader: Any = self._persistent.get(loader)
+        if own_loader is None:
+            requests = Requests(loader.batch_sampler, begin_sampling)
+            own_loader = request_loader(loader, self._reader, requests, itemgetter(0))
+        own_loader.batch_sampler.use(begin_sampling)
+        if loader.persistent_workers:
+            self._persistent[loader] = own_loader
+        return own_loader  # type: ignore[no-any-return]
+
+    def _without_sharing(self, numbers: range) -> Iterator[Any]:
+        loader = self._loader
+        requests = Requests(loader.batch_sampler, lambda: map(self._request, numbers))
+        options = {"generator": torch.Generator(), "persistent_workers": False}
+        rest = prepared_like(loader, request_loader(loader, self._reader, requests, itemgetter(0), **options))
+        self._unshared = EvaluationBatches(rest, self._job.peers.batch_group)
+        for inputs in self._unshared:
+            with self._replaying(self._evaluate(on_device_of(loader, inputs))) as kept_inputs:
+                yield kept_inputs
+
+    @contextmanager
+    def _at_batch(self, number: int) -> Iterator[None]:
+        """Accelerate trims the results of the last batch by what the innermost loader says of it."""
+        self.begin()
+        self.end_of_dataloader = is_prepared(self._loader) and number == len(self._indices) - 1
+        try:
+            yield
+        finally:
+            self.end()
+
+    # --- a round
+
+    def _run_round(self, numbers: range, own_batches: Iterator[Any]) -> tuple[list[Any], str | None]:
+        """Return the results of these batches; or none, and the reason."""
+        job = self._job
+        effects = self._watch()
+        problems: list[str] = []
+        own_results = []
+        try:
+            with drawing_from(seed_of(self._seed, numbers.start, job.pipeline), job.world.device):
+                for number in numbers:
+                    if self._pipelines[number] != job.pipeline:
+                        continue
+                    inputs = on_device_of(self._loader, next(own_batches))
+                    if job.world.num_stages > 1 and not job.passes.are_alike(digest(inputs)):
+                        problems.append(_DATA_DIFFER)
+                        break
+                    with self._at_batch(number), self._keeping_to_this_pipeline(problems.append):
+                        own_results.append(self._evaluate(inputs))
+        except _NeedsAllRanks:
+            problems.append(_WAITS)
+        try:
+            data = as_bytes(send_to_device(own_results, "cpu"))
+        except UserError:
+            data = as_bytes([])
+            problems.append("its results hold objects that cannot be sent")
+
+        problem = next(iter(problems), None) or effects.describe()
+        stores_objects = problem is not None and effects.has_stored_an_object()
+        vote, agreed = job.vote_in_evaluation(_Round([], problem, stores_objects, {job.world.rank: len(data)}))
+        self.has_voted = vote.signal is None
+        if agreed.stores_objects:
+            job.passes.storing_objects.add(_PURPOSE)
+        if agreed.problem is not None:
+            effects.undo()
+            return [], agreed.problem
+        by_pipeline = [iter(from_bytes(part)) for part in job.peers.from_all_pipelines(data, agreed.lengths)]
+        return [next(by_pipeline[self._pipelines[number]]) for number in numbers], None
+
+    def _watch(self) -> SideEffects:
+        trainer = self._trainer
+        job = self._job
+        code = job.loss.added_to_state()
+        owners = owners_of_attributes(trainer, job)
+        if job.loss.is_custom or self._own_step is not None:
+            code |= job.loss.own_code()
+            code["prediction_step"] = self._own_step
+        else:  # what a model notes of its last batch is of no use to transformers' own step
+            owners = {name: owner for name, owner in owners.items() if not name.startswith("model")}
+        if not self._loss_only:
+            code["preprocess_logits_for_metrics"] = trainer.preprocess_logits_for_metrics
+        return SideEffects(job.model, job.world.device, code, owners, job.loss.other_models())
+
+    @contextmanager
+    def _keeping_to_this_pipeline(self, note: Callable[[str], None]) -> Iterator[None]:
+        """Hold back what all ranks would have to do together, and `note` it."""
+        trainer = self._trainer
+
+        def check_group(group: Any, _: str) -> None:
+            if group is dist.group.WORLD:
+                raise _NeedsAllRanks
+
+        with ExitStack() as stack:
+            stack.enter_context(checking_collectives(check_group))
+            stack.enter_context(
+                patches.ACCELERATOR.applied(trainer.accelerator, wait_for_everyone=partial(note, _WAITS))
+            )
+            stack.enter_context(
+                patches.TRAINING_LOG.applied(trainer, log=lambda *_, **__: note("its code calls self.log"))
+            )
+            yield
+
+    # --- a batch
+
+    def _evaluate(self, inputs: Any) -> list[Any]:
+        """Return what Trainer's loop needs of a batch. A loss stays on its device, so that nothing waits for it."""
+        trainer = self._trainer
+        with taking_evaluation_records(trainer) as records:
+            loss, logits, labels = trainer.prediction_step(
+                trainer.model, inputs, self._loss_only, ignore_keys=self._ignore_keys
+            )
+        if logits is not None and trainer.preprocess_logits_for_metrics is not None:
+            logits = trainer.preprocess_logits_for_metrics(logits, labels)
+        kept_inputs: Mapping[str, Any] = {}
+        if "inputs" in trainer.args.include_for_metrics:
+            main_input = getattr(trainer.model, "main_input_name", "input_ids")
+            kept_inputs = dict(inputs) if trainer.args.batch_eval_metrics else {main_input: inputs[main_input]}
+        return [loss, *send_to_device([logits, labels, kept_inputs], "cpu"), records]
+
+    @contextmanager
+    def _replaying(self, result: Sequence[Any]) -> Iterator[Any]:
+        """Let `prediction_step` return this result in the body, and yield the inputs that the metrics ask for."""
+        trainer = self._trainer
+        *values, records = result
+        add_evaluation_records(trainer, records)
+        device = self._job.world.device if trainer.args.batch_eval_metrics else "cpu"
+        loss, logits, labels, inputs = send_to_device(values, device)
+        with patches.SHARED_EVALUATION.applied(
+            trainer, prediction_step=lambda *_, **__: (loss, logits, labels), preprocess_logits_for_metrics=None
+        ):
+            yield inputs
+
+
+def inform_of_unshared(job: TrainerJob, reason: str) -> None:
+    job.peers.inform_once(
+        f"each of the {job.num_pipelines} pipelines reads and evaluates all batches of an evaluation, since {reason}"
+    )
