@@ -305,6 +305,11 @@ ONE_OPTIMIZER = Patch(
     "Trainer.create_optimizer",
     "The job needs the optimiser before the loop creates it, and an override may build a new one at every call.",
 )
+LOSS_WEIGHTS = Patch(
+    "torch",
+    "Module._parameters",
+    "A model holds the weights of its loss for the stages, but its files and its size are without them.",
+)
 MODEL_SIZE = Patch(
     "transformers",
     "PreTrainedModel.num_parameters",

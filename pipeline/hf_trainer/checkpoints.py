@@ -31,6 +31,7 @@ from pipeline.errors import UserError
 from pipeline.export.model_files import learns_prompts, load_exported
 from pipeline.hf_trainer import checks, disk_space, resuming
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.loss_weights import without_loss_weights
 from pipeline.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.replan.export_for_hosts import export_for_hosts, wanted_directory
@@ -217,7 +218,8 @@ class Checkpoints:
                 warn(load_result, *more, **named)
                 return
             try:
-                load_exported(trainer.model if model is None else model, Path(resume_from_checkpoint))
+                with without_loss_weights(trainer.model):
+                    load_exported(trainer.model if model is None else model, Path(resume_from_checkpoint))
             except UserError:  # the checkpoint does lack weights, which Trainer accepts
                 warn(load_result, *more, **named)
 

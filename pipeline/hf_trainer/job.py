@@ -28,6 +28,7 @@ from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.loss_mean import LossKind, Mean, MeanTest
+from pipeline.hf_trainer.loss_weights import without_loss_weights
 from pipeline.hf_trainer.model_methods import ModelMethods
 from pipeline.hf_trainer.step_report import StepReport
 from pipeline.hf_trainer.step_totals import StepTotals
@@ -464,7 +465,7 @@ class TrainerJob:
             self._loop.load(directory)
 
     def load_weights(self, path: str | os.PathLike[str]) -> None:
-        with self.call():
+        with self.call(), without_loss_weights(self.model):
             self._loop.load_weights(path)
 
     def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> None:

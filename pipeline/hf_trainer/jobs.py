@@ -21,6 +21,7 @@ from pipeline.hf_trainer.batches import Batch, KeepingCollator
 from pipeline.hf_trainer.identity import describe_trainer
 from pipeline.hf_trainer.job import TrainerJob
 from pipeline.hf_trainer.loss import TrainerLoss
+from pipeline.hf_trainer.loss_weights import add_loss_weights, remove_loss_weights, without_loss_weights
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.mapped.store import host_store
@@ -89,8 +90,11 @@ class Jobs:
             if self.world.has_connected:  # for a job that has ended, or was refused
                 self.world = _join(trainer.args)
             self.take_model()  # it may be a new one
+            remove_loss_weights(trainer.model)
             trainer.create_optimizer()
             loss = TrainerLoss(trainer, self._inherited)
+            code = {**loss.own_code(), "models": loss.other_models()}
+            add_loss_weights(trainer.model, _unwrapped(trainer.optimizer), code)
             self.latest = TrainerJob(trainer.model, _unwrapped(trainer.optimizer), loss, self.world, trainer.args)
             self._model_size = None
             self.follow_main()
@@ -113,7 +117,8 @@ class Jobs:
             return
         count: Any = getattr(self._trainer.model, "num_parameters", None)
         if getattr(count, "__func__", None) is transformers.PreTrainedModel.num_parameters:
-            self._model_size = count(exclude_embeddings=True)
+            with without_loss_weights(self._trainer.model):
+                self._model_size = count(exclude_embeddings=True)
 
     def counting_the_whole_model(self) -> AbstractContextManager[None]:
         """Return a context in which the model has the size that `count_parameters` has noted."""

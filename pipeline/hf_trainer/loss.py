@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from pipeline.core import patches
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer.dpo import Reference, reference_of
+from pipeline.hf_trainer.loss_weights import loss_weights_of
 from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.models.python_state import PythonState, Reachable
@@ -239,10 +240,11 @@ class TrainerLoss:
         """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
         with DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
             reached = Reachable(None, attributes, functions=False, skip=[self._trainer.model])
+            trained = set(map(id, loss_weights_of(self._trainer.model).values()))
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
                 for name, tensor in reached.tensors.values()
-                if tensor.numel() == 1
+                if id(tensor) not in trained and tensor.numel() == 1
             ]
         before = PythonState({**namespace, **reached.holders})
         try:

@@ -49,7 +49,7 @@ from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, averaged_homes, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import LocalTies, Tie, borrow, run_hooks_of
 from pipeline.stage.weight_prediction import WeightPredictor
-from pipeline.stage.weights import Version, Weights, parameter_refs
+from pipeline.stage.weights import LOSS_WEIGHT, Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
@@ -165,6 +165,7 @@ class Stage:
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
         self._deferred = deferred_norms(self.modules)
+        self._unclipped = {number for number, slot in enumerate(self.weights.slots) if LOSS_WEIGHT in slot.name}
         may_overflow = self.options.amp is torch.float16
         self._finite_statistics = FiniteStatistics(averaged_homes(self.modules) if may_overflow else ())
         self._statistics_lock = RLock()  # held while running statistics are written or copied
@@ -455,6 +456,8 @@ class Stage:
         if present:
             norms = torch._foreach_norm([g for g in gradients if g is not None], 2, dtype=torch.float64)
             squares[present] = (torch.stack(norms) / self.scaler.scale).square()
+        for slot in self._unclipped:
+            squares[slot] *= 0  # an overflow still shows
         return squares
 
     def apply_norm(self, squared: float) -> bool:
@@ -475,9 +478,15 @@ class Stage:
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
             factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
-        present = [gradient for gradient in self.weights.gradients if gradient is not None]
-        if factor != 1.0 and present:  # a stage may have no parameters
-            torch._foreach_mul_(present, factor)
+        by_factor: dict[float, list[Tensor]] = {}
+        for slot, gradient in enumerate(self.weights.gradients):
+            if gradient is not None:
+                by_factor.setdefault(1.0 / self.scaler.scale if slot in self._unclipped else factor, []).append(
+                    gradient
+                )
+        for own_factor, gradients in by_factor.items():
+            if own_factor != 1.0:
+                torch._foreach_mul_(gradients, own_factor)
         if not finite and self.options.amp is torch.float16:
             self._forget_gradients()
             self.skipped_updates += 1

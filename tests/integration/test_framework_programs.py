@@ -21,10 +21,20 @@ from tests.helpers.scripts import framework_program  # noqa: E402
 
 LAUNCH = ("-w", "2", "--trainer", sys.executable)
 HABITS_WITH_WARNINGS = ("calls_the_model_twice", "counts_in_its_state")
-HABITS = ("asks_for_its_world", "records_metrics", "averages_weights", "has_own_plumbing", *HABITS_WITH_WARNINGS)
+HABITS = (
+    "asks_for_its_world",
+    "records_metrics",
+    "averages_weights",
+    "has_own_plumbing",
+    "has_weights_in_its_loss",
+    *HABITS_WITH_WARNINGS,
+)
 JOBS = {  # name -> its flags and scenarios
     "stages": ("--placement auto", HABITS),
-    "pipelines": ("--placement 1x2", ("asks_for_its_world", "averages_weights")),
+    "pipelines": (
+        "--placement 1x2",
+        ("asks_for_its_world", "averages_weights", "has_weights_in_its_loss", "gathers_negatives"),
+    ),
     "trl": ("--placement 2x1", ("orpo", "kto")),
 }
 
@@ -76,6 +86,16 @@ def test_only_a_loss_that_calls_the_model_twice_or_counts_in_the_state_gets_a_wa
     assert after.count("warning: the last stage holds the whole model") == 1
     assert "heturun --split in place of --trainer" in after
     assert after.count("warning: compute_loss stores self.state.rows, self.state.sums once per micro-batch") == 1
+
+
+@thorough
+def test_a_loss_that_gathers_its_negatives_is_told_that_it_has_fewer(finished):
+    _, done = finished("pipelines")
+    (warning,) = [
+        line for line in done.stderr.partition("scenario gathers_negatives")[2].splitlines() if "warning:" in line
+    ]
+    assert "a loss that gathers its negatives that way has fewer than it would have with DDP" in warning
+    assert "as under DDP" not in warning
 
 
 SIGNALLED = """

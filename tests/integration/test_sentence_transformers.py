@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.timeout(900),
 ]
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/scripts/sentence_programs.py"))
-PROGRAMS = ("evaluator", "cross_encoder", "matryoshka", "two_data_sets")
+PROGRAMS = ("evaluator", "cross_encoder", "matryoshka", "two_data_sets", "softmax")
 
 
 def save_tiny(folder):

@@ -29,6 +29,7 @@ JOBS = {  # name -> ranks, flags, scenarios; the global batch is 8
     "2x1_further": (2, "--placement 2x1 --batch-size 8 --microbatches 4", FURTHER),
     "2x1_dpo": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --partition 2,2", DPO),
     "2+1": (3, "--placement 2+1 --microbatches 2", ("stock_step", "dpo_lora", "dpo_precomputed")),
+    "1x2": (2, "--placement 1x2 --microbatches 2", ("sft", "kto_and_orpo", "seq2seq")),
     "V": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --pipeline zb-v", ("own_loss", "dpo_lora")),
     "chunked": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --chunked-loss on", ("stock_step",)),
     "one_stage": (1, "--placement 1x1 --batch-size 8 --microbatches 4", ("stock_step", "dpo_lora")),
@@ -77,7 +78,7 @@ def comparable(value):
     return torch.from_numpy(value) if isinstance(value, np.ndarray) else value
 
 
-@in_jobs(*QUICK, *FURTHER, *DPO)
+@in_jobs(*QUICK, *FURTHER, *DPO, "kto_and_orpo")
 def test_every_rank_gets_the_values_of_the_stock_class(ranks, scenario, tmp_path, monkeypatch):
     monkeypatch.setenv("CI", "1")  # TRL would send telemetry
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
@@ -104,6 +105,12 @@ def test_logits_leave_the_last_stage_only_if_the_script_asks_for_them(ranks):
             assert cost["bytes"] < LOGIT_BYTES / 10, call
         elif call in ("logits", "records"):
             assert cost["bytes"] > LOGIT_BYTES, call
+
+
+@in_jobs("sft", jobs=["1x2"])
+def test_the_pipelines_divide_the_evaluations_of_trl_and_of_generation(finished, job, scenario):
+    _, done = finished(job)
+    assert done.returncode == 0 and "evaluates all batches" not in done.stdout + done.stderr
 
 
 @in_jobs("own_loss")

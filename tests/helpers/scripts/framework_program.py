@@ -214,6 +214,55 @@ def calls_the_model_twice(folder):
     return results(build(Paired, folder))
 
 
+def has_weights_in_its_loss(folder):
+    """The loss has a layer and a scale, which the optimiser trains and Trainer does not clip. A second run resumes."""
+
+    class Scaled(transformers.Trainer):
+        def __init__(self, *more, **named):
+            super().__init__(*more, **named)
+            self.classifier = nn.Linear(3, 3)
+            self.scale = nn.Parameter(torch.ones(()))
+
+        def create_optimizer(self, *_):
+            if self.optimizer is None:
+                weights = [*self.model.parameters(), *self.classifier.parameters(), self.scale]
+                self.optimizer = torch.optim.SGD(weights, 0.1, momentum=0.9)
+            return self.optimizer
+
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            outputs = model(**inputs)
+            loss = F.cross_entropy(self.scale * self.classifier(outputs["logits"]), inputs["labels"])
+            return (loss, outputs) if return_outputs else loss
+
+    class Clearing(transformers.TrainerCallback):
+        def on_step_end(self, *_, optimizer, **__):
+            optimizer.zero_grad()
+
+    best = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+    trainer = build(Scaled, folder, callbacks=[Clearing()], max_grad_norm=0.05, **best)
+    seen = results(trainer, "grad_norm", "eval_loss")
+    seen["of the loss"] = [weight.detach().clone() for weight in (trainer.scale, *trainer.classifier.parameters())]
+    seen["saved"] = load_file(folder / "checkpoint-2/model.safetensors")
+    if "RANK" in os.environ:  # the stock class's checkpoints lack these weights
+        trainer = build(Scaled, folder, callbacks=[Clearing()], max_grad_norm=0.05)
+        trainer.train(resume_from_checkpoint=str(folder / "checkpoint-2"))
+    return seen | {"resumed": trainer.classifier.weight.detach().clone()}
+
+
+def gathers_negatives(folder):
+    class Contrastive(transformers.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            queries = model(**inputs)["logits"]
+            keys = inputs["x"][:, :3]
+            if dist.is_initialized():
+                gathered = [torch.empty_like(keys) for _ in range(dist.get_world_size())]
+                dist.all_gather(gathered, keys.contiguous())
+                keys = torch.cat([keys, *gathered[:RANK], *gathered[RANK + 1 :]])
+            return F.cross_entropy(queries @ keys.T, torch.arange(len(queries)))
+
+    return results(build(Contrastive, folder, train_sampling_strategy="sequential"))
+
+
 def _of_trl(folder, kind, config, rows, names, **more):
     from datasets import Dataset
     from tests.helpers.scripts.trainer_scripts import llama, tokenizer

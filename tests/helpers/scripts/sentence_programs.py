@@ -63,6 +63,13 @@ def matryoshka(out):
     return embedding_trainer(out, model, Dataset.from_dict(TRIPLETS), loss)
 
 
+def softmax(out):
+    """The loss has a classifier of its own."""
+    model = SentenceTransformer("tiny", device="cpu")
+    data = Dataset.from_dict({"first": texts(0), "second": texts(1), "label": [number % 3 for number in range(16)]})
+    return embedding_trainer(out, model, data, losses.SoftmaxLoss(model, 16, 3))
+
+
 def main(directory, *names):
     for name in names:
         out = Path(directory, name)

@@ -127,7 +127,7 @@ def stock_step(run):
         return logits.argmax(-1)
 
     trainer.preprocess_logits_for_metrics = accumulate
-    trainer.args.batch_eval_metrics = True  # under which every pipeline sees all batches
+    trainer.args.batch_eval_metrics = True
     trainer.compute_metrics = lambda results, compute_result: {"total": totals[0]}
     seen["stateful"] = run.evaluate(trainer, "stateful")
     return seen | {"log": trainer.state.log_history}
@@ -233,6 +233,32 @@ def sft(run):
     trainer.compute_metrics = _mean_prediction
     trainer.preprocess_logits_for_metrics = _best_tokens
     return seen | {"preprocessed": run.evaluate(trainer, "preprocessed"), "log": trainer.state.log_history}
+
+
+def kto_and_orpo(run):
+    """Trainers of TRL whose metrics heturun has no rules for, and which ORPO keeps in another attribute."""
+    from trl.experimental.orpo import ORPOConfig, ORPOTrainer
+
+    import datasets
+
+    pairs = _pairs(EVAL_SAMPLES + 8)
+    rows = [
+        {"prompt": pair["prompt"], "completion": pair["chosen"], "label": bool(n % 2)} for n, pair in enumerate(pairs)
+    ]
+    kto = _of_trl(
+        run,
+        "KTO",
+        llama(),
+        rows,
+        peft_config=_lora(init_lora_weights=False),
+        arguments={"per_device_eval_batch_size": 4},
+    )
+    seen = {"kto": kto.evaluate()}
+    data = datasets.Dataset.from_list(pairs)
+    orpo = run.adapt(ORPOTrainer)(
+        llama(), run.arguments(ORPOConfig), train_dataset=data, eval_dataset=data, processing_class=tokenizer()
+    )
+    return seen | {"orpo": orpo.evaluate()}
 
 
 def _pairs(count):

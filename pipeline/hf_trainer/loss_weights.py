@@ -1,0 +1,61 @@
+"""The trained weights of a Trainer's loss, such as the classifier of sentence-transformers' `SoftmaxLoss`.
+
+They become parameters of the model, so the stage that runs the loss trains them, and `heturun/` in a checkpoint holds
+them. As under the stock class, they are not clipped, and are missing from the model's state dict and its files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from pipeline.core import patches
+from pipeline.models.python_state import Reachable
+from pipeline.stage.weights import LOSS_WEIGHT
+
+
+def loss_weights_of(model: nn.Module) -> dict[str, nn.Parameter]:
+    return {name: weight for name, weight in model.named_parameters(recurse=False) if name.startswith(LOSS_WEIGHT)}
+
+
+def remove_loss_weights(model: nn.Module) -> None:
+    """Leave the model without those of an earlier Trainer."""
+    for name in loss_weights_of(model):
+        delattr(model, name)
+
+
+def add_loss_weights(model: nn.Module, optimizer: Optimizer, code: Mapping[str, Any]) -> None:
+    """Give the model the optimiser's further parameters, if the loss's `code` can reach them."""
+    known = set(model.parameters())
+    further = [weight for group in optimizer.param_groups for weight in group["params"] if weight not in known]
+    if not further:
+        return
+    reached = Reachable(None, code, skip=[model]).tensors
+    for number, weight in enumerate(further):
+        if id(weight) in reached and isinstance(weight, nn.Parameter):
+            model.register_parameter(f"{LOSS_WEIGHT}{number}", weight)
+    if loss_weights_of(model) and _leave_out not in model._state_dict_hooks.values():
+        model.register_state_dict_post_hook(_leave_out)
+        model.register_load_state_dict_pre_hook(_keep_values)  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def without_loss_weights(model: nn.Module) -> Iterator[None]:
+    """Let the body find only the model's own parameters."""
+    own = {name: weight for name, weight in model._parameters.items() if not name.startswith(LOSS_WEIGHT)}
+    with patches.LOSS_WEIGHTS.applied(model, _parameters=own):
+        yield
+
+
+def _leave_out(model: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
+    for name in loss_weights_of(model):
+        state.pop(prefix + name, None)
+
+
+def _keep_values(model: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    for name, weight in loss_weights_of(model).items():
+        state.setdefault(prefix + name, weight)
