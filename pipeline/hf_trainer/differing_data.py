@@ -28,6 +28,7 @@ from transformers.trainer_utils import has_length
 
 from pipeline.core.log import get_logger
 from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.row_reading import spread_over
 from pipeline.models.global_rng import seeded
 from pipeline.torch_internals import tree_map
 from pipeline.unchanged.trainer_program import divided_by_rank
@@ -74,21 +75,28 @@ class TrainingData:
         }
 
     def describe_samples(self) -> dict[str, Any]:
-        """Return the digests of this rank's first training samples, and whether those are all, as JSON."""
+        """Return the digests of this rank's first training samples, and whether those are all, as JSON.
+
+        `by_index` is a checksum of those, and of a few from all over the data set, in their order.
+        """
+        dataset: Any = getattr(self._trainer.callback_handler.train_dataloader, "dataset", None)
         digests: list[int] = []
+        spread: list[int] = []
         is_complete = False
         deadline = time.monotonic() + READ_S
         try:
             with seeded(0):
-                for sample in _samples_of(self._trainer.callback_handler.train_dataloader.dataset):
+                for sample in _samples_of(dataset):
                     if len(digests) == READ_SAMPLES or time.monotonic() > deadline:
                         break
                     digests.append(digest(tree_map(_as_tensor, sample)))
                 else:
                     is_complete = True
+                if not is_complete and not isinstance(dataset, IterableDataset):
+                    spread = [digest(tree_map(_as_tensor, dataset[row])) for row in spread_over(range(len(dataset)))]
         except Exception as error:  # the data then count as unknown, which gets a warning
             logger.debug("the training samples cannot be compared: %r", error)
-        return {"digests": sorted(digests), "is_complete": is_complete}
+        return {"digests": sorted(digests), "is_complete": is_complete, "by_index": digest([digests, spread])}
 
 
 def judge(
@@ -110,7 +118,7 @@ def judge(
     if refusal is not None:
         return Verdict(refusal=refusal)
 
-    if have_same_samples and have_one_order:
+    if have_same_samples and have_one_order and len({rank["by_index"] for rank in ranks}) == 1:
         return Verdict()
     is_shared = source is not None and (have_common_samples or pipelines == 1)
     read_all = all(rank["reads_all"] for rank in ranks)  # else a sampler of the user's may divide them by rank

@@ -96,6 +96,16 @@ def checksum_of_order(batches: Sequence[Sequence[Any]]) -> int:
     return zlib.crc32(repr([list(indices) for indices in batches]).encode())
 
 
+def spread_over(indices: Sequence[Any]) -> list[Any]:
+    """Return the indices to compare, from the first to the last.
+
+    >>> spread_over(range(15)), spread_over([4])
+    ([0, 2, 4, 6, 8, 10, 12, 14], [4])
+    """
+    count = min(COMPARED_SAMPLES, len(indices))
+    return [indices[(len(indices) - 1) * step // max(1, count - 1)] for step in range(count)]
+
+
 class RowReader(StandIn):
     """Stands for a loader's data set, and reads and collates what a `Request` asks for.
 
@@ -139,12 +149,9 @@ class RowReader(StandIn):
             yield
 
     def digests(self, indices: Sequence[Any]) -> list[int | None]:
-        """Return the digests of a few samples, from the first of these indices to the last."""
-        last = len(indices) - 1
-        steps = range(min(COMPARED_SAMPLES, len(indices)))
+        """Return the digests of a few of these samples, each collated alone."""
         digests: list[int | None] = []
-        for step in steps:
-            index = indices[last * step // max(1, len(steps) - 1)]
+        for index in spread_over(indices):
             try:
                 digests.append(digest(without_samples(self.read(Request.for_all([index], batch_seed=0)))))
             except Exception as error:  # a collator may need several samples, and a loader reports a damaged one

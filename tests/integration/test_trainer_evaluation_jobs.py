@@ -107,9 +107,10 @@ def test_logits_leave_the_last_stage_only_if_the_script_asks_for_them(ranks):
             assert cost["bytes"] > LOGIT_BYTES, call
 
 
-@in_jobs("sft", jobs=["1x2"])
-def test_the_pipelines_divide_the_evaluations_of_trl_and_of_generation(finished, job, scenario):
-    _, done = finished(job)
+@thorough
+@pytest.mark.xdist_group("trainer_evaluation_1x2")
+def test_the_pipelines_divide_the_evaluations_of_trl_and_of_generation(finished):
+    _, done = finished("1x2")
     assert done.returncode == 0 and "evaluates all batches" not in done.stdout + done.stderr
 
 

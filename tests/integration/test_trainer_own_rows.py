@@ -275,6 +275,22 @@ def test_data_that_differ_only_in_their_last_sample_are_found():
 
 @scenario("2x2")
 @thorough
+def test_an_unseeded_collator_does_not_make_the_pipelines_read_everything():
+    def collate_unseeded(rows):
+        batch = collate(rows)
+        noise = np.random.default_rng().integers(32, size=batch["labels"].shape)
+        return batch | {"input_ids": torch.where(batch["labels"] < 0, torch.from_numpy(noise), batch["input_ids"])}
+
+    with in_layout("2x2"), logged_lines() as lines:
+        trainer = build(Rows(), collator=collate_unseeded)
+        trainer.train()
+        trainer.end()
+    assert_close(trainer.model.state_dict(), plain_loop()[0])
+    assert not [line for line in lines if "warning" in line or "whole global batch" in line]
+
+
+@scenario("2x2")
+@thorough
 def test_samplers_that_part_in_the_second_epoch_follow_the_main_rank():
     def draw(epoch):
         torch.rand(epoch)
