@@ -240,13 +240,16 @@ class TrainerLoss:
         """Note and restore what the body changes in an object's namespace, and within these of its attributes."""
         with DisableTorchFunction():  # a stage's forward must not take these for the loss's operations
             reached = Reachable(None, attributes, functions=False, skip=[self._trainer.model])
-            trained = set(map(id, loss_weights_of(self._trainer.model).values()))
+            # The stages update and release the loss's own weights, which must not be undone.
+            weights = loss_weights_of(self._trainer.model).values()
+            trained = {id(part) for weight in weights for part in (weight, vars(weight))}
+            holders = {name: holder for name, holder in reached.holders.items() if id(holder) not in trained}
             scalars = [
                 (name, tensor, tensor._version, tensor.detach().clone())
                 for name, tensor in reached.tensors.values()
                 if id(tensor) not in trained and tensor.numel() == 1
             ]
-        before = PythonState({**namespace, **reached.holders})
+        before = PythonState({**namespace, **holders})
         try:
             yield
         finally:

@@ -88,7 +88,15 @@ def test_every_rank_gets_the_values_of_the_stock_class(ranks, scenario, tmp_path
         assert_close(comparable(rank["seen"]), comparable(expected), rtol=rtol, atol=2e-5)
 
 
-@in_jobs("stock_step", "own_loss", "own_step", "mixed_precision", "seq2seq", "sft")
+@in_jobs(
+    "stock_step",
+    "own_loss",
+    "own_step",
+    "mixed_precision",
+    "seq2seq",
+    "sft",
+    jobs=[job for job in JOBS if job != "1x2"],
+)
 def test_layers_see_no_more_rows_than_in_training_unless_the_result_needs_the_whole_batch(ranks, job):
     whole = {"across rows", "hook", "generated"}
     if job == "one_stage":

@@ -251,7 +251,7 @@ def kto_and_orpo(run):
         llama(),
         rows,
         peft_config=_lora(init_lora_weights=False),
-        arguments={"per_device_eval_batch_size": 4},
+        arguments={"per_device_eval_batch_size": 4, "per_device_train_batch_size": 4},
     )
     seen = {"kto": kto.evaluate()}
     data = datasets.Dataset.from_list(pairs)
