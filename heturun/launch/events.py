@@ -117,13 +117,15 @@ class KeyRequested(NamedTuple):
 
 
 class HangReport(NamedTuple):
-    """The status of every worker after a timeout on `rank`.
+    """The status of every worker after a timeout on `rank`, or, if that is None, while the job makes no step.
 
     In `statuses`, None marks a rank that did not reply; ranks that are missing had not started training.
+    `still_s` is set in the one report of such a standstill that is to be printed.
     """
 
-    rank: int
+    rank: int | None
     statuses: Mapping[int, WorkerStatus | None]
+    still_s: float | None = None
 
 
 class Signalled(NamedTuple):

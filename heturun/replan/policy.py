@@ -14,6 +14,7 @@ after an attempt
   a host no longer has the job's model or data EXPEL it if it has joined by itself, else END
   a device failed, or a joined host alone      RELAUNCH, or LEAVE_OUT for as long as `recovery.py` says, unless its
                                                error has occurred elsewhere
+  a device hung                                RELAUNCH; it is left out as one that has failed
   memory ran out before any update             SHRINK: plan with less memory, or wait for hosts
   the script failed                            END, unless `recovery.py` allows a restart
 while the hosts cannot run an attempt          `HostWait`
@@ -144,6 +145,7 @@ class Ending(NamedTuple):
         is_alone: whether the other hosts have failed only because that one has.
         error, out_of_memory, may_pass, is_bad_sample: as in a `Fault`.
         devices: those of the workers that have failed by themselves.
+        has_hung: those devices have hung instead, so that the attempt has ended with a timeout.
         admits_hosts: whether the job has --listen.
         is_known: whether any worker has said what the job trains.
         has_stepped: whether a pipeline has made a step, which may not have been measured yet.
@@ -163,8 +165,14 @@ class Ending(NamedTuple):
     may_pass: bool = False
     is_bad_sample: bool = False
     devices: tuple[Device, ...] = ()
+    has_hung: bool = False
     has_stepped: bool = False
     trained_hosts: frozenset[str] = frozenset()
+
+    @property
+    def is_devices_own(self) -> bool:
+        """Whether the fault lies with its `devices`, and not with the script."""
+        return self.has_hung or self.cause is Cause.DEVICE_FAILED
 
     @property
     def fault(self) -> Fault:
@@ -456,9 +464,9 @@ class ReplanState:
             return state._host_failed(ending, now)
         if ending.out_of_memory and ending.admits_hosts and not self.proven:
             return state, Decision(Step.SHRINK)
+        state = state._devices_failed(ending, now)
         if ending.cause is Cause.WORKER_LOST:
             return state, Decision(Step.RELAUNCH)
-        state = state._devices_failed(ending, now)
         if failed_to_start and ending.new_layout:
             return state, Decision(Step.REVERT)
         state = state._failed(JOB, ending, now)
@@ -491,7 +499,7 @@ class ReplanState:
 
         parts = []
         has_other_hosts = self.considered is not None and len(self.considered.hosts) > 1
-        if ending.cause is Cause.DEVICE_FAILED:
+        if ending.is_devices_own:
             parts = [Part(Kind.DEVICE, device) for device in ending.devices]
         elif ending.is_alone and has_other_hosts:
             parts = [Part(Kind.HOST, str(ending.host))]
@@ -504,7 +512,7 @@ class ReplanState:
         if not newly_left_out:
             return state, Decision(Step.RELAUNCH, delay_s=record.delay_s)
         state = replace(state, history=state.recovery.tried_early(now))
-        return state, Decision(Step.RELAUNCH if ending.cause is Cause.DEVICE_FAILED else Step.LEAVE_OUT)
+        return state, Decision(Step.RELAUNCH if ending.is_devices_own else Step.LEAVE_OUT)
 
     def pipeline_lost(self, ending: Ending, now: float) -> ReplanState:
         """Return the state after a failure that an elastic job has survived."""
@@ -520,7 +528,7 @@ class ReplanState:
         for device in ending.devices:
             part = Part(Kind.DEVICE, device)
             is_only_here = len(ending.devices) == 1 and not self.recovery.occurred_elsewhere(part, ending.error)
-            if ending.cause is Cause.DEVICE_FAILED or (ending.cause is Cause.SCRIPT_FAILED and is_only_here):
+            if ending.is_devices_own or (ending.cause is Cause.SCRIPT_FAILED and is_only_here):
                 state = state._failed(part, ending, now)
         return state
 

@@ -13,6 +13,7 @@ from typing_extensions import override
 from heturun.launch.events import JobEvent, Lost, Published, Signalled
 from heturun.launch.supervisor.elastic_policy import HOST_UNREACHABLE, TooFewPipelines
 from heturun.launch.supervisor.faults import NO_USABLE_GPU, Cause, Fault
+from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.job import EXIT_S, End, Job
 from heturun.launch.supervisor.job_view import SILENT_S, WorkerReport
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS, RootCause
@@ -175,6 +176,8 @@ class ReplannedJob(Job):
         return ending._replace(devices=()) if is_counted else ending
 
     def _ending_of(self, verdict: RootCause, fault: Fault) -> Ending:
+        if verdict.hang is not None:
+            return self._ending_of_hang(verdict.hang, fault)
         host = self.plan.who(verdict.rank).host
         first_signs = {record.rank: record for record in reversed(self.job_state.whole.failures)}
         failed_ranks = [rank for rank, record in first_signs.items() if not record.secondary]
@@ -183,6 +186,8 @@ class ReplannedJob(Job):
             failed_ranks = [process.rank for process in self.plan.on(host)]
         elif fault.cause is Cause.DEVICE_FAILED:  # other workers may have failed for other reasons
             failed_ranks = [rank for rank in failed_ranks if rank == verdict.rank]
+        elif verdict.error is not None and verdict.error.is_a("SampleReadError"):  # it has waited for its data
+            failed_ranks = []
         return Ending(
             fault.cause,
             host,
@@ -194,12 +199,33 @@ class ReplannedJob(Job):
             devices=self._devices_of(failed_ranks),
         )
 
+    def _ending_of_hang(self, hang: Hang, fault: Fault) -> Ending:
+        """Blame the ranks that hang, and not the one that has timed out."""
+        hosts = {self.plan.who(rank).host for rank in hang.ranks}
+        workers = len(self.plan.processes)  # the coordinator has no device
+        ranks = [suspect.rank for suspect in hang.suspects if suspect.is_device_at_fault and suspect.rank < workers]
+        if len(ranks) > 1 and len(ranks) == len(self.plan.pipelines()):
+            stages = {self.plan.processes[rank].stage for rank in ranks}
+            if len(stages) == 1:  # one stage hangs in all pipelines, so its code does
+                ranks = []
+        return Ending(
+            fault.cause,
+            hosts.pop() if len(hosts) == 1 else None,
+            may_pass=fault.may_pass,
+            devices=self._devices_of(ranks),
+            has_hung=bool(ranks),
+        )
+
     def new_losses(self) -> list[Ending]:
         """Return the failures of their own for which an elastic job has lost pipelines since the last call."""
         losses = self.job_state.losses[self._counted_losses :]
         self._counted_losses += len(losses)
-        own_losses = [loss for loss in losses if not loss.secondary and loss.verdict.exited is not None]
-        return [self._ending_of(loss.verdict, loss.fault) for loss in own_losses]
+        endings = []
+        for loss in losses:
+            has_failed = not loss.secondary and loss.verdict.exited is not None
+            if has_failed or loss.verdict.hang is not None:
+                endings.append(self._ending_of(loss.verdict, loss.fault))
+        return endings
 
     @override
     def _last_save(self) -> str:

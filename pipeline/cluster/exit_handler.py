@@ -81,9 +81,10 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         _exit(f"{line}\n", status=ERROR_STATUS)
     except Exception as error:
         text = traceback.format_exc()
-        if isinstance(error, PeerOverdue):
-            _notify(control, lambda channel: channel.overdue())
         secondary = is_secondary(error)
+        is_torchs_timeout = secondary and "timed out" in str(error).lower()
+        if isinstance(error, PeerOverdue) or is_torchs_timeout:
+            _notify(control, lambda channel: channel.overdue())
         report = report_of(error)
         is_reported = _notify(
             control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS, error=report)

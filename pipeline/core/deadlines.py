@@ -39,6 +39,9 @@ class Deadlines:
     coordinator_probe_s: float = 2.0  # for it to answer the launcher's probe
     coordinator_start_s: float = 30.0  # for a replacement to publish its address
 
+    # hangs
+    still_s: float = 20.0  # the least time without a step after which the launcher asks the workers why
+
     # the end of a job
     root_cause_s: float = 1.5  # for secondary failures to be followed by a primary one
     other_pipelines_s: float = 20.0  # for them to finish after the first; one may be frozen or starting

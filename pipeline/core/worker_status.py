@@ -2,15 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from enum import Enum
 from typing import NamedTuple
 
 RECENT_ACTIONS = 10  # number of earlier actions in a status
+STILL_S = 1.0  # a worker that has begun no action for this long also reports its activity, and its GPU's
+
+
+class Activity(str, Enum):
+    """What a worker's training thread is doing."""
+
+    UNKNOWN = ""
+    WAITS = "waits for other ranks"
+    COMPUTES = "computes"
+    LOADS = "waits for data"
+    SAVES = "saves"
+    LOGS = "writes its logs"
+    CALLS_BACK = "runs a callback or computes metrics"
+    OTHER = "runs code outside the model"
 
 
 class WorkerStatus(NamedTuple):
-    """A worker's current action, its duration so far, whom it waits for, and its recent actions (newest last)."""
+    """A worker's current action, its duration so far, whom it waits for, and its recent actions (newest last).
+
+    Attributes:
+        line: the file and line that its training thread is at.
+        is_gpu_busy: whether its GPU has work that it has not finished.
+        begun: how many NCCL operations its GPU has reached, by a name that all ranks of those operations use.
+    """
 
     doing: str
     seconds: float
     waits_for: str
     before: tuple[str, ...]
+    activity: Activity = Activity.UNKNOWN
+    line: str = ""
+    is_gpu_busy: bool = False
+    begun: Mapping[str, int] = {}

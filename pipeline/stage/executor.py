@@ -196,6 +196,7 @@ class Executor:
         clock: times actions on a GPU, and records them in place of `hooks.record`.
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
         late_checks: lets a forward on a GPU check its labels without waiting for the result.
+        before_exchange: is called with the peer, before transfers under NCCL are queued.
     """
 
     def __init__(
@@ -215,6 +216,7 @@ class Executor:
         clock: CudaTimer | None = None,
         run_ahead: RunAheadLimit | None = None,
         late_checks: LateChecks | None = None,
+        before_exchange: Callable[[int], object] = lambda peer: None,
     ) -> None:
         self.stage = stage
         self.transport = transport
@@ -228,6 +230,7 @@ class Executor:
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
+        self._before_exchange = before_exchange
         self._buffers = make_buffers(position, spec)
         self.flight_recorder = FlightRecorder(position, spec)
         self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
@@ -362,6 +365,7 @@ class Executor:
             traits = action.op.traits
             if traits.is_exchange:
                 self.flight_recorder.started.append((action, perf_counter()))
+                self._before_exchange(action.peer)
                 with profiler_range("exchange_with_stage"):
                     self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
             else:

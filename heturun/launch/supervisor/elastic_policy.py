@@ -22,9 +22,10 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Published, Signalled
+from heturun.launch.events import Elastic, HangReport, HostUnresponsive, JobEvent, Lost, Published, Signalled
 from heturun.launch.roles import LAST_CHECKPOINT_S, Helper
-from heturun.launch.supervisor.faults import Cause, Fault, classify, error_of, is_stop
+from heturun.launch.supervisor.faults import NCCL_TIMEOUT, Cause, Fault, classify, error_of, is_stop, is_timeout
+from heturun.launch.supervisor.hangs import Hang, diagnose
 from heturun.launch.supervisor.recovery import JOB, WAIT_S, Kind, Part, Record, Recovery
 from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import (
@@ -38,11 +39,13 @@ from pipeline.cluster.launcher_client import (
 )
 from pipeline.cluster.signals import SAVES
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.error_report import ErrorReport
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
 END_S = DEADLINES.other_pipelines_s
 TOGETHER_S = 60.0  # losses within this time of the one that ends a job may be its cause
+HANG_EXPLAINS_S = 45.0  # for how long a hang report explains timeouts; those in its first 30 s get no new one
 
 Tail = Callable[[int], Sequence[str]]  # rank -> the last lines of its stderr
 
@@ -307,6 +310,8 @@ class SupervisorState:
         saves: the workers have begun to train with checkpoints.
         is_edited: the program that was last started is not the one that has trained.
         has_own_loop: only the program knows whether steps remain.
+        hang, hang_at: what the last hang report has shown, and when.
+        timed_out_at: when a worker has last asked for such a report.
     """
 
     pipelines: tuple[PipelineState, ...]
@@ -327,6 +332,9 @@ class SupervisorState:
     is_edited: bool = False
     has_own_loop: bool = False
     began_at: float | None = None
+    hang: Hang = field(default_factory=Hang)
+    hang_at: float = -inf
+    timed_out_at: float = -inf
 
     @classmethod
     def of(
@@ -373,6 +381,8 @@ class SupervisorState:
             return replace(self, stopped=True, stop_by=min(self.stop_by, now + max(END_S, self.rules.stop_s)))
         if isinstance(event, Published) and event.key == SAVES:
             return replace(self, saves=self.saves or bool(event.value))
+        if isinstance(event, HangReport):
+            return self._after_hang_report(event, now)
         if isinstance(event, Signalled):
             return self
         if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
@@ -386,6 +396,33 @@ class SupervisorState:
         if state.began_at is None and any(pipeline.began_at is not None for pipeline in state.pipelines):
             return replace(state, began_at=now, recovery=state.recovery.trains())
         return state
+
+    def _after_hang_report(self, report: HangReport, now: float) -> SupervisorState:
+        is_failing = any(pipeline.outcome.failures and not pipeline.lost for pipeline in self.pipelines)
+        if report.rank is None and is_failing:  # the ranks no longer are where they hung
+            return self
+        if not report.statuses:  # no worker trains yet
+            return replace(self, hang_at=-inf)
+        failed = {failure.rank for pipeline in self.pipelines for failure in pipeline.outcome.failures}
+        timed_out_at = self.timed_out_at if report.rank is None else now
+        return replace(self, hang=diagnose(report.statuses, failed=failed), hang_at=now, timed_out_at=timed_out_at)
+
+    def with_hang(self, verdict: RootCause, now: float, tail: Tail = lambda _: ()) -> RootCause:
+        """Return a failure with its hang, if it is a worker's timeout, or has followed from one."""
+        pipeline = next((pipeline for pipeline in self.pipelines if verdict.rank in pipeline.outcome.ranks), None)
+        if pipeline is None or verdict.hang is not None:
+            return verdict
+        error = error_of(verdict, tail(verdict.rank)) or ErrorReport("")
+        if now > self.hang_at + HANG_EXPLAINS_S:
+            return verdict._replace(hang=Hang()) if NCCL_TIMEOUT in error.line else verdict
+
+        # Gloo closes its connections at a timeout, so another rank's error may be the first to arrive.
+        outcome = self.whole if self.elastic is None else pipeline.outcome
+        has_lost_a_peer = outcome.primary is None and verdict.error is not None and not is_stop(verdict)
+        follows_timeout = has_lost_a_peer and now <= self.timed_out_at + HANG_EXPLAINS_S
+        if not is_timeout(error) and not follows_timeout:
+            return verdict
+        return verdict._replace(hang=self.hang.seen_by(outcome.ranks))
 
     def _joined(self, event: Elastic, now: float) -> SupervisorState:
         state = self
@@ -498,6 +535,7 @@ class SupervisorState:
                 orders.append(NotifyHelpers(*known, "a process ended" if error is None else error.line))
         verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
         if verdict is not None:
+            verdict = job_state.with_hang(verdict, now, tail)
             pipeline = replace(pipeline, lost=True)
             job_state, abandon = job_state._with(pipeline)._lose(pipeline, verdict, now, tail)
             orders.append(abandon)

@@ -32,6 +32,10 @@ OUTAGE = re.compile(
     r"no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
     r"|Connection\w*Error|operation timeout|remote process exited"
 )
+NCCL_TIMEOUT = (
+    "collective operation timeout"  # torch's watchdog aborts any process that waits so long, also a healthy one
+)
+NO_PROGRESS = "no progress for"  # from a worker's own watchdog
 
 
 class Cause(Enum):
@@ -74,6 +78,11 @@ def is_stop(verdict: RootCause) -> bool:
     return verdict.error is not None and verdict.error.is_a("TooFewReplicas")
 
 
+def is_timeout(error: ErrorReport) -> bool:
+    """Return whether a worker has given up waiting for other ranks, for its GPU or for its own step."""
+    return error.is_a("PeerOverdue") or NCCL_TIMEOUT in error.line or NO_PROGRESS in error.line
+
+
 def error_of(verdict: RootCause, stderr: Sequence[str] = ()) -> ErrorReport | None:
     """Return the error that a rank has reported, else the one that its message or its last output names."""
     if verdict.error is not None:
@@ -112,6 +121,10 @@ def classify(
         return Fault(Cause.WORKER_LOST)
 
     error = error_of(verdict, stderr) or ErrorReport("")
+    if verdict.hang is not None:
+        has_waited_for_others = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks
+        if has_waited_for_others or NCCL_TIMEOUT in error.line:
+            return Fault(Cause.WORKER_LOST)
     identity = _identity(error) or f"status {verdict.exited}"
     out_of_memory = OUT_OF_MEMORY.search(error.line) is not None
     if BROKEN_DEVICE.search(error.line) or (is_restart and MISSING_DEVICE.search(error.line)):

@@ -76,7 +76,8 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.grace_period import GracePeriod
-from heturun.launch.supervisor.hang_report import format_hang_report
+from heturun.launch.supervisor.hang_report import StandstillWatch, format_hang_report
+from heturun.launch.supervisor.hangs import diagnose
 from heturun.launch.supervisor.job_report import JobReport, describe_exit, describe_losses
 from heturun.launch.supervisor.job_view import JobView, build_view, with_journal
 from heturun.launch.supervisor.program_files import program_digest
@@ -183,6 +184,7 @@ class Job:
         self.signalled: Signalled | None = None  # the first signal, even if it came while the job was stopping
         self.monitor = CoordinatorMonitor(self.control, coordinator.rank, self.events.put)
         self._stragglers = StragglerWatch(plan.processes, self.control.poller, lambda *advice: console.advise(*advice))
+        self._standstill = StandstillWatch(self.control.poller, self.events.put)
         self.grace = GracePeriod(self.control, lambda line: console.note(line))
         if plan.program_rank is not None:
             self.grace = ProgramGracePeriod(self.control, console.note, plan)
@@ -216,6 +218,7 @@ class Job:
             self.console.progress(event)
         elif isinstance(event, Published) and event.key == STEP:
             self.console.journal.reach(int(event.value))
+            self._standstill.stepped(int(event.value))
         else:
             if isinstance(event, Exited):
                 self.console.exited(event.rank)
@@ -313,6 +316,7 @@ class Job:
             if isinstance(running, LaunchedProcess) and running.process.stdin and self._runs_program(running.launch):
                 threading.Thread(target=forward_input, args=(running.process.stdin,), daemon=True).start()
         self.control.serve()
+        self._standstill.start()
         end = self._end_grace_period(self._supervise())
         if end is None:
             self.stopping = True
@@ -373,6 +377,8 @@ class Job:
             if self.job_state.saves_without_server:
                 self.monitor.release_workers("a parameter server is lost, and no other has a replica of its weights")
             verdict = self.job_state.verdict(now)
+            if isinstance(verdict, RootCause):
+                return self.job_state.with_hang(verdict, now, self.console.tail)
             if verdict is not None:
                 return verdict
             if self.job_state.over:
@@ -426,8 +432,6 @@ class Job:
             self.saves = self.saves.after(Save.from_json(event.value), is_restart=self._earlier_saves is not None)
         elif isinstance(event, Published) and event.key == OWN_LOOP:
             self.job_state = replace(self.job_state, has_own_loop=True)
-        elif isinstance(event, HangReport) and not self.stopping:
-            self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
             roles = [helper.role for helper in self.plan.helpers if helper.name == event.key]
             unstarted = [helper for helper in self.plan.helpers if helper.rank not in self.started_helpers]
@@ -438,6 +442,16 @@ class Job:
         self.job_state = self.job_state.after(event, time.monotonic())
         if isinstance(event, Published):
             self._write_journal(event, before)
+        elif isinstance(event, HangReport) and not self.stopping:
+            self._print_hang_report(event)
+
+    def _print_hang_report(self, report: HangReport) -> None:
+        if report.rank is not None:  # the failure that follows names the cause
+            self.console.note(*format_hang_report(report, self.plan.processes))
+        elif report.still_s is not None and self.grace.number is None:
+            finding = self.report.describe_hang(diagnose(report.statuses))
+            advice = f"warning: {finding}; the job waits on, until its --timeout"
+            self.console.note(*format_hang_report(report, self.plan.processes), advice)
 
     def _write_journal(self, event: Published, before: SupervisorState) -> None:
         """Record what the workers report, which they have printed themselves."""
@@ -606,6 +620,7 @@ class Job:
         """Kill whatever is still running. Idempotent."""
         self.stopping = True
         self._stragglers.close()
+        self._standstill.close()
         if not self._ended():
             self.control.broadcast_stop("kill")
             for running in self._alive():

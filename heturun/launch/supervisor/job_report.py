@@ -19,9 +19,11 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.faults import error_of
+from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.root_cause import RootCause
 
 SHOWN_LINES = 30  # of the output of a rank that has reported no error
+MAX_SUSPECTS = 4  # named in one line
 LISTED = 10  # losses or relaunches in a closing line
 ALL_WORKERS = "all workers"  # the part that a restart of the whole job or a relaunch is about
 
@@ -68,6 +70,9 @@ class JobReport:
             return [f"heturun: {self._headline(verdict)}"]
         if not self.plan.is_ddp and any(map(NO_RENDEZVOUS.search, lines)):
             return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {NO_RENDEZVOUS_REMEDY}"]
+        if verdict.hang is not None:
+            timeout = f"heturun: {self._name(verdict.rank)} has given up waiting:"
+            return [timeout, *lines, f"heturun: {self.describe_hang(verdict.hang)}"]
         if not may_name_a_cause(lines[-1]):
             return [f"heturun: {self.describe(verdict)}:", *lines]
         return [f"heturun: {self._headline(verdict)}:", *lines]
@@ -90,7 +95,23 @@ class JobReport:
             return [f"heturun: no other server had a replica of its weights; {last_save}"]
         return []
 
+    def describe_hang(self, hang: Hang) -> str:
+        """Name the ranks that keep the job waiting, or say that they are not known."""
+        if not hang.suspects:
+            return "the job hangs, and heturun cannot tell which rank is the cause"
+        findings = [f"{self._name(suspect.rank)} {suspect.finding}" for suspect in hang.suspects[:MAX_SUSPECTS]]
+        if len(hang.suspects) > MAX_SUSPECTS:
+            findings.append(f"likewise rank(s) {', '.join(map(str, hang.ranks[MAX_SUSPECTS:]))}")
+        return "; ".join(findings)
+
+    def _name(self, rank: int) -> str:
+        if "HETURUN_THREADS" in self.plan.processes[0].env:  # the plan has one process for all workers
+            return f"rank {rank}"
+        return str(self.plan.who(rank))
+
     def _headline(self, verdict: RootCause) -> str:
+        if verdict.hang is not None:
+            return self.describe_hang(verdict.hang)
         return f"{self.plan.who(verdict.rank)} {describe_exit(verdict.exited)}"
 
     def _error_lines(self, verdict: RootCause) -> list[str]:

@@ -5,7 +5,8 @@
     rank 2 is killed by mpirun or heturun      secondary
     mpirun itself is killed                    primary: its processes ended only because of that
 
-The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one.
+The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one. A rank
+that hangs does not fail, so a timeout is reported with what the hang report has found (`hangs.py`).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from heturun.launch.events import (
     Signalled,
     Started,
 )
+from heturun.launch.supervisor.hangs import Hang
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.error_report import ErrorReport
 
@@ -35,12 +37,16 @@ EXIT_S = 2.0  # time for a rank that reported a failure to exit with its own sta
 
 
 class RootCause(NamedTuple):
-    """The failure to report: the rank, its exit status if known, and its message and exception if it has any."""
+    """The failure to report: the rank, its exit status if known, and its message and exception if it has any.
+
+    With a `hang`, that rank has only timed out, and is not to blame unless it is among the suspects.
+    """
 
     rank: int
     exited: int | None
     message: str | None
     error: ErrorReport | None = None
+    hang: Hang | None = None
 
 
 class FailureRecord(NamedTuple):

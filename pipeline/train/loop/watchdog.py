@@ -68,6 +68,7 @@ def ending_if_hung(worker: FitLoop) -> Iterator[None]:
         with suppress(OSError, EOFError, ValueError):  # the launcher may be gone
             os.write(2, f"{text}\n".encode())
             if world.control is not None:
+                world.control.overdue()
                 world.control.failed(text, secondary=False, status=ERROR_STATUS)
         os._exit(ERROR_STATUS)  # no exception reaches a thread that is blocked in a system call
 

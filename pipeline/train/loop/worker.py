@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from threading import RLock
+from threading import RLock, get_ident
 from time import perf_counter, time
 from typing import Any
 
@@ -56,6 +56,7 @@ from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.stage.gpu_progress import GpuProgress
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
@@ -65,6 +66,7 @@ from pipeline.train.checks.sections import check_sections
 from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
 from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
+from pipeline.train.loop.activity import with_activity
 from pipeline.train.loop.build_replicas import make_sync_components
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
@@ -129,6 +131,10 @@ class Worker(ABC):
         if self.settings.skip_damaged:
             self.damage = DamageReports(self.settings.skip_damaged, transport, last_worker=plan.spec.last_worker)
         self.evaluator = Evaluator(lambda: self.task, collectives, self._validate)
+        self._training_thread = get_ident()
+        self._gpu_progress: GpuProgress | None = None
+        if self.world.device.type == "cuda":
+            self._gpu_progress = GpuProgress(torch.cuda.current_stream(self.world.device))
         self.build()
         if self.world.control is not None:
             self.world.control.add_status_provider(self.status)
@@ -291,9 +297,10 @@ class Worker(ABC):
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
         throughput = self.live_stats.throughput()
         participants = self.replicas.participants()
+        standing = self.executor.flight_recorder.status(perf_counter())
         return {
             "rank": self.world.rank,
-            "standing": self.executor.flight_recorder.status(perf_counter()),
+            "standing": with_activity(standing, self._training_thread, self._gpu_progress),
             "pipeline": self.world.pipeline,
             "stage": self.world.stage,
             "device": str(self.world.device),
@@ -537,7 +544,13 @@ class Worker(ABC):
             clock=self.cuda_timer,
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
             late_checks=LateChecks(lambda event: device_waiter(self.world).wait_event(event, "the check of labels")),
+            before_exchange=self._mark_exchange,
         )
+
+    def _mark_exchange(self, peer: int) -> None:
+        if self._gpu_progress is not None:
+            first, second = sorted((self.world.stage, peer))
+            self._gpu_progress.mark(f"stages {first} and {second} in pipeline {self.world.pipeline}")
 
 
 def _stage_states(stage: Stage) -> list[Stateful]:

@@ -1,4 +1,4 @@
-"""The hang report: after a timeout, one table shows what every worker was doing."""
+"""The hang report: one table shows what every worker was doing, and the rank that hangs is the one to blame."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from typing import Any
 
 import pytest
 
-from heturun.launch.events import HangReport
+from heturun.launch.events import Exited, Failed, HangReport, Started
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
+from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
+from heturun.launch.supervisor.faults import Cause
+from heturun.launch.supervisor.hang_report import HangReporter, Standstill, format_hang_report
+from heturun.launch.supervisor.hangs import Hang, diagnose
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
-from pipeline.core.worker_status import RECENT_ACTIONS, WorkerStatus
+from pipeline.core.error_report import ErrorReport
+from pipeline.core.worker_status import RECENT_ACTIONS, Activity, WorkerStatus
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.flight_recorder import FlightRecorder
 from tests.conftest import ROOT, thorough
@@ -85,6 +89,118 @@ def test_concurrent_timeouts_share_one_poll_and_one_report() -> None:
         and len(reports) == 1
         and reports[0].statuses == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
     )
+
+
+def still(activity: Activity, seconds: float = 300.0) -> WorkerStatus:
+    return WorkerStatus("F7", seconds, "", (), activity, "my.py:8")
+
+
+def busy_gpu(activity: Activity = Activity.COMPUTES, **begun: int) -> WorkerStatus:
+    return still(activity)._replace(is_gpu_busy=True, begun=begun)
+
+
+WAITS = still(Activity.WAITS)
+COMPUTES = still(Activity.COMPUTES)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "blamed"),
+    [
+        ([WAITS, COMPUTES, WAITS], {1: True}),
+        ([COMPUTES, WAITS, COMPUTES], {0: True, 2: True}),
+        ([WAITS, None], {1: True}),
+        ([WAITS, None, COMPUTES], {2: True}),  # a busy host may be late with one reply
+        ([WAITS, still(Activity.LOADS)], {1: False}),
+        ([still(Activity.SAVES), WAITS], {0: False}),
+        ([WAITS, still(Activity.CALLS_BACK)], {1: False}),
+        ([WAITS, WAITS], {}),
+        ([COMPUTES, COMPUTES], {}),
+        ([None, None], {}),
+        ([WAITS, still(Activity.COMPUTES, 2.0)], {}),  # it is working
+        ([COMPUTES], {0: True}),
+        # Under NCCL, every host waits for its own GPU, wherever that happens to be.
+        ([busy_gpu(all=9), busy_gpu(Activity.WAITS, all=7), busy_gpu(Activity.CALLS_BACK, all=9)], {1: True}),
+        ([busy_gpu(all=9), busy_gpu(all=9)], {}),
+        ([busy_gpu(all=9), None], {1: True}),
+        ([busy_gpu(all=9), still(Activity.LOADS)._replace(begun={"all": 8})], {1: False}),
+        ([busy_gpu(a=5), busy_gpu(a=4, b=5), busy_gpu(b=4)], {2: True}),  # stage 1 is behind only since it waits too
+        ([WAITS._replace(begun={"a": 4}), busy_gpu(a=4)], {1: True}),
+    ],
+)
+def test_the_ranks_that_keep_the_others_waiting_are_named_and_only_some_devices_are_at_fault(statuses, blamed) -> None:
+    hang = diagnose(dict(enumerate(statuses)))
+    assert {suspect.rank: suspect.is_device_at_fault for suspect in hang.suspects} == blamed
+
+
+def two_ranks_after(*events: Any) -> SupervisorState:
+    state = SupervisorState.of([[0], [1]], helpers=[], rules=FaultPolicy())
+    for event in (Started(0), Started(1), *events):
+        state = state.after(event, 400.0)
+    return state
+
+
+ABORT = ["[rank0]: Watchdog caught collective operation timeout: WorkNCCL(SeqNum=9, OpType=ALLREDUCE) ran for 300 s"]
+LOST_PEER = Failed(0, "...", secondary=True, status=1, error=ErrorReport("Connection closed", ("RuntimeError",)))
+GPU_1_HANGS = HangReport(None, {0: busy_gpu(all=9), 1: busy_gpu(all=8)})
+
+
+@pytest.mark.parametrize(
+    ("events", "output", "ranks"),
+    [
+        ([GPU_1_HANGS, Exited(0, 134, killed=False)], ABORT, [1]),
+        ([Exited(0, 134, killed=False)], ABORT, []),
+        ([LOST_PEER, HangReport(1, {0: still(Activity.OTHER), 1: COMPUTES})], [], [1]),
+        ([GPU_1_HANGS, Exited(0, 134, killed=False), HangReport(None, {1: WAITS})], ABORT, [1]),
+    ],
+)
+def test_a_healthy_rank_that_gives_up_is_not_blamed(events, output, ranks) -> None:
+    state = two_ranks_after(*events)
+    verdict = state.with_hang(state.verdict(410.0), 410.0, lambda rank: output)
+    assert verdict.hang.ranks == ranks
+    assert state.fault(verdict, lambda rank: output).cause is Cause.WORKER_LOST
+
+
+def test_a_rank_that_is_killed_or_raises_during_a_standstill_is_still_the_cause() -> None:
+    error = Failed(0, "...", secondary=False, status=1, error=ErrorReport("Read timed out", ("TimeoutError",)))
+    for failure in (Exited(0, 137, killed=False), error):
+        state = two_ranks_after(GPU_1_HANGS, failure)
+        assert state.with_hang(state.verdict(410.0), 410.0).hang is None
+
+
+def test_another_pipelines_loss_does_not_charge_a_device_again() -> None:
+    hang = diagnose({0: WAITS, 1: COMPUTES})
+    assert hang.seen_by([1]) == hang != Hang()
+    assert [(suspect.rank, suspect.is_device_at_fault) for suspect in hang.seen_by([0]).suspects] == [(1, False)]
+
+
+def reported_after(standstill: Standstill, since: float, *activities: Activity) -> list[int]:
+    """Return after how many seconds without a step there are reports."""
+    times = []
+    for seconds in range(1, 300):
+        statuses = {rank: still(activity, seconds) for rank, activity in enumerate(activities)}
+        if standstill.to_report(statuses, since + seconds) is not None:
+            times.append(seconds)
+    return times
+
+
+@pytest.mark.parametrize(("step_s", "reports"), [(0.01, [20]), (4.0, [120]), (60.0, [])])
+def test_a_standstill_is_reported_once_after_many_usual_steps(step_s: float, reports: list[int]) -> None:
+    standstill = Standstill(0.0)
+    for step in range(1, 11):
+        standstill.stepped(step, step * step_s)
+    assert reported_after(standstill, 10 * step_s, Activity.WAITS, Activity.COMPUTES) == reports
+
+
+def test_a_start_a_validation_the_scripts_own_work_and_a_pause_that_has_passed_before_get_no_report() -> None:
+    standstill = Standstill(0.0)
+    assert reported_after(standstill, 0.0, Activity.WAITS, Activity.COMPUTES) == []
+    for step in range(1, 11):
+        standstill.stepped(step, 400.0)
+    assert standstill.to_report({0: WAITS, 1: still(Activity.UNKNOWN, 0.1)}, 700.0) is None
+    assert reported_after(standstill, 400.0, Activity.OTHER, Activity.OTHER) == []
+    assert standstill.to_report({0: still(Activity.SAVES), 1: WAITS}, 425.0) == 25
+    standstill.stepped(1000, 430.0)
+    assert reported_after(standstill, 430.0, Activity.SAVES, Activity.WAITS) == [60]
 
 
 STUCK = """

@@ -22,6 +22,7 @@ from heturun.replan.policy import (
 )
 from heturun.replan.slowdowns import SpeedChange, Timing
 from pipeline.cluster.snapshots.plan import SnapshotId, copies, newest_complete, obsolete
+from pipeline.placement import Device
 from tests.conftest import thorough
 
 AB = frozenset("ab")
@@ -184,6 +185,20 @@ def test_losses_end_the_job_only_if_nothing_is_saved_between_them() -> None:
     killed = Ending(Cause.WORKER_LOST, "a")
     assert steps_after(training(), [killed] * 5) == [Step.RELAUNCH] * 4 + [Step.END]
     assert Step.END not in steps_after(training(), ([killed] * 4 + [killed._replace(saved=True)]) * 10)
+
+
+@pytest.mark.parametrize("has_stepped", [True, False])
+@pytest.mark.parametrize("has_hung", [True, False])
+def test_a_device_that_hangs_twice_is_left_out_but_not_one_whose_worker_is_killed(has_hung, has_stepped) -> None:
+    device = Device("b", "gpu", 3)
+    ending = Ending(Cause.WORKER_LOST, "b", devices=(device,), has_hung=has_hung, has_stepped=has_stepped)
+    state = training()
+    left_out = []
+    for now in (400.0, 800.0):
+        state, decision = state.launched(AB).ended(ending, now)
+        assert decision.step is Step.RELAUNCH
+        left_out.append(Part(Kind.DEVICE, device) in state.recovery.left_out(now))
+    assert left_out == [False, has_hung]
 
 
 def test_a_new_host_or_layout_that_does_not_start_does_not_end_the_job() -> None:

@@ -1,0 +1,95 @@
+"""Find the ranks that keep a job waiting, from the status of all workers. It is pure.
+
+    a rank that stands still                                           is named   its device is at fault
+    has a GPU that has not begun an operation that others' GPUs have   yes        yes
+    has a busy GPU, and no other has                                   yes        yes
+    has a busy GPU otherwise: it waits in NCCL, whatever its host does no
+    computes                                                           yes        yes
+    does not reply                                                     yes        yes
+    waits for data, saves, or runs a callback or other code            yes        no
+    waits for other ranks                                              no
+
+If some rank computes or has such a GPU, only those are named. If all ranks of a job would be named, none is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
+
+SUSPECT_S = 5.0  # a rank that has begun an action within this time is working, unless the whole wait was short
+
+
+class Suspect(NamedTuple):
+    """A rank that keeps others waiting. `finding` completes a sentence that begins with its name."""
+
+    rank: int
+    finding: str
+    is_device_at_fault: bool
+
+
+class Hang(NamedTuple):
+    """What a hang report shows. Without `suspects`, it does not show the cause."""
+
+    suspects: tuple[Suspect, ...] = ()
+
+    @property
+    def ranks(self) -> list[int]:
+        return [suspect.rank for suspect in self.suspects]
+
+    def seen_by(self, ranks: Collection[int]) -> Hang:
+        """Return it as the cause for which an elastic job has lost the pipeline of these ranks."""
+        own = tuple(suspect for suspect in self.suspects if suspect.rank in ranks)
+        if own:
+            return Hang(own)
+        # A device is charged once, when its own pipeline is lost.
+        return Hang(tuple(suspect._replace(is_device_at_fault=False) for suspect in self.suspects))
+
+
+def diagnose(statuses: Mapping[int, WorkerStatus | None], *, failed: Collection[int] = ()) -> Hang:
+    """Apply the module's table.
+
+    Args:
+        statuses: by rank; None for one that has not replied.
+        failed: the ranks that are exiting, of which only the GPUs count.
+    """
+    replies = {rank: status for rank, status in sorted(statuses.items()) if status is not None}
+    silent = [rank for rank in sorted(statuses) if rank not in replies and rank not in failed]
+    longest_s = max((status.seconds for status in replies.values()), default=0.0)
+    least_s = max(STILL_S, min(SUSPECT_S, longest_s / 2))
+    still = {rank: status for rank, status in replies.items() if status.seconds >= least_s}
+
+    hung = []
+    delayed = [Suspect(rank, "does not reply: it is frozen, or unreachable", True) for rank in silent]
+    for rank, status in still.items():
+        if status.is_gpu_busy:
+            if _has_hung_gpu(rank, still, have_all_replied=len(replies) == len(statuses)):
+                hung.append(Suspect(rank, "hangs on its GPU, which does not finish its own work", True))
+        elif rank in failed or status.activity in (Activity.WAITS, Activity.UNKNOWN):
+            continue
+        elif status.activity is Activity.COMPUTES:
+            hung.append(Suspect(rank, f"hangs in {status.doing}, at {status.line}", True))
+        else:
+            delayed.append(Suspect(rank, f"is stuck while it {status.activity.value}, at {status.line}", False))
+
+    suspects = hung or sorted(delayed)
+    if len(suspects) == len(statuses) > 1:
+        return Hang()
+    return Hang(tuple(suspects))
+
+
+def _has_hung_gpu(rank: int, still: Mapping[int, WorkerStatus], *, have_all_replied: bool) -> bool:
+    """Return whether a rank's busy GPU waits for no other GPU."""
+    others = [status for other, status in still.items() if other != rank]
+    is_behind = False
+    for group, begun in still[rank].begun.items():
+        begun_by_others = [status.begun[group] for status in others if group in status.begun]
+        if not begun_by_others or min(begun_by_others) < begun:
+            return False
+        is_behind |= max(begun_by_others) > begun
+    if is_behind:
+        return True
+    # Otherwise it may be inside an operation that all have begun, as when the network fails.
+    return have_all_replied and not any(status.is_gpu_busy for status in others)

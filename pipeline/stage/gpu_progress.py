@@ -1,0 +1,49 @@
+"""How far a GPU has got through its NCCL operations, for hang reports.
+
+Hosts run ahead, so all have queued the same operations when one GPU hangs, and all then wait. Only the GPUs differ:
+
+    queued on every host     1 ── backward ── 2 ── backward ── 3         an event in the compute stream before each
+    a healthy GPU            ● ────────────── ● ────────────── ●         has begun 3
+    the one that hangs       ● ───── x        ○                ○         has begun 1
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import torch
+
+MAX_EVENTS = 4096  # for each group; far more than a host can run ahead. Later marks reuse them
+
+
+class GpuProgress:
+    """Marks the operations that a worker queues on `stream`, its compute stream. Any thread may read the progress."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._marks: dict[str, deque[tuple[int, Any]]] = {}  # by group: each operation's number, and its event
+
+    def mark(self, group: str) -> None:
+        """Note that an operation is queued next. All ranks that take part in it must give the same name."""
+        if group not in self._marks:
+            self._marks[group] = deque()
+        marks = self._marks[group]
+        number = marks[-1][0] + 1 if marks else 1
+        event = None
+        if len(marks) == MAX_EVENTS:
+            _, event = marks.popleft()
+        marks.append((number, self._stream.record_event(event)))
+
+    def read(self) -> tuple[bool, dict[str, int]]:
+        """Return whether the GPU has unfinished work, and how many operations of each group it has begun."""
+        with torch.cuda.device(self._stream.device):  # another thread would create a context on GPU 0
+            is_busy = not self._stream.query()
+            return is_busy, {group: _begun(marks.copy()) for group, marks in self._marks.copy().items()}
+
+
+def _begun(marks: deque[tuple[int, Any]]) -> int:
+    for number, event in reversed(marks):
+        if event.query():
+            return number
+    return marks[0][0] - 1 if marks else 0

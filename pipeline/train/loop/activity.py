@@ -1,0 +1,80 @@
+"""What a worker that stands still is doing, for hang reports.
+
+Its action does not tell: a load also exchanges counts with the replicas, callbacks follow an update, and a save lies
+between two programs. So the training thread's stack is read when the launcher asks, which costs a step nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from types import FrameType
+
+from pipeline.cluster.exit_handler import is_secondary
+from pipeline.core.worker_status import STILL_S, Activity, WorkerStatus
+from pipeline.stage.gpu_progress import GpuProgress
+
+# The innermost frame in one of these packages or modules decides. The user's model, data set and callbacks are in none,
+# and so count as the code that has called them.
+ACTIVITIES = {
+    "pipeline.checkpointing": Activity.SAVES,
+    "pipeline.cluster": Activity.WAITS,
+    "pipeline.cluster.snapshots": Activity.SAVES,
+    "pipeline.coordination": Activity.WAITS,
+    "pipeline.datasets": Activity.LOADS,
+    "pipeline.export": Activity.SAVES,
+    "pipeline.hetero.emulator.nccl": Activity.WAITS,
+    "pipeline.hetero.straggler": Activity.COMPUTES,
+    "pipeline.loading": Activity.LOADS,
+    "pipeline.loading.batch_dispatch": Activity.WAITS,
+    "pipeline.replan": Activity.SAVES,
+    "pipeline.replicas": Activity.WAITS,
+    "pipeline.report": Activity.LOGS,
+    "pipeline.stage": Activity.COMPUTES,
+    "pipeline.train": Activity.OTHER,
+    "pipeline.train.evaluation": Activity.CALLS_BACK,
+    "pipeline.train.saving": Activity.SAVES,
+    "pipeline.transport": Activity.WAITS,
+    "torch.distributed": Activity.WAITS,
+    "torch.distributed.checkpoint": Activity.SAVES,
+    "torch.serialization": Activity.SAVES,
+    "torch.utils.data": Activity.LOADS,
+    "transformers.trainer_callback": Activity.CALLS_BACK,
+}
+
+
+def with_activity(status: WorkerStatus, thread: int, gpu: GpuProgress | None) -> WorkerStatus:
+    """Add what the training `thread` and its GPU are doing, if the worker stands still. Any thread may call it."""
+    if status.seconds < STILL_S:
+        return status
+    frame = sys._current_frames().get(thread)
+    if frame is None:
+        return status
+    activity = Activity.WAITS if _has_lost_a_peer(thread) else activity_of(frame)
+    status = status._replace(activity=activity, line=f"{frame.f_code.co_filename}:{frame.f_lineno}")
+    if gpu is not None:
+        with suppress(RuntimeError):  # an error of the GPU, which the training thread meets too
+            is_busy, begun = gpu.read()
+            return status._replace(is_gpu_busy=is_busy, begun=begun)
+    return status
+
+
+def activity_of(innermost: FrameType) -> Activity:
+    """Return the activity of a stack."""
+    frame: FrameType | None = innermost
+    while frame is not None:
+        module = frame.f_globals.get("__name__") or ""
+        while module:
+            if module in ACTIVITIES:
+                return ACTIVITIES[module]
+            module, _, _ = module.rpartition(".")
+        frame = frame.f_back
+    return Activity.OTHER
+
+
+def _has_lost_a_peer(thread: int) -> bool:
+    """Return whether a thread is cleaning up after a wait in vain, as when it closes its loaders after a timeout."""
+    handled: object = sys._current_exceptions().get(thread)  # type: ignore[attr-defined,unused-ignore]
+    if isinstance(handled, tuple):  # before Python 3.12
+        handled = handled[1]
+    return isinstance(handled, BaseException) and is_secondary(handled)
