@@ -32,6 +32,7 @@ import json, os, socket, sys
 names = ["RANK", "HETURUN_HOST", "HETURUN_ADDRESS", "HETURUN_CONTROL", "PATH", "PYTHONPATH", "VIRTUAL_ENV",
          "FROM_FILE", "GIVEN", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMP_NUM_THREADS"]
 print("TOLD", json.dumps({"hostname": socket.gethostname(), "directory": os.getcwd(), "arguments": sys.argv[1:],
+                          "umask": os.umask(0),
                           **{name: os.environ.get(name) for name in names}}))
 """
 
@@ -140,17 +141,22 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
 def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}", more="env: {FROM_FILE: a b}\n")
     own_path = f"{OWN_PATH}:/some where/bin"
-    status, lines = launch.run(
-        launcher,
-        TELL,
-        layout="pair",
-        options=("--env", "GIVEN=it's"),
-        arguments=("two words", "$HOME"),
-        PATH=own_path,
-        VIRTUAL_ENV="/v",
-    )
+    umask = os.umask(0o006)
+    try:
+        status, lines = launch.run(
+            launcher,
+            TELL,
+            layout="pair",
+            options=("--env", "GIVEN=it's"),
+            arguments=("two words", "$HOME"),
+            PATH=own_path,
+            VIRTUAL_ENV="/v",
+        )
+    finally:
+        os.umask(umask)
     assert status == 0, lines
     far = told(lines)[1]
+    assert far["umask"] == 0o006
     assert far["PATH"] == own_path
     assert far["PYTHONPATH"] == python_path()
     assert far["VIRTUAL_ENV"] == "/v"
