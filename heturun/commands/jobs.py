@@ -23,7 +23,8 @@ EPILOG = """examples:
   heturun jobs --delete job.key           all jobs with this key
 
 It sees this host's disks only. If a job ran with TMPDIR set, set the same.
-To continue a job, run its command with --replan --listen PORT and the listed --key-file; keep --relay if it had that.
+A job with --checkpoint DIR --resume continues when you give its command again.
+To continue another, run its command with --replan --listen PORT and the listed --key-file; keep --relay if it had that.
 """
 HEADER = ("job", "state", "step", "written", "disk", "directory", "key file")
 

@@ -160,7 +160,7 @@ def _add_replan_options(parser: Parser) -> None:
         help="with --listen: pass all traffic between hosts through that port, encrypted",
     )
     add("--key-file", type=Path, metavar="FILE", help="with --listen: the key that admits hosts; created if missing")
-    add("--start-afresh", action="store_true", help="begin a new job, even if --key-file has an unfinished one")
+    add("--start-afresh", action="store_true", help="begin a new job, and leave an unfinished one's snapshots unused")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -622,10 +622,8 @@ def _check_listen(options: argparse.Namespace) -> None:
         raise UserError("--relay needs the port that hosts join at; give --replan --listen PORT --key-file FILE")
     if options.listen is None and options.key_file is not None:
         raise UserError("--key-file has an effect only with --listen PORT; add that, or leave it out")
-    if options.key_file is None and options.start_afresh:
-        raise UserError(
-            "--start-afresh has an effect only with --key-file, without which every job is new; leave it out"
-        )
+    if options.start_afresh and not options.replan and options.key_file is None:
+        raise UserError("--start-afresh has an effect only with --replan, without which every job is new; leave it out")
     if options.listen is None:
         return
     if not 0 < options.listen < 65536:

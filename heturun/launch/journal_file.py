@@ -67,6 +67,12 @@ class JournalFile:
                     self.path = self._checkpoints / NAME
         return self.path is not None
 
+    def is_held_by_another(self) -> bool:
+        """Return whether a live launcher writes the journal in the checkpoint directory; else take it over."""
+        if self._checkpoints is None or self.take_over():
+            return False
+        return os.access(self._checkpoints / NAME, os.W_OK)
+
     def earlier_step(self) -> int:
         """Return the last step that a lost launcher has stored, or 0."""
         step, _ = self._read_step_file()

@@ -7,7 +7,8 @@ of a job whose launcher has no worker skip the last: its command says what the j
 
 Every member stores the job (`StoredJob`), and once it has saved a copy lies beside the key file. A launcher that finds
 such a job under its key continues it, with a far higher attempt number, so the hosts obey it even if the old launcher
-has gone on meanwhile. There is no election.
+has gone on meanwhile. There is no election. A job without a key file may be found through its --checkpoint directory
+(`checkpoint_link.py`), but only once it has stopped.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.recovery import HEALTHY_S, UNREACHABLE
 from heturun.replan import admission
 from heturun.replan.admission import Member, in_parallel
+from heturun.replan.checkpoint_link import CheckpointLink
 from heturun.replan.host import requests, state, stored_job
 from heturun.replan.host.agents import EXIT_S
 from heturun.replan.host.assignment import Assignment, JobShape, name
@@ -66,6 +68,7 @@ class Members:
     Args:
         listen, key_file: the port at which hosts may join, and the file of the key, which is created if it is missing.
         invited_at: the address that is written into that file, which is then an invitation.
+        link: what a job without that file has found in its --checkpoint directory.
         relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
         has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
@@ -96,8 +99,10 @@ class Members:
         has_trained: bool = False,
         relay: bool = False,
         invited_at: str | None = None,
+        link: CheckpointLink | None = None,
     ) -> None:
         self._plan = plan
+        self.link = link
         self._key_file = key_file
         self._invited_at = invited_at
         self._timeout_s = timeout_s
@@ -113,6 +118,8 @@ class Members:
         if key_file is not None and self._had_key:
             remedy = "give the name of a new file, and heturun creates a key"
             self._key = read_key(key_file, remedy=remedy, option=self._key_option)
+        elif link is not None and link.key is not None:
+            self._key = link.key
         self._digest = stored_job.key_digest(self._key)
         self._record = KeyRecord(key_file, self._digest, note)
         self.network: Network
@@ -176,7 +183,10 @@ class Members:
 
     def _open(self) -> None:
         root = None
-        if self._afresh:
+        linked_job = None if self.link is None else self.link.job
+        if linked_job is not None:
+            self._continue(linked_job)
+        elif self._afresh or self.link is not None:
             self._begin_job()
         elif self._had_key:
             on_disk = state.saved_states(self._key)
@@ -188,9 +198,10 @@ class Members:
             root = self._take_over_own_host(is_free=is_free)
         failures = self._start_services(root)
         self._adopt(self._stored())  # a host of the cluster file may have the job
-        is_new = self._afresh or self._job is None
+        is_new = self._afresh or self._job is None or (self.link is not None and linked_job is None)
+        may_lack_hosts = self._has_trained or (not is_new and linked_job is None)
         for host, failure in failures.items():
-            if (is_new and not self._has_trained) or host == self._own.host:
+            if not may_lack_hosts or host == self._own.host:
                 raise UserError(failure)
             self._note(f"{failure.partition('; ')[0]}; going on without it")
         if self._job is None:
@@ -204,7 +215,14 @@ class Members:
 
     def _begin_job(self) -> None:
         with self._changed:
-            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time())
+            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time(), is_linked=self.link is not None)
+            self._update()
+
+    def _continue(self, job: StoredJob) -> None:
+        """Go on with a job that has stopped. It has no services to call, and its workers will compare the command."""
+        with self._changed:
+            self._job = replace(job, attempt=_outranking(job.attempt))
+            self.adopted = job.description
             self._update()
 
     def _start_services(self, own_root: str | None) -> dict[str, str]:
@@ -228,7 +246,10 @@ class Members:
         elif not self._job.saved:
             reason = "is new" if is_new else "has no snapshot"
             self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
-        others = {saved.name for saved in state.saved_states() if saved.snapshot is not None} - {job_name}
+        unfinished = [saved for saved in state.saved_states() if saved.snapshot is not None]
+        if self.link is not None:  # those of the same key go when this job has finished
+            unfinished = [saved for saved in unfinished if saved.digest != self._digest]
+        others = {saved.name for saved in unfinished} - {job_name}
         if is_new and others:
             self._note(f"this host keeps the snapshots of {len(others)} unfinished job(s); heturun jobs lists them")
         if self._invited_at is not None:
@@ -358,6 +379,8 @@ class Members:
         self._pending.close()
         if self.finished and self._job is not None:
             self._record.remove(self._job)
+            if self.link is not None:
+                self.link.remove()
         text = "the job has finished" if self.finished else "the job has ended early; its launcher says why"
         ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
@@ -385,6 +408,10 @@ class Members:
         own_host = self._members.get(self._own.host)
         if self.finished or self.superseded or own_host is None:
             return []
+        if self.link is not None and self.link.is_written:
+            if self._afresh:
+                return ["heturun: to continue, run the job again without --start-afresh, and with --resume"]
+            return [] if self.link.resumes else ["heturun: to continue, run the job again with --resume"]
         directory = Path(own_host.directory)
         key_file = self._key_file or state.preserve_key(self._key, directory)
         saved_where = "the hosts keep their snapshots"
@@ -547,6 +574,8 @@ class Members:
         """Record that the job has a snapshot, so that no later launcher starts without it."""
         if not self.has_saved:
             self._update(saved=True)
+            if self.link is not None and self._job is not None:
+                self.link.write(self._digest, self._job.run)
 
     def observe(self, event: JobEvent, plan: ProcessPlan) -> None:
         """Learn the job's model, data and options from the first attempt that publishes them under this version."""

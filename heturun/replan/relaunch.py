@@ -18,12 +18,12 @@ import secrets
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from heturun.agent.main import LOOPBACK
 from heturun.launch.cluster_config import Node
@@ -41,6 +41,7 @@ from heturun.launch.supervisor.job_view import HostView, JobView, with_journal
 from heturun.launch.supervisor.recovery import JOB
 from heturun.launch.supervisor.status_server import serve_status
 from heturun.replan.admission import Member
+from heturun.replan.checkpoint_link import CheckpointLink
 from heturun.replan.export_delivery import ExportDelivery
 from heturun.replan.findings import Findings
 from heturun.replan.host_pool import HostPool
@@ -56,7 +57,7 @@ from heturun.replan.policy import (
     WaitStep,
 )
 from heturun.replan.replanned_job import REVIEW_S, ReplannedJob
-from heturun.replan.replanner import Launch, Replanner
+from heturun.replan.replanner import NAME, Launch, Replanner
 from heturun.replan.review import Review
 from heturun.replan.saves import Saves
 from heturun.replan.snapshot_keeper import SnapshotKeeper
@@ -73,6 +74,10 @@ from pipeline.placement import Device
 
 ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"
 UNKNOWN_PROGRAM_S = 120.0  # until a note says that the program has used none of them
+
+
+class EarlierJobDiffers(Exception):
+    """The workers have found another model, other data or other options than those of the job that was to continue."""
 
 
 class Pause(NamedTuple):
@@ -143,6 +148,7 @@ class Relauncher:
         self._pause = Pause("", None if self._plans_first else self._replanner.launch)  # before the next one
         self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
+        self._is_continued = False  # whether the job was found through its --checkpoint directory
         self._doing = "starting"  # while no attempt runs
 
     def run(self) -> int:
@@ -169,11 +175,13 @@ class Relauncher:
     def _adopt(self) -> None:
         """Continue the job of a lost launcher, if the hosts have one."""
         record = self._members.adopted
-        if record is None:
+        link = self._members.link
+        if record is None or link is not None:
             self._console.note(*self._first.notes)
             if self._first.options.resumes and self._console.journal.continues:
                 self._state = self._state.continuing()
                 self._saves.last_checkpoint = self._console.journal.kept_checkpoint(self._first.directory)
+        if record is None:
             return
         try:
             self._attempt = Attempt.from_json(record["attempt"])
@@ -182,17 +190,37 @@ class Relauncher:
             checkpoint = record.get("checkpoint")
             if checkpoint is not None and os.path.isdir(checkpoint):  # so a requeue on other hosts need not wait
                 self._saves.last_checkpoint = checkpoint
+            if link is not None:
+                self._continue(link, record)
+                return
         except (KeyError, TypeError, ValueError) as error:
             raise UserError(f"the hosts' record of the job cannot be read ({error}); give --start-afresh") from None
         if self._members.has_saved:
             self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")
 
+    def _continue(self, link: CheckpointLink, record: Mapping[str, Any]) -> None:
+        """Start as the same command has: with the user's layout or, if the job had left that, with a planned one."""
+        self._is_continued = True
+        self._attempt = replace(self._attempt, relaunches=0)
+        self._replanner.restore_speeds(record["speeds"])
+        newest = link.newest_checkpoint()
+        if newest is not None:  # it stands in for a snapshot whose hosts are away
+            self._saves.last_checkpoint = str(newest)
+        if not record["has_users_layout"]:
+            self._pause = Pause("")
+        if record["planned"] is not None:  # the planner then leaves the workers in their places
+            self._replanner.begin(Launch.from_values(record["planned"]))
+
     def _remember(self) -> None:
+        launch = self._replanner.launch
         record = {
             "attempt": self._attempt.to_json(),
             "checkpoint": self._saves.last_checkpoint,
             "findings": self._findings.to_values(),
+            "speeds": self._replanner.speeds_to_values(),
+            "has_users_layout": launch.placement is self._first.placement,
+            "planned": launch.to_values() if launch.placement.name == NAME and launch.layout is not None else None,
         }
         self._members.remember(record | self._replanner.to_values())
 
@@ -317,8 +345,10 @@ class Relauncher:
         first = self._first
         attempt = replace(self._attempt, only_measures=launch.only_measures)
         layout = launch.layout
-        is_users_layout = launch.placement is first.placement and layout is None and self._members.adopted is None
-        if is_users_layout and not self._has_begun:
+        is_users_layout = launch.placement is first.placement and layout is None
+        is_new = self._members.adopted is None and not self._has_begun
+        is_commands_first_attempt = self._is_continued and self._job is None
+        if is_users_layout and (is_new or is_commands_first_attempt):
             attempt = replace(attempt, first_pipelines=None)
         if layout is not None:
             attempt = replace(attempt, partitions=layout.partitions, microbatches=layout.microbatches)
@@ -448,6 +478,11 @@ class Relauncher:
 
         now = time.monotonic()
         failure = job.failure(end)
+        if failure is not None and self._is_continued and self._trained is None:
+            verdict, fault = failure
+            if fault.cause is Cause.HOST_DIFFERS and job.job_state.began_at is None:
+                difference, _, _ = (verdict.message or "").partition("; ")
+                raise EarlierJobDiffers(difference)
         launch = self._replanner.launch
         attempt_s = max(0.0, now - self._state.training_since)
         trained_s = min(self._attempt.trained_s + attempt_s, MAX_TIMEOUT_S)
@@ -622,26 +657,41 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     rules = ReplanRules()._replace(**{name: value for name, value in overrides.items() if value is not None})
     journal = open_journal(plan, log_dir=options.log_dir, is_unattended=True, may_adopt=options.key_file is not None)
     console = Console((), options.log_dir, journal)
-    members = Members(
-        plan,
-        listen=options.listen,
-        relay=options.relay,
-        key_file=options.key_file,
-        identity=options.identity,
-        timeout_s=faults.start_s,
-        note=console.note,
-        afresh=options.start_afresh,
-        has_trained=plan.options.resumes and journal.continues,
-        invited_at=options.public_address,
-    )
-    with (
-        handling_signals() as signals,
-        _recording_refusal(journal),
-        members,
-        SnapshotKeeper(members, console.note, adopted_at=members.attempt, has_saved=members.has_saved) as keeper,
-        private_folder() as folder,
-    ):
-        relauncher = Relauncher(
-            plan, members, keeper, console, signals, folder=folder, faults=faults, rules=rules, guessed=guessed
+    link = None
+    if options.key_file is None:
+        link = CheckpointLink.of(plan, console.note)
+
+    def run(signals: Signals) -> int:
+        members = Members(
+            plan,
+            listen=options.listen,
+            relay=options.relay,
+            key_file=options.key_file,
+            identity=options.identity,
+            timeout_s=faults.start_s,
+            note=console.note,
+            afresh=options.start_afresh,
+            has_trained=plan.options.resumes and journal.continues,
+            invited_at=options.public_address,
+            link=link,
         )
-        return relauncher.run()
+        with (
+            _recording_refusal(journal),
+            members,
+            SnapshotKeeper(members, console.note, adopted_at=members.attempt, has_saved=members.has_saved) as keeper,
+            private_folder() as folder,
+        ):
+            relauncher = Relauncher(
+                plan, members, keeper, console, signals, folder=folder, faults=faults, rules=rules, guessed=guessed
+            )
+            return relauncher.run()
+
+    with handling_signals() as signals:
+        if link is None:
+            return run(signals)
+        link.find(journal.file, afresh=options.start_afresh)
+        try:
+            return run(signals)
+        except EarlierJobDiffers as difference:
+            link.give_up(str(difference))
+        return run(signals)

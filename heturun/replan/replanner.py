@@ -65,6 +65,22 @@ class Launch:
             devices.append(device)
         return devices
 
+    def to_values(self) -> dict[str, Any]:
+        """Return the placement and the layout, which must be known, as JSON values."""
+        assert self.layout is not None
+        return {"placement": self.placement.to_json(), "layout": self.layout._asdict()}
+
+    @staticmethod
+    def from_values(values: Mapping[str, Any]) -> Launch:
+        """The inverse of `to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
+        layout = Layout(**values["layout"])
+        layout = layout._replace(
+            partitions=tuple(map(tuple, layout.partitions)),
+            microbatches=tuple(layout.microbatches),
+            batch_sizes=tuple(layout.batch_sizes),
+        )
+        return Launch(Placement.from_json(values["placement"]), layout)
+
     def describe(self) -> str:
         """Return the layout and its speed, for the user."""
         text = f"layout {of_depths(self.placement.depths).name} on {', '.join(self.placement.hosts)}"

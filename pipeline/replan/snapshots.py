@@ -187,8 +187,8 @@ class Snapshots:
             if settings.checkpoint is not None:
                 rank_zero_logger.warning(
                     f"warning: the hosts do not share --checkpoint {settings.checkpoint}, so it gets only the final "
-                    "checkpoint; until then the hosts keep snapshots, which a repeated command finds only if it has "
-                    "the same --key-file"
+                    "checkpoint; until then the hosts keep snapshots, from which the same command with --resume "
+                    "continues"
                 )
             decided = StorageOptions(checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:

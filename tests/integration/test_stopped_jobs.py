@@ -152,6 +152,56 @@ def test_a_requeue_on_an_empty_machine_resumes_the_shared_checkpoint_without_wai
     finish_like_a_plain_loop(hosts, second)
 
 
+def same_command(hosts: LocalHosts, *flags: str) -> Command:
+    """Start the README's command, which has no key file."""
+    flags = ("--checkpoint", "saved", "--resume", "--snapshot-every", "1s", *flags)
+    return hosts.start("home", "--max-restarts", "20", "-w", "2", "--replan", *hosts.script, *flags)
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_the_same_command_continues_from_its_snapshot_and_deletes_it_only_at_the_end(hosts: LocalHosts) -> None:
+    first = same_command(hosts, "--placement", "2x1")
+    first.wait_for(TRAINS)
+    saved_step = stop(first)
+    assert "to continue" not in first.text() and hosts.states("home")
+
+    second = same_command(hosts, "--placement", "2x1")
+    assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == saved_step + 1
+    second.wait_for(rf"Batch \[{saved_step + 9}\]")
+    second.switch_off()
+    (state,) = hosts.states("home")
+    assert (state / "job.key").read_text().strip() not in (hosts.folder / "saved/replan-job.json").read_text()
+
+    third = same_command(hosts, "--placement", "2x1")
+    assert int(third.wait_for(RESUMED)[1]) > saved_step
+    finish_like_a_plain_loop(hosts, third)
+    assert "heturun: relaunch" not in third.text()
+    assert hosts.states("home") == [] and not (hosts.folder / "saved/replan-job.json").exists()
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_the_same_command_keeps_the_shares_of_a_slow_replica_and_gives_them_up_after_an_edit(hosts: LocalHosts) -> None:
+    script = Path(shutil.copy(replan_script.__file__, hosts.folder))
+    hosts.script[1] = str(script)
+    flags = ("--placement", "1x2", "--hetero", "slow:pipeline=1,factor=3", "--replan-after", "2")
+    first = same_command(hosts, *flags)
+    shares = first.wait_for(r"(?s)relaunch 1: [^\n]*(layout [^;]*);.*Batch \[")[1]
+    stop(first)
+    second = same_command(hosts, *flags)
+    assert second.wait_for(r"starting with (layout [^;]*);")[1] == shares
+    second.wait_for(TRAINS)
+    saved_step = stop(second)
+
+    script.write_text(script.read_text().replace("clip_grad_norm=0.5", "clip_grad_norm=0.25"))
+    (hosts.folder / "fast").touch()
+    third = same_command(hosts, *flags)
+    third.wait_for(rf"(?s)are not used, since [^\n]*clip-grad-norm.*resumed from saved/\S+ after {saved_step} updates")
+    third.ends_with(0)
+    assert hosts.states("home") == []
+
+
 @thorough
 def test_a_host_joins_a_job_that_another_version_has_begun(hosts: LocalHosts) -> None:
     first = hosts.launcher("first")

@@ -9,7 +9,8 @@
     ROOT/heturun.UID.DIGEST.HOSTNAME.key    the key of an unfinished job whose launcher's host has no snapshot
 
 HOSTNAME only keeps the new directories of hosts with a shared ROOT apart: snapshots belong to the service that has the
-lock. A directory with snapshots is deleted only when its own job finishes, or by `heturun jobs --delete`.
+lock. A directory with snapshots is deleted only when its own job finishes, when a later job with the same --checkpoint
+directory does (`checkpoint_link.py`), or by `heturun jobs --delete`.
 """
 
 from __future__ import annotations
@@ -245,9 +246,10 @@ class StateDirectory:
         return None
 
     def close(self, *, finished: bool) -> None:
-        """Unlock the directory; delete it if the job has finished, or if it holds no snapshot."""
+        """Unlock the directory; delete it if the job has finished, or if it holds nothing to continue it from."""
         self._spared.close()
-        if not finished and newest_snapshot(self.path) is not None:
+        has_needed_key = self.job is not None and self.job.is_linked and self.job.saved
+        if not finished and (has_needed_key or newest_snapshot(self.path) is not None):
             self.retry_write()
             self._lock.close()
             return
@@ -256,7 +258,7 @@ class StateDirectory:
         if not finished or self.job is None:
             return
         for state in saved_states(self._key, self.path.parent):  # of services that have left
-            if state.run == self.job.run:
+            if state.run == self.job.run or self.job.is_linked:
                 with suppress(OSError):  # its own service deletes it, or another one does
                     state.delete()
         for preserved_key in self.path.parent.glob(f"heturun.{os.getuid()}.{self._digest}.*.key"):

@@ -30,6 +30,7 @@ class StoredJob:
         description: the relaunch loop's JSON values.
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
+        is_linked: whether it has no key file, and is found through its --checkpoint directory (`checkpoint_link.py`).
     """
 
     run: str
@@ -41,6 +42,7 @@ class StoredJob:
     description: Mapping[str, Any] | None = None
     reference: Mapping[str, Any] | None = None
     version: str = ""
+    is_linked: bool = False
 
     @property
     def is_relayed(self) -> bool:
@@ -66,6 +68,7 @@ class StoredJob:
             started_at=float(values.get("started_at", 0.0)),
             saved=values.get("saved") is True,
             version=str(values.get("version", "")),
+            is_linked=values.get("is_linked") is True,  # since 0.8.0
         )
 
 

@@ -48,7 +48,7 @@ class Site:
     """Stands in for the members, the keeper and the console. The job's snapshot lies on the host `holder`."""
 
     superseded = has_saved = False
-    adopted = newest = relay_host = None
+    adopted = link = newest = relay_host = None
     here = "a"
 
     def __init__(self, hosts, *, holder="a", may_grow=True, wait_s=30.0, options=()):
