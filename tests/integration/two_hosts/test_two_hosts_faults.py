@@ -127,6 +127,7 @@ def test_every_sample_is_trained_through_all_faults(setting, tmp_path, monkeypat
         resumed = rf"launcher was lost.* resume +ck/step-{after_loss:08d}.* training "
         if "replan" in setting:  # the other host is not up yet
             net.unplug("w1")
+            resumed = r"launcher was lost.* (resume +ck/step-|adopted the job ).* training "  # a snapshot may be newer
         job.after(job.start, resumed)
         job.worker_on("w0")
         job.process.terminate()
