@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -146,16 +147,27 @@ class Feed:
         self._whole_usage = None
         if self._reader is not None:
             batches = itertools.starmap(self._take, batches)
+        started = perf_counter()
         loaded, items = load(batches, count, device)
+        self._note_loading(perf_counter() - started)
         stand_ins = [inputs for inputs, share in zip(loaded, self._shares, strict=False) if not share.request.rows]
         if stand_ins and items is not None:
             items = items - self._trainer._get_num_items_in_batch(stand_ins, device)
         return loaded, items
 
+    def _note_loading(self, waited_s: float) -> None:
+        """Report the reading of own rows. That of whole batches takes as long under any share."""
+        if not self._jobs.is_started:
+            return
+        requests = [share.request for share in self._shares]
+        reads = [(request.read_s, len(request.rows)) for request in requests if request.read_s and request.rows]
+        processes = getattr(self._global_loader, "num_workers", 0)
+        self._jobs.running.note_loading(waited_s, reads, processes=processes)
+
     def _take(self, inputs: Any, request: Request) -> Any:
         rows = self._rows_of(len(request.indices))
         if rows != request.rows:  # the loader has read ahead of the start, or of a verdict on the ranks' data
-            request = replace(request, rows=rows)
+            request = replace(request, rows=rows, read_s=0.0)
             inputs = self._read(request)
         elif not self._stays_on_host:
             inputs = on_device_of(self._global_loader, inputs)

@@ -344,6 +344,10 @@ class TrainerJob:
 
     # --- between two updates
 
+    def note_loading(self, waited_s: float, reads: Iterable[tuple[float, int]], *, processes: int) -> None:
+        """See `SteppedJob.note_loading`."""
+        self._loop.note_loading(waited_s, reads, processes=processes)
+
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
         """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
         with self.call(runs_model=False):

@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -74,11 +75,13 @@ class Request:
         indices: of all samples of the batch.
         rows: the positions among them to read. If there are none, the first sample stands in.
         batch_seed: the same on all ranks.
+        read_s: how long a loader has taken to read them.
     """
 
     indices: tuple[Any, ...]
     rows: range
     batch_seed: int
+    read_s: float = 0.0
 
     @staticmethod
     def for_all(indices: Sequence[Any], batch_seed: int) -> Request:
@@ -128,7 +131,9 @@ class RowReader(StandIn):
         return self._original[index]
 
     def __getitems__(self, request: Request) -> tuple[Any, Request]:
-        return self.read(request), request
+        started = perf_counter()
+        batch = self.read(request)
+        return batch, replace(request, read_s=perf_counter() - started)
 
     def read(self, request: Request) -> Any:
         dataset = self._original

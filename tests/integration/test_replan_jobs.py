@@ -137,12 +137,15 @@ def test_a_slow_replica_with_one_micro_batch_gets_fewer_samples(tmp_path: Path) 
 SLOW_READS = {
     "in processes": "--loaders 2 --read-s 0.003 --loader-factor 6",
     "in the training process": "--read-s 0.001 --loader-factor 9",
+    "under a Trainer": "--loaders 2 --read-s 0.003 --loader-factor 6 --with-trainer",
 }
 
 
 @thorough
 @pytest.mark.parametrize("flags", SLOW_READS.values(), ids=SLOW_READS)
 def test_a_replica_that_loads_slowly_gets_fewer_samples_once(tmp_path: Path, flags: str) -> None:
+    if "--with-trainer" in flags:
+        pytest.importorskip("transformers")
     command = replicas_command("--replicas", "2", *flags.split())
     with ReplanJob(tmp_path, command, [[HERE] * 2], more=["--replan-after", "4"]) as job:
         job.wait_for_training(1, 45)  # at least three times the patience
