@@ -12,6 +12,7 @@ from torch import nn
 import heturun
 
 BATCH = 64  # of each replica
+UPDATES = 6000
 SAMPLE_S = 0.003  # to compute
 
 parser = argparse.ArgumentParser(description=__doc__)
@@ -30,7 +31,7 @@ pass_starts = [0.0]
 
 class Rows(torch.utils.data.Dataset):
     def __len__(self) -> int:
-        return 1000 * options.replicas * BATCH
+        return UPDATES * options.replicas * BATCH
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
         if options.read_s:
@@ -74,4 +75,7 @@ if options.with_trainer:
     )
     heturun.Trainer(Model(), arguments, train_dataset=Rows()).train()
 else:
-    heturun.fit(Model(), Rows(), batch_size=BATCH, epochs=1, workers=options.loaders, no_plots=True, argv=flags)
+    data: Rows | dict[str, torch.Tensor] = Rows()
+    if not options.read_s:  # `Rows` would take time of its own, which the limit leaves out
+        data = {"x": torch.rand(len(data), 4), "labels": torch.arange(len(data)) % 2}
+    heturun.fit(Model(), data, batch_size=BATCH, epochs=1, workers=options.loaders, no_plots=True, argv=flags)
