@@ -362,7 +362,8 @@ class ReplanState:
 
     def planned(self) -> ReplanState:
         """Return the state for new predictions, to which the measurements so far do not refer."""
-        return replace(self, monitor=SpeedMonitor(patience_s=self.rules.patience_s, is_calibrated=self.optional > 0))
+        monitor = SpeedMonitor(patience_s=self.rules.patience_s, is_calibrated=self.history.has_trained)
+        return replace(self, monitor=monitor)
 
     def retried(self, devices: frozenset[Device]) -> ReplanState:
         """Return the state after planning with the devices that were left out as slow."""
