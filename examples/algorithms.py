@@ -305,7 +305,8 @@ def quantise(values: Tensor) -> Tensor:
 class Int8BetweenHosts(AllReduce):
     """Each host adds up its replicas' gradients, and sends the matrices as bytes. `hosts` has that of each pipeline.
 
-    The sum of the hosts' messages travels back to the replicas as bytes too.
+    The sum of the hosts' messages travels back to the replicas as bytes too. A real job also spares its smallest
+    matrices, which this leaves out.
     """
 
     def __init__(self, hosts: Sequence[Hashable]) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
 BF16 = "bf16"
 INT8 = "int8"
@@ -10,6 +11,8 @@ CODECS = (BF16, INT8)  # the values of --compressor that all-reduce takes
 
 BLOCK = 256  # the gradients that share a scale under int8
 ROW_BYTES = BLOCK + 4  # their levels and their scale
+EXACT_SHARE = 0.05  # int8 may send this much more, to keep the smallest matrices exact
+EXACT_BYTES = 64 << 10  # or this much, if that is more
 BUCKET_BYTES = 4 << 20
 CODEC_BUCKET_BYTES = 25 << 20  # under NCCL, where each bucket costs a codec's launches; DDP's default
 
@@ -22,6 +25,45 @@ def codec_in_effect(codec: str | None, *, hosts: int, nccl: bool) -> str | None:
     if hosts > 1 or (codec == BF16 and nccl):
         return codec
     return None
+
+
+def exact_limit(matrices: Iterable[tuple[int, int]]) -> int:
+    """Return the most elements of a matrix that travels exactly under int8; 0 if none does.
+
+    Heads and input layers are small, and their gradients often differ so much in size that many would always round to
+    zero. The limit is the highest that `EXACT_SHARE` or `EXACT_BYTES` pays for. Equal sizes are treated alike.
+
+    Args:
+        matrices: the elements and the bytes per element of each trained matrix of the whole model.
+
+    >>> exact_limit([(64, 4), (4096, 4), (1 << 20, 4)]), exact_limit([(4096, 4)] * 8)
+    (4096, 0)
+    """
+    int8_bytes = 0
+    further_bytes = Counter[int]()  # by size
+    for numel, itemsize in matrices:
+        message_bytes = numel * ROW_BYTES // BLOCK
+        int8_bytes += message_bytes
+        further_bytes[numel] += numel * itemsize - message_bytes
+
+    spare_bytes = max(EXACT_SHARE * int8_bytes, EXACT_BYTES)
+    limit = 0
+    for numel in sorted(further_bytes):
+        spare_bytes -= further_bytes[numel]
+        if spare_bytes < 0:
+            break
+        limit = numel
+    return limit
+
+
+def describe_exact_limit(limit: int, sizes: Sequence[int]) -> str:
+    """Return the start-up line on what int8 spares, given the elements of each trained matrix."""
+    exact = sum(numel <= limit for numel in sizes)
+    if exact == len(sizes):
+        return "int8: this model is so small that all its gradients travel exactly"
+    if not exact:
+        return f"int8: all {len(sizes)} matrices are rounded; vectors travel exactly"
+    return f"int8: vectors and the {exact} smallest of {len(sizes)} matrices (up to {limit:,} elements) travel exactly"
 
 
 def describe_codec(codec: str, hosts_by_section: Sequence[int], *, nccl: bool) -> str:

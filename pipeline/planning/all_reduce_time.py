@@ -5,7 +5,7 @@
     NCCL's tree on two hosts                 N
     CPUs, which first add inside a host      2 N (H - 1) / H
     bf16                                     half of these
-    int8                                     a quarter of 2 N (H - 1) / H
+    int8                                     a quarter of 2 N (H - 1) / H, and the smallest matrices in full
 
 A ring or a tree uses all its links at once, so the slowest sets its pace. Under int8, a bucket's phases take turns:
 
@@ -30,6 +30,7 @@ from pipeline.core.all_reduce_codecs import (
     INT8,
     ROW_BYTES,
     codec_in_effect,
+    exact_limit,
 )
 from pipeline.core.launch_costs import KERNEL_LAUNCH_S
 from pipeline.models.profile_file import BlockCost, TiedSize
@@ -38,11 +39,12 @@ Link = tuple[str, str]  # from this host to that one
 LinkTime = Callable[[str, str], tuple[float, float]]  # (from, to) -> the seconds for the first byte, and per byte
 Backend = Literal["nccl", "gloo", "shared memory"]
 
+FLOAT32_BYTES = 4
 MAX_BUCKETS_PER_BLOCK = 16  # more would not change a prediction
 GPU_MEMORY_BYTES_PER_S = 900e9  # of a V100; a profile does not record it
 CPU_MEMORY_BYTES_PER_S = 20e9
 TREE_EFFICIENCY = 0.92 * 0.7  # with which NCCL's tuner credits its tree, for messages of 4 and of 25 MiB
-SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (4 * BLOCK)}  # of float32 gradients
+SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (FLOAT32_BYTES * BLOCK)}  # of float32 gradients
 
 
 class Work(NamedTuple):
@@ -86,17 +88,27 @@ class AllReduceCost:
         return max([self.inside_s, *links_s]) + self.serial_s
 
 
-def all_reduce_cost(hosts: Sequence[str], link_time: LinkTime, *, backend: Backend, codec: str = "") -> AllReduceCost:
-    """Return the cost of an all-reduce among replicas on these hosts, in this order."""
+def all_reduce_cost(
+    hosts: Sequence[str], link_time: LinkTime, *, backend: Backend, codec: str = "", exact_share: float = 0.0
+) -> AllReduceCost:
+    """Return the cost of an all-reduce among replicas on these hosts, in this order.
+
+    Args:
+        exact_share: of the gradients, which int8 does not round.
+    """
     members = Counter(hosts)
     codec = codec_in_effect(codec, hosts=len(members), nccl=backend == "nccl") or ""
-    if backend == "shared memory":
-        return _through_shared_memory(members, link_time, codec)
+    share = SENT_SHARES[codec]
     if codec == INT8:
-        return _int8_phases(members, link_time, over_nccl=backend == "nccl")
+        share += exact_share * (1 - share)
+    if backend == "shared memory":
+        return _through_shared_memory(members, link_time, codec, share)
+    if codec == INT8:
+        return _int8_phases(members, link_time, share, over_nccl=backend == "nccl")
 
     is_cast = codec == BF16 and len(hosts) > 1
-    share = SENT_SHARES[BF16] if is_cast else 1.0
+    if not is_cast:
+        share = 1.0
     if backend == "gloo":
         cost = _ring(hosts, link_time, share)
     elif _takes_tree(members, link_time):
@@ -147,7 +159,7 @@ def _takes_tree(members: Counter[str], link_time: LinkTime) -> bool:
     return tree_s / TREE_EFFICIENCY < ring_s
 
 
-def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: str) -> AllReduceCost:
+def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: str, share: float) -> AllReduceCost:
     """The replicas of a host each add a chunk, and exchange only that with the other hosts."""
     passes = 0.0
     if codec == BF16:
@@ -155,7 +167,7 @@ def _through_shared_memory(members: Counter[str], link_time: LinkTime, codec: st
     elif codec == INT8:
         passes = _owners_work(len(members)).passes + DECODE.passes
     return AllReduceCost(
-        between=_ring(list(members), link_time, SENT_SHARES[codec]).between,
+        between=_ring(list(members), link_time, share).between,
         inside={host: count * ring_share(count) for host, count in members.items() if count > 1},
         inside_s=max(ring_share(count) * link_time(host, host)[1] for host, count in members.items()),
         serial_s=passes / min(members.values()) / CPU_MEMORY_BYTES_PER_S,
@@ -171,7 +183,7 @@ def _owners_work(hosts: int) -> Work:
     return Work(2 * ENCODE.kernels + DECODE_PIECES.kernels, passes)
 
 
-def _int8_phases(members: Counter[str], link_time: LinkTime, *, over_nccl: bool) -> AllReduceCost:
+def _int8_phases(members: Counter[str], link_time: LinkTime, share: float, *, over_nccl: bool) -> AllReduceCost:
     """Under NCCL, equal hosts divide a bucket among their replicas. Otherwise a host's first replica owns all of it."""
     hosts = list(members)
     are_equal = len(set(members.values())) == 1
@@ -180,9 +192,9 @@ def _int8_phases(members: Counter[str], link_time: LinkTime, *, over_nccl: bool)
     memory_bytes_per_s = GPU_MEMORY_BYTES_PER_S if over_nccl else CPU_MEMORY_BYTES_PER_S
     exchanges = 1 if len(hosts) == 2 else 2
     # A host's one network card carries its messages to all others, so they are charged to one link, as in a ring.
-    between = _ring(hosts, link_time, SENT_SHARES[INT8]).between
+    between = _ring(hosts, link_time, share).between
 
-    moved = 1 + SENT_SHARES[INT8]  # inside a host: the gradients, and later their encoded mean
+    moved = 1 + share  # inside a host: the gradients, and later their encoded mean
     inside = {host: moved * (count - 1) for host, count in members.items() if count > 1}
     moved_by_one = moved * (shards - 1) / shards if shards > 1 else moved
     inside_s = max((moved_by_one * link_time(host, host)[1] for host in inside), default=0.0)
@@ -215,6 +227,25 @@ def gradients_of(block: BlockCost, tied: Sequence[TiedSize]) -> BlockGradients:
     nbytes = block.trained_bytes - sum(tie.nbytes for tie in trained if tie.borrower == block.name)
     lent = [tie.nbytes for tie in trained if tie.owner == block.name]
     return BlockGradients(nbytes, min(nbytes, max([block.largest_bytes, *lent])), block.backward_s)
+
+
+def exact_share_of(blocks: Sequence[BlockGradients]) -> float:
+    """Return the share of a whole model's gradients that int8 sends exactly.
+
+    A profile has no shapes, so a block is taken to consist of matrices like its largest. If that is unknown, all of
+    them are taken to be rounded. Either way the bytes are wrong by no more than `exact_limit` allows.
+
+    >>> exact_share_of([BlockGradients(40_000, 20_000), BlockGradients(3_960_000, 990_000)])
+    0.01
+    """
+    sizes: list[int] = []
+    for block in blocks:
+        if block.largest_bytes:
+            count = round(block.nbytes / block.largest_bytes)
+            sizes += [block.nbytes // count // FLOAT32_BYTES] * count
+    limit = exact_limit((numel, FLOAT32_BYTES) for numel in sizes)
+    exact_bytes = FLOAT32_BYTES * sum(numel for numel in sizes if numel <= limit)
+    return exact_bytes / max(1, sum(block.nbytes for block in blocks))
 
 
 class Bucket(NamedTuple):

@@ -31,7 +31,14 @@ from pipeline.core.memory_footprint import NO_FOOTPRINT, STAGED_SHARE
 from pipeline.core.nccl_kernels import transfer_cost
 from pipeline.core.round_trips import ring_latency_s
 from pipeline.models.memory_terms import block_memory
-from pipeline.planning.all_reduce_time import AllReduceCost, Backend, all_reduce_cost, gradients_of, powersgd_s
+from pipeline.planning.all_reduce_time import (
+    AllReduceCost,
+    Backend,
+    all_reduce_cost,
+    exact_share_of,
+    gradients_of,
+    powersgd_s,
+)
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
@@ -105,6 +112,7 @@ class CostTables:
         self._launch_times = cache(self._launch_times_of)
         self.trained = self._gradients - self._borrowed
         self._block_gradients = [gradients_of(block, problem.tied) for block in blocks]
+        self._exact_share = exact_share_of(self._block_gradients)
         self.all_reduce = cache(self._all_reduce)
         self.last_bucket_shares = cache(self._last_bucket_shares)
         self.exchanges = 1 / (problem.accumulate * strategy.local_steps)
@@ -211,7 +219,9 @@ class CostTables:
             backend = "nccl"
         elif not problem.ordered and all(device.kind == "cpu" for device, _ in problem.devices):
             backend = "shared memory"
-        return all_reduce_cost(hosts, self.line, backend=backend, codec=self.strategy.codec)
+        return all_reduce_cost(
+            hosts, self.line, backend=backend, codec=self.strategy.codec, exact_share=self._exact_share
+        )
 
     def _last_bucket_shares(self, bucket_bytes: int) -> Floats:
         """Return the (i, j) share of a GPU's gradients that leave after its backward.

@@ -1,7 +1,7 @@
 """Where each gradient of a section lies in the buckets of its all-reduce, and how many bytes these send.
 
     exact, bf16    | last parameters ... | ... first parameters | late | late, flags |
-    int8           | last matrices ...   | ... first matrices   | vectors | late | flags |
+    int8           | last matrices ...   | ... first matrices   | vectors, small matrices | late | flags |
 
 Under int8, each matrix is padded to whole blocks, and the usage flags follow a bucket that travels exactly.
 """
@@ -54,6 +54,7 @@ def make_buckets(
     *,
     codec: str | None,
     hosts: Sequence[str],
+    exact_limit: int = 0,
 ) -> list[Bucket]:
     """Group the slots at `indices`, last first, into buckets of one dtype and codec, and about `bucket_bytes`.
 
@@ -61,16 +62,18 @@ def make_buckets(
 
     Args:
         hosts: that of each replica.
+        exact_limit: under int8, matrices of up to this many elements travel exactly.
     """
     if not indices:
         return []
+    codecs = {index: _codec_of(slots[index], codec, exact_limit) for index in indices}
     backwards = [index for index in reversed(indices) if slots[index].name not in late]
-    backwards.sort(key=lambda index: _codec_of(slots[index], codec) != INT8)
+    backwards.sort(key=lambda index: codecs[index] != INT8)
     pieces: list[list[int]] = []
     free_bytes = 0
     last_kind = None
     for index in backwards:
-        kind = (slots[index].dtype, _codec_of(slots[index], codec))
+        kind = (slots[index].dtype, codecs[index])
         if free_bytes <= 0 or kind != last_kind:
             pieces.append([])
             free_bytes = bucket_bytes
@@ -78,10 +81,10 @@ def make_buckets(
         pieces[-1].append(index)
         free_bytes -= slots[index].size * slots[index].dtype.itemsize
 
-    buckets = [_lay_out(piece, slots, codec, hosts) for piece in pieces]
+    buckets = [_lay_out(piece, slots, codecs[piece[0]], hosts) for piece in pieces]
     for index in indices:
         if slots[index].name in late:
-            buckets.append(replace(_lay_out([index], slots, codec, hosts), is_late=True))
+            buckets.append(replace(_lay_out([index], slots, codecs[index], hosts), is_late=True))
     if buckets[-1].spec.codec == INT8:
         buckets.append(Bucket(BucketSpec(0, torch.float32), {}, is_late=buckets[-1].is_late))
     last = buckets.pop()
@@ -89,8 +92,8 @@ def make_buckets(
     return [*buckets, replace(last, spec=with_flags)]
 
 
-def _codec_of(slot: Slot, codec: str | None) -> str | None:
-    if codec == INT8 and is_quantised(slot.shape, slot.dtype):
+def _codec_of(slot: Slot, codec: str | None, exact_limit: int) -> str | None:
+    if codec == INT8 and is_quantised(slot.shape, slot.dtype, exact_limit):
         return INT8
     if codec == BF16 and slot.dtype in (torch.float32, torch.float64):
         return BF16
@@ -99,7 +102,6 @@ def _codec_of(slot: Slot, codec: str | None) -> str | None:
 
 def _lay_out(indices: Sequence[int], slots: Sequence[Slot], codec: str | None, hosts: Sequence[str]) -> Bucket:
     first = slots[indices[0]]
-    codec = _codec_of(first, codec)
     alignment = BLOCK if codec == INT8 else 1
     offsets = {}
     padding: list[int] = []
@@ -109,10 +111,15 @@ def _lay_out(indices: Sequence[int], slots: Sequence[Slot], codec: str | None, h
         end = size + slots[index].size
         size = round_up(end, alignment)
         padding += range(end, size)
-    if codec == INT8:  # each of a host's owners has a piece for every host
-        most_owners = min(hosts.count(host) for host in hosts)
-        size = round_up(size, BLOCK * most_owners * len(set(hosts)))
+    if codec == INT8:
+        size = round_up(size, int8_unit(hosts))
     return Bucket(BucketSpec(size, first.dtype, codec), offsets, tuple(padding))
+
+
+def int8_unit(hosts: Sequence[str]) -> int:
+    """Return what an int8 bucket's length is a multiple of: each of a host's owners has blocks for every host."""
+    most_owners = min(hosts.count(host) for host in hosts)
+    return BLOCK * most_owners * len(set(hosts))
 
 
 def round_up(number: int, unit: int) -> int:

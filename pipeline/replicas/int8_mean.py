@@ -53,6 +53,11 @@ def largest_quantised(specs: Sequence[BucketSpec]) -> int:
     return max((spec.numel for spec in specs if spec.codec == INT8), default=0)
 
 
+def exchange_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return a new side stream. At normal priority, each small kernel would queue behind the backward's."""
+    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+
+
 class Int8Exchange:
     """The blocking collectives that average one bucket after another, and their buffers.
 

@@ -28,7 +28,8 @@ from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
 from pipeline.replicas.buckets import Bucket, Traffic, flat_traffic, make_buckets, two_level_traffic
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
-from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, largest_quantised
+from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, exchange_stream, largest_quantised
+from pipeline.replicas.rounding_watch import Matrix, RoundingWatch
 from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.stage.weights import Weights
 
@@ -44,11 +45,16 @@ class _Entry:
     number: int
     traffic: Traffic
     padding: Tensor | None
+    watch: RoundingWatch | None
     missing: set[int] = field(default_factory=set)
+
+    @property
+    def buffer(self) -> Tensor:
+        return self.all_reduce.buckets[self.number]
 
     def start(self) -> None:
         if self.padding is not None:  # an overflow leaves NaN in its whole block
-            self.all_reduce.buckets[self.number].index_fill_(0, self.padding, 0)
+            self.buffer.index_fill_(0, self.padding, 0)
         with profiler_range("all_reduce_bucket"):
             self.all_reduce.start(self.number)
 
@@ -78,6 +84,7 @@ class GradientReducer:
             replicas, a description and a rendezvous of its own.
         late: names of the (tied) parameters that receive more gradient after the backward, in any pipeline.
         codec: the job's; a section has it where `codec_in_effect` says so.
+        exact_limit: under int8, matrices of up to this many elements travel exactly.
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
         rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
@@ -93,6 +100,7 @@ class GradientReducer:
         *,
         late: frozenset[str] = frozenset(),
         codec: str | None = None,
+        exact_limit: int = 0,
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
         timeout_s: float = 300.0,
         description: str = "the replicas of this stage",
@@ -110,10 +118,11 @@ class GradientReducer:
         self._late = late
         self._bucket_bytes = bucket_bytes
         self._codec = codec
+        self._exact_limit = exact_limit
         self._nccl = has_nccl(last, weights.device)
         self._side_stream: torch.cuda.Stream | None = None
         if self._nccl and codec == INT8:
-            self._side_stream = torch.cuda.Stream(weights.device)  # type: ignore[no-untyped-call]
+            self._side_stream = exchange_stream(weights.device)
         self._all_reduces: list[AllReduce] = []
         self._flags: list[tuple[Tensor, dict[int, int]]] = []  # of each section, and slot -> the position of its flag
         self._entries: list[_Entry] = []  # in the order of starting
@@ -137,7 +146,10 @@ class GradientReducer:
         hosts = section.hosts or [""] * self._replicas
         codec = codec_in_effect(self._codec, hosts=len(set(hosts)), nccl=self._nccl)
         bucket_bytes = CODEC_BUCKET_BYTES if codec and self._nccl else self._bucket_bytes
-        buckets = make_buckets(self._weights.slots, section.slots, self._late, bucket_bytes, codec=codec, hosts=hosts)
+        slots = self._weights.slots
+        buckets = make_buckets(
+            slots, section.slots, self._late, bucket_bytes, codec=codec, hosts=hosts, exact_limit=self._exact_limit
+        )
         specs = [bucket.spec for bucket in buckets]
         largest = largest_quantised(specs)
 
@@ -159,7 +171,11 @@ class GradientReducer:
             else:
                 traffic = flat_traffic(bucket.spec, hosts, nccl=self._nccl)
             padding = torch.tensor(bucket.padding, device="cpu").to(device) if bucket.padding else None
-            self._entries.append(_Entry(bucket, all_reduce, number, traffic, padding))
+            watch = None
+            if bucket.spec.codec == INT8 and section.group.rank() == 0:
+                matrices = [Matrix(slots[index].name, at, slots[index].size) for index, at in bucket.offsets.items()]
+                watch = RoundingWatch(matrices, bucket.spec.dtype, device)
+            self._entries.append(_Entry(bucket, all_reduce, number, traffic, padding, watch))
         positions = {index: position for position, index in enumerate(section.slots)}
         self._flags.append((all_reduce.buckets[-1][-len(positions) :], positions))
 
@@ -223,11 +239,13 @@ class GradientReducer:
     def _view(self, index: int) -> Tensor:
         slot = self._weights.slots[index]
         entry = self._entries[self._location[index]]
-        return entry.all_reduce.buckets[entry.number].as_strided(slot.shape, slot.stride, entry.bucket.offsets[index])
+        return entry.buffer.as_strided(slot.shape, slot.stride, entry.bucket.offsets[index])
 
     def _start_complete_buckets(self) -> None:
         while self._started < len(self._entries) and not self._entries[self._started].missing:
             entry = self._entries[self._started]
+            if entry.watch is not None:
+                entry.watch.before(entry.buffer)
             entry.start()
             self.bytes_sent += entry.traffic.total
             self.bytes_between_hosts += entry.traffic.between_hosts
@@ -256,6 +274,9 @@ class GradientReducer:
             self._start_complete_buckets()
         for all_reduce in self._all_reduces:
             all_reduce.finish()
+        for entry in self._entries:
+            if entry.watch is not None:
+                entry.watch.after(entry.buffer)
         for index in self._location:
             self._weights.gradients[index] = self._view(index)
         if self._unused:  # else all were used, and the host need not wait for the device

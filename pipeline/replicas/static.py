@@ -6,7 +6,7 @@ between any two updates. Everything is done by section, and all workers take the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.core.all_reduce_codecs import describe_codec
+from pipeline.core.all_reduce_codecs import INT8, describe_codec, describe_exact_limit, exact_limit
 from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.core.log import get_logger
 from pipeline.core.sections import Sections
@@ -47,6 +47,7 @@ class StaticReplicas:
         late: names of the (tied) parameters that receive more gradient after the backward.
         shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
         codec: that of the all-reduce.
+        matrices: the whole model's, as `exact_limit` takes them.
         has_shares: whether the pipelines differ in their numbers of micro-batches, which norm layers count.
         batch_sizes: those of all pipelines, by which their running statistics are weighted.
 
@@ -72,12 +73,14 @@ class StaticReplicas:
         late: frozenset[str],
         shared_memory: bool = True,
         codec: str | None = None,
+        matrices: Sequence[tuple[int, int]] = (),
         has_shares: bool = False,
         batch_sizes: tuple[int, ...] = (),
     ) -> None:
         self._collectives = collectives
         self._stage = stage
         self._shared_memory = shared_memory
+        self._matrices = matrices
         self._pipelines = collectives.world.num_pipelines
         self._has_shares = has_shares
         self._batch_sizes = batch_sizes
@@ -113,6 +116,9 @@ class StaticReplicas:
             hosts.append([host_of_rank[world.rank_of(*place)] for place in enumerate(section.workers)])
         if codec is not None:
             logger.info(describe_codec(codec, [len(set(names)) for names in hosts], nccl=world.uses_nccl))
+        limit = exact_limit(self._matrices)
+        if codec == INT8 and any(len(set(names)) > 1 for names in hosts):
+            logger.info(describe_exact_limit(limit, [numel for numel, _ in self._matrices]))
 
         reduced = []
         numbers = list(by_number) if is_by_stage else range(len(self._all_sections))
@@ -127,7 +133,9 @@ class StaticReplicas:
                     hosts[number],
                 )
             )
-        reducer = GradientReducer(self._stage.weights, reduced, late=late, codec=codec, timeout_s=world.timeout_s)
+        reducer = GradientReducer(
+            self._stage.weights, reduced, late=late, codec=codec, exact_limit=limit, timeout_s=world.timeout_s
+        )
         if world.uses_nccl and codec is not None:
             with starting_nccl():
                 reducer.warm_up()

@@ -54,6 +54,7 @@ def exchange(rank, codec, hosts, backend):
     )
     section = ReducedSection(range(len(SHAPES)), dist.new_group(backend=backend), "the others", rendezvous, hosts)
     reducer = GradientReducer(weights, [section], codec=codec, late=frozenset({"tied"}))
+    assert (codec, backend) != ("int8", "nccl") or reducer._side_stream.priority < 0
     waits = sum(simulated_gpu.counters.waits.values())
     reducer.warm_up()
     assert backend == "gloo" or sum(simulated_gpu.counters.waits.values()) == waits
@@ -100,7 +101,7 @@ def train_rank(directory, options):
 @pytest.mark.xdist_group("simulated_gpu")
 @pytest.mark.parametrize(("codec", "placement"), [("int8", "2x2"), ("int8", "1+3"), ("bf16", "1+3")])
 def test_a_codec_runs_beside_the_transfers_of_stages(tmp_path, monkeypatch, codec, placement):
-    options = {"placement": placement, "compressor": codec}
+    options = {"placement": placement, "compressor": codec, "model": {"wide": True}}
     machine = simulated_gpu.Machine(serial_nccl=True)
     env = {PRETEND_HOSTS: "2"}
     orders = simulated_gpu.run_ranks(4, train_rank, tmp_path, options, machine=machine, env=env, timeout_s=600)

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
+from dataclasses import replace
+from itertools import pairwise
 from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
 
 import heturun
 from examples import algorithms
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from tests.conftest import ROOT, quick, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.netns import two_hosts
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
-from tests.helpers.replayed_jobs import from_all_ranks, largest_difference
+from tests.helpers.replayed_jobs import Overflowing, from_all_ranks, largest_difference
 from tests.helpers.scripts import codec_script, unequal_script
 from tests.helpers.scripts.codec_script import (
     BATCH_SIZE,
@@ -63,10 +68,16 @@ def test_int8_between_hosts_equals_a_plain_loop(flags):
         assert_int8_was_sent(result.weights, hosts)
 
 
+class TallOverflowing(Overflowing):
+    def __init__(self):
+        super().__init__()
+        self.layers = Model().layers
+
+
 @scenario("2x2")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_pipedream_in_float16_clips_and_skips_an_overflow_on_all_hosts(recipe):
-    job = RECIPES[recipe]
+    job = replace(RECIPES[recipe], model_class=TallOverflowing)
     with on_hosts(2):
         result = job.train("--compressor int8")
     if result.is_main:
@@ -79,7 +90,7 @@ def test_pipedream_in_float16_clips_and_skips_an_overflow_on_all_hosts(recipe):
 @pytest.mark.parametrize("codec", ["int8", "bf16"])
 def test_unused_and_tied_parameters_and_clipping_behave_as_without_a_codec(codec, placement):
     with on_hosts(2, f"--placement {placement}"):
-        unequal_script.train("trained", [], epochs=3, compressor=codec)
+        unequal_script.train("trained", [], model={"wide": True}, epochs=3, compressor=codec)
     from_all_ranks("saved", "")
     if is_first_rank():
         assert_near_the_plain_loop("trained", ranks=4, steps=3)
@@ -89,11 +100,57 @@ def assert_near_the_plain_loop(name, *, ranks, steps):
     """Assert that the replicas have equal bits, and differ from the exact loop by a codec's error."""
     unequal_script.check(name, ranks, None)
     weights = load_file(f"{name}.safetensors")
-    initial = unequal_script.Tied().state_dict()
-    expected, _ = unequal_script.plain_training(steps)
+    initial = unequal_script.Tied(wide=True).state_dict()
+    expected, _ = unequal_script.plain_training(steps, wide=True)
     assert largest_difference(weights, expected) > 1e-5
     for key, value in expected.items():  # so an unused parameter has not changed at all
         assert (weights[key] - value).norm() <= 0.03 * (value - initial[key]).norm(), key
+
+
+def fit_weighted_outputs(widths, placement, *, updates):
+    """Train layers whose outputs, but for every fourth, have a loss weight of 0.001.
+
+    Return the lines of the log, and on the main rank the error of those outputs over that of the untrained model.
+    """
+    generator = torch.Generator().manual_seed(1)
+    inputs = torch.randn(32 * updates, widths[0], generator=generator)
+    targets = inputs @ torch.randn(widths[0], widths[-1], generator=generator) / 4
+    targets[:, ::4] += torch.randn(len(targets), widths[-1] // 4, generator=generator)
+    loss_weights = torch.tensor([1, 1e-3, 1e-3, 1e-3]).repeat(widths[-1] // 4)
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(*shape) for shape in pairwise(widths)))
+
+    def loss(model, batch):
+        return ((model(batch[0]) - batch[1]).square() * loss_weights).mean()
+
+    def error(model):
+        return (model(inputs) - targets)[:, loss_weights < 1].square().mean().item()
+
+    initial_error = error(model)
+    options = {"optimizer": torch.optim.AdamW(model.parameters(), 2e-2), "batch_size": 8, "max_steps": updates}
+    with on_hosts(2, f"--placement {placement}"), logged_lines() as lines:
+        result = heturun.fit(model, (inputs, targets), loss=loss, compressor="int8", argv=[], **options)
+    return lines, error(result.model) / initial_error if result.is_main else None
+
+
+@scenario("2x2")
+def test_adam_trains_the_lightly_weighted_outputs_of_a_small_head():
+    lines, error = fit_weighted_outputs([16, 4], "1x4", updates=120)
+    assert not any("warning: int8" in line for line in lines)
+    if is_first_rank():
+        assert error < 0.01
+        assert "int8: this model is so small that all its gradients travel exactly" in lines
+
+
+@scenario("2x2")
+def test_the_whole_model_sets_the_limit_and_a_larger_head_that_freezes_is_named():
+    """By itself, the last stage could afford to send the head exactly."""
+    lines, _ = fit_weighted_outputs([256, 32, 512], "2x2", updates=20)
+    by_rank = from_all_ranks("warnings", "".join(line for line in lines if "warning: int8" in line))
+    if is_first_rank():
+        assert "int8: vectors and the 1 smallest of 2 matrices (up to 8,192 elements) travel exactly" in lines
+        (warning,) = filter(None, by_rank)
+        assert re.search(r"gradients of [67]\d% of 1.weight to zero", warning), warning
 
 
 @scenario("2x2")

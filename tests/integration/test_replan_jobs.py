@@ -79,9 +79,10 @@ def test_workers_killed_while_training_and_during_the_relaunch_change_no_weight(
 @thorough
 def test_a_relaunch_on_two_hosts_keeps_the_compressed_all_reduce(tmp_path, monkeypatch):
     monkeypatch.setenv(FEWER_STEPS, "45")
+    monkeypatch.setenv(replan_script.OTHER_WIDTH, "64")  # a narrower model would travel exactly
     flags = f"--pipeline dp --compressor int8 --batch-size {GLOBAL_BATCH // 3} --export {tmp_path}/weights.safetensors"
     command = [replan_script.__file__, *flags.split()]
-    variables = ["--env", FEWER_STEPS, "--env", FAST]
+    variables = ["--env", FEWER_STEPS, "--env", FAST, "--env", replan_script.OTHER_WIDTH]
     with two_hosts() as net, ReplanJob(tmp_path, command, [["w0", "w0", "w1"]], net=net, more=variables) as job:
         job.wait_for_training(0, 10)
         os.kill(job.ranks()[1], signal.SIGKILL)

@@ -136,6 +136,7 @@ class Stream:
 
     def __init__(self, device=None, priority=0) -> None:
         self.id = next(_ids)
+        self.priority = priority
         self.device = torch.device("cuda", device_index(device))
         self.clock: Clock = {}
         self._polled: Clock = {}

@@ -13,7 +13,7 @@ from pipeline.core.actions import Op
 from pipeline.core.launch_costs import LaunchCosts
 from pipeline.models.profile_file import SharedCores
 from pipeline.placement import Place
-from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradients, all_reduce_cost
+from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradients, all_reduce_cost, exact_share_of
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
@@ -132,7 +132,9 @@ class TimedJob(VirtualJob):
 
     def all_reduce(self, section: int) -> AllReduceCost:
         """Return the cost of a section's static all-reduce."""
-        return all_reduce_cost(self.hosts[section], self.link_time, backend=self.backend, codec=self.codec)
+        exact_share = exact_share_of([block for blocks in self.gradients for block in blocks])
+        hosts = self.hosts[section]
+        return all_reduce_cost(hosts, self.link_time, backend=self.backend, codec=self.codec, exact_share=exact_share)
 
     def row(self, pipeline: int) -> list[Place]:
         """Return the workers of a pipeline."""

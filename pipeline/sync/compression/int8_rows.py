@@ -10,7 +10,8 @@ The caller provides all large tensors. `scratch` is float32, with at least as ma
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from math import prod
 
 import torch
 from torch import Tensor
@@ -19,15 +20,25 @@ from pipeline.core.all_reduce_codecs import BLOCK
 from pipeline.sync.compression.int8 import MAX_LEVEL
 
 
-def is_quantised(shape: Sequence[int], dtype: torch.dtype) -> bool:
+def is_quantised(shape: Sequence[int], dtype: torch.dtype, exact_limit: int = 0) -> bool:
     """Return whether a parameter's gradient travels as int8.
 
     Vectors do not. They are small, and their elements differ so much in size that many would always round to zero.
+    Nor do matrices of up to `exact_limit` elements.
 
     >>> [is_quantised(shape, torch.float32) for shape in [(8, 4), (8, 4, 1, 1), (8,), (1, 1, 8), ()]]
     [True, True, False, False, False]
     """
-    return dtype.is_floating_point and 0 not in shape and sum(size > 1 for size in shape) > 1
+    return dtype.is_floating_point and prod(shape) > exact_limit and sum(size > 1 for size in shape) > 1
+
+
+def trained_matrices(parameters: Iterable[Tensor]) -> list[tuple[int, int]]:
+    """Return the elements and the bytes per element of those parameters that int8 may round."""
+    matrices = []
+    for parameter in parameters:
+        if parameter.requires_grad and is_quantised(parameter.shape, parameter.dtype):
+            matrices.append((parameter.numel(), parameter.dtype.itemsize))
+    return matrices
 
 
 def encode(blocks: Tensor, rows: Tensor, scratch: Tensor, *, divisor: int = 1) -> None:

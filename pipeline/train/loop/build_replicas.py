@@ -14,7 +14,7 @@ from typing import Any, cast
 from torch.optim import SGD
 
 from pipeline.checkpointing.going_back import advise_going_back
-from pipeline.core.all_reduce_codecs import describe_codec
+from pipeline.core.all_reduce_codecs import INT8, describe_codec
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -47,12 +47,13 @@ from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.sync.compression.int8_rows import trained_matrices
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import is_in_lockstep
 from pipeline.sync.registry import is_elastic
-from pipeline.train.loop.weight_order import weight_order
+from pipeline.train.loop.weight_order import distinct_parameters, weight_order
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
 from pipeline.train.saving.stateful import SectionSynchronisers, Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
@@ -191,6 +192,7 @@ def make_sync_components(
             late=stage.late_gradient_names,
             shared_memory=not plan.settings.no_shared_memory,
             codec=codec,
+            matrices=trained_matrices(distinct_parameters(model)) if codec == INT8 else (),
             has_shares=plan.batch.has_own_counts,
             batch_sizes=plan.batch.sizes,
         )

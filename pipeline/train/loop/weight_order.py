@@ -1,6 +1,8 @@
-"""The order of a model's trained weights, by which Streaming DiLoCo cuts its fragments."""
+"""The weights of a whole model: their order for Streaming DiLoCo's fragments, and their sizes for int8."""
 
 from __future__ import annotations
+
+from torch import nn
 
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
@@ -8,11 +10,22 @@ from pipeline.stage.weights import parameter_refs
 from pipeline.sync.model_averaging.fragments import WeightOrder
 
 
-def weight_order(model: LayeredModel) -> WeightOrder:
-    """Return the order of the unsplit model's `parameters()`, the same on all ranks and in every layout."""
+def distinct_parameters(model: LayeredModel) -> list[nn.Parameter]:
+    """Return the unsplit model's parameters, without data; a tied one occurs once."""
+    parameters = _parameters_by_name(model)
+    owners = [parameters.get(model.ties.get(name, name), parameter) for name, parameter in parameters.items()]
+    return list({id(owner): owner for owner in owners}.values())
+
+
+def _parameters_by_name(model: LayeredModel) -> dict[str, nn.Parameter]:
     prefixes = [block.prefix for block in model.blocks]
     blocks = zip(prefixes, model.skeletons, strict=True)
-    parameters = {name: parameter for name, _, parameter in parameter_refs(blocks)}
+    return {name: parameter for name, _, parameter in parameter_refs(blocks)}
+
+
+def weight_order(model: LayeredModel) -> WeightOrder:
+    """Return the order of the unsplit model's `parameters()`, the same on all ranks and in every layout."""
+    parameters = _parameters_by_name(model)
     names = list(parameters)
     if isinstance(model, CutModel):  # whose blocks are in the order of their calls
         defined = [name for name, _, _ in parameter_refs([("", model.recipe.template)]) if name in parameters]

@@ -17,17 +17,30 @@ import heturun
 from examples import algorithms
 
 WIDTH = 6
+LEAST_ELEMENTS = 3000  # of each of four matrices in float64, which then cannot travel exactly
 BATCH_SIZE = 4
 UPDATES = 6
 LEARNING_RATE = 0.1
 WIDE_UPDATES = 32
 
 
+class TallLinear(nn.Linear):
+    """Has so many unused rows that int8 rounds it. With as many used ones, float32 would tip some levels."""
+
+    def __init__(self, width, dtype):
+        super().__init__(width, width, dtype=dtype)
+        unused_rows = max(0, LEAST_ELEMENTS // width - width)
+        self.weight = nn.Parameter(nn.functional.pad(self.weight.detach(), (0, 0, 0, unused_rows)))
+
+    def forward(self, inputs):
+        return nn.functional.linear(inputs, self.weight[: self.out_features], self.bias)
+
+
 class Model(nn.Module):
     def __init__(self, width=WIDTH, dtype=torch.float64):  # in float64, no sum's rounding changes a level
         super().__init__()
         torch.manual_seed(0)
-        self.layers = nn.ModuleList(nn.Linear(width, width, dtype=dtype) for _ in range(4))
+        self.layers = nn.ModuleList(TallLinear(width, dtype) for _ in range(4))
 
     def forward(self, inputs, labels):
         hidden = inputs

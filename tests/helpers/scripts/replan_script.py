@@ -21,6 +21,7 @@ GLOBAL_BATCH = 24
 STEPS = 300  # a host that joins gets work only if the remaining steps repay a relaunch, also on a busy machine
 FEWER_STEPS = "REPLAN_STEPS"  # a variable that replaces that number in other jobs
 WIDTH = 12
+OTHER_WIDTH = "REPLAN_WIDTH"  # likewise
 BLOCKS = 6
 SLEEP_S = 0.004  # per block and sample, until the file `FAST` exists
 FAST, RAISES = "REPLAN_FAST", "REPLAN_RAISES"  # variables that name files
@@ -31,9 +32,9 @@ def exists(variable: str) -> bool:
 
 
 class Block(nn.Module):
-    def __init__(self, sleep_s: float) -> None:
+    def __init__(self, width: int, sleep_s: float) -> None:
         super().__init__()
-        self.linear = nn.Linear(WIDTH, WIDTH)
+        self.linear = nn.Linear(width, width)
         self.sleep_s = sleep_s
 
     def forward(self, x):
@@ -45,10 +46,11 @@ class Block(nn.Module):
 
 def make_model(sleep_s: float = 0.0) -> nn.Module:
     torch.manual_seed(0)
-    embedding = nn.Embedding(20, WIDTH)
-    head = nn.Linear(WIDTH, 20, bias=False)
+    width = int(os.environ.get(OTHER_WIDTH, WIDTH))
+    embedding = nn.Embedding(20, width)
+    head = nn.Linear(width, 20, bias=False)
     head.weight = embedding.weight
-    return nn.Sequential(embedding, *(Block(sleep_s) for _ in range(BLOCKS)), head)
+    return nn.Sequential(embedding, *(Block(width, sleep_s) for _ in range(BLOCKS)), head)
 
 
 def make_data() -> TensorDataset:

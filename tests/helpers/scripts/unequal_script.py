@@ -17,6 +17,7 @@ from torch import nn
 SAMPLES = 16
 WORDS = 50
 WIDTH = 8
+ROUNDED_WIDTH = 40  # int8 sends the matrices of a narrower model exactly
 MAX_NORM = 0.3
 BLOCKS = 7
 
@@ -24,10 +25,10 @@ BLOCKS = 7
 class Layer(nn.Module):
     """`rare` is used by one sample, and so by one pipeline; `unused` by none."""
 
-    def __init__(self, *, norm: bool) -> None:
+    def __init__(self, width: int, *, norm: bool) -> None:
         super().__init__()
-        self.linear, self.rare, self.unused = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
-        self.norm = nn.BatchNorm1d(WIDTH) if norm else nn.Identity()
+        self.linear, self.rare, self.unused = (nn.Linear(width, width) for _ in range(3))
+        self.norm = nn.BatchNorm1d(width) if norm else nn.Identity()
         self.register_buffer("last_mean", torch.zeros(()) if norm else None, persistent=norm)
 
     def forward(self, hidden: torch.Tensor, is_rare: torch.Tensor) -> torch.Tensor:
@@ -39,12 +40,13 @@ class Layer(nn.Module):
 
 
 class Tied(nn.Module):
-    def __init__(self, *, norm: bool = False, frozen: bool = False) -> None:
+    def __init__(self, *, norm: bool = False, frozen: bool = False, wide: bool = False) -> None:
         super().__init__()
         torch.manual_seed(0)
-        self.embed = nn.Embedding(WORDS, WIDTH).requires_grad_(not frozen)
-        self.layers = nn.ModuleList(Layer(norm=norm) for _ in range(BLOCKS - 2))
-        self.head = nn.Linear(WIDTH, WORDS, bias=False)
+        width = ROUNDED_WIDTH if wide else WIDTH
+        self.embed = nn.Embedding(WORDS, width).requires_grad_(not frozen)
+        self.layers = nn.ModuleList(Layer(width, norm=norm) for _ in range(BLOCKS - 2))
+        self.head = nn.Linear(width, WORDS, bias=False)
         self.head.weight = self.embed.weight
 
     def forward(self, words: torch.Tensor) -> torch.Tensor:

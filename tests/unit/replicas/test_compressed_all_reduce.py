@@ -1,18 +1,21 @@
 """All-reduce's codecs over Gloo and shared memory, with ranks as threads."""
 
 import math
+import re
 import sys
 
 import pytest
 import torch
 from torch import nn
 
-from pipeline.core.all_reduce_codecs import describe_codec
+from pipeline.core.all_reduce_codecs import describe_codec, exact_limit
 from pipeline.replicas import int8_mean
 from pipeline.replicas.all_reduce import BucketSpec
 from pipeline.replicas.buckets import flat_traffic
 from pipeline.replicas.reducer import GradientReducer, ReducedSection
+from pipeline.replicas.rounding_watch import WINDOW
 from pipeline.stage.weights import Weights
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
 from tests.unit.replicas.test_host_reduce import Job, assert_equal
 
@@ -24,7 +27,7 @@ SHARING = pytest.mark.parametrize("shares_memory", [True, False])
 class Replicas:
     """A reducer for each letter of `hosts`, over parameters of `SHAPES`."""
 
-    def __init__(self, hosts, codec, *, shares_memory=True, dtype=torch.float32, shapes=SHAPES):
+    def __init__(self, hosts, codec, *, shares_memory=True, dtype=torch.float32, shapes=SHAPES, exact_limit=0):
         self.job = Job(hosts, disabled=() if shares_memory else range(len(hosts)))
         self.weights = []
         for _ in hosts:
@@ -36,7 +39,7 @@ class Replicas:
             group = rendezvous.new_group(range(len(hosts)), "gloo")
             section = ReducedSection(range(len(shapes)), group, "the others", rendezvous, hosts)
             options = {"late": frozenset({"tied"}), "bucket_bytes": 4096, "timeout_s": 60}
-            return GradientReducer(self.weights[rank], [section], codec=codec, **options)
+            return GradientReducer(self.weights[rank], [section], codec=codec, exact_limit=exact_limit, **options)
 
         self.reducers = self.job.run(build)
 
@@ -125,6 +128,53 @@ def test_the_bytes_that_leave_a_host_are_counted_as_a_share_of_the_gradients(cod
         replicas.average([{"matrix": torch.ones(128, 128)}] * len(hosts))
         sent = sum(reducer.bytes_between_hosts for reducer in replicas.reducers)
     assert sent / len(set(hosts)) / (4 * 128 * 128) == pytest.approx(share, abs=0.001)
+
+
+@SHARING
+def test_matrices_up_to_the_limit_travel_exactly_also_late_ones(shares_memory):
+    gradients = [gradients_of(rank, 0) for rank in range(4)]
+    with Replicas("aabb", "int8", shares_memory=shares_memory, exact_limit=33 * 20) as replicas:
+        means = replicas.average(gradients)[3]
+    exact = [name for name in ("tied", "large", "faint", "odd") if torch.equal(means[name], mean_of(gradients, name))]
+    assert exact == ["tied", "faint"]
+
+
+def mean_of(gradients, name):
+    return sum(each[name] for each in gradients) / len(gradients)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "itemsize", "limit"),
+    [
+        ([], 4, 0),
+        ([64, 21_000], 4, 21_000),  # 62,900 further bytes
+        ([1000, 21_000], 4, 1000),
+        ([1000, 21_000], 2, 21_000),
+        ([4096] * 6, 4, 0),
+        ([100_000, 200_000, 20_000_000], 4, 200_000),  # 4.3 % more
+        ([100_000, 200_000, 200_000, 20_000_000], 4, 100_000),
+    ],
+)
+def test_the_exact_matrices_cost_at_most_a_twentieth_or_64_kib(sizes, itemsize, limit):
+    assert exact_limit([(numel, itemsize) for numel in sizes]) == limit
+
+
+def test_only_a_matrix_that_is_rounded_to_zero_in_every_update_is_named_and_only_once():
+    shapes = dict.fromkeys(["frozen", "healthy", "sparse", "changing", "unused"], (64, 64))
+    torch.manual_seed(0)
+
+    def gradients(update):
+        values = {name: torch.randn(64, 64) for name in shapes if name != "unused"}
+        values["frozen"][:, 0] *= 1e5
+        values["sparse"][1:] = 0
+        values["changing"][:, update % 64 :: 64] *= 1e5 if update % 4 else 1
+        return values
+
+    with Replicas("ab", "int8", shapes=shapes) as replicas, logged_lines() as lines:
+        for update in range(2 * WINDOW):
+            assert len(lines) == (update >= WINDOW)
+            replicas.average([gradients(update), gradients(update)])
+    assert len(lines) == 1 and re.search(r"gradients of (9\d|100)% of frozen to zero", lines[0]), lines
 
 
 @pytest.mark.parametrize(

@@ -5,18 +5,24 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import torch
+import torchvision
 
 from bench import gpu_profiles
 from pipeline.analysis.simulate import predict
+from pipeline.core.all_reduce_codecs import exact_limit
 from pipeline.core.host_path import MEASURED_HOST_PATH
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, ProfiledData, save_profile
 from pipeline.placement import Placement, rcpu, rgpu
-from pipeline.planning.all_reduce_time import all_reduce_cost
+from pipeline.planning.all_reduce_time import BlockGradients, all_reduce_cost, exact_share_of
 from pipeline.replan import planner
 from pipeline.replan.workload import Layout, Workload
+from pipeline.replicas.buckets import make_buckets, two_level_traffic
 from pipeline.settings import fit_settings
 from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.network import HostLinks, LinkSpeed
+from pipeline.stage.weights import Weights
+from pipeline.sync.compression.int8_rows import trained_matrices
 from pipeline.train.choices.layout_costs import layout_costs, strategy_of
 
 NBYTES = 1e8
@@ -95,6 +101,24 @@ def test_an_all_reduce_takes_as_long_as_what_leaves_a_host_and_what_moves_inside
     seconds = network.all_reduce_due(all_reduce_cost(hosts, link_time, backend=backend, codec=codec), NBYTES)
     assert network.sent["a", "b"] == pytest.approx(sent * NBYTES)
     assert seconds == pytest.approx((sent + inside / 10) * NBYTES / RATE, rel=0.01)
+
+
+@pytest.mark.parametrize("name", ["resnet50", "resnet18", "squeezenet1_1"])
+def test_int8_is_charged_for_the_matrices_that_a_real_job_sends_exactly(name):
+    with torch.device("meta"):
+        model = torchvision.models.get_model(name)
+    blocks = []
+    for child in model.children():
+        for block in child if isinstance(child, torch.nn.Sequential) else [child]:
+            sizes = [parameter.nbytes for parameter in block.parameters()]
+            blocks.append(BlockGradients(sum(sizes), max(sizes, default=0)))
+    cost = all_reduce_cost("ab", link_time, backend="nccl", codec="int8", exact_share=exact_share_of(blocks))
+
+    slots = Weights([("", model.to_empty(device="cpu"))]).slots
+    limit = exact_limit(trained_matrices(model.parameters()))
+    buckets = make_buckets(slots, range(len(slots)), frozenset(), 1 << 22, codec="int8", hosts="ab", exact_limit=limit)
+    sent = sum(two_level_traffic(bucket.spec, "ab", passes_messages_on=True).between_hosts for bucket in buckets)
+    assert INT8 < cost.between["a", "b"] == pytest.approx(sent / sum(block.nbytes for block in blocks), rel=0.025)
 
 
 def test_nccl_keeps_its_ring_if_the_network_is_as_fast_as_the_links_inside_a_host():
