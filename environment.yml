@@ -57,6 +57,7 @@ dependencies:
       - "mlflow-skinny>=3.5"
       - "noiseprotocol>=0.3.1"
       - "diffusers>=0.37"
+      - "lightning>=2.6"
       - "sentence-transformers>=6.3; python_version >= '3.11'"
       - "trl>=1.20; python_version >= '3.11'"
       - "accelerate>=1.4"

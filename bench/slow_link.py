@@ -2,6 +2,7 @@
 
     python bench/slow_link.py
     python bench/slow_link.py --hosts 4 --per-host 2 ddp-bf16 'heturun --compressor int8'
+    python bench/slow_link.py --per-host 2 --gbit 100 --slow 3 ddp ddp-bf16 ddp-shares ddp-int8-shares
 
 The job is BERT-base's preset on A100s, scaled so that two cores keep up: 1/64 of the weights and of each bucket, with
 the tied embedding; passes that sleep --stretch times as long; and a link that is slower by both factors. The exchange
@@ -9,13 +10,15 @@ is real, over Gloo between network namespaces. A setting is one of:
 
     alone                           no exchange: what this machine can reach
     ddp, ddp-bf16, ddp-powersgd     stock DDP and its hooks. PowerSGD has rank 1, as the matrices are 8 times narrower
+    ddp-int8                        stock DDP with heturun's hook
+    ddp-shares, ddp-int8-shares     also with its sampler, whose shares suit --slow; the first compresses nothing
     'heturun FLAGS'                 heturun.fit with these flags, which must keep the replicas in step
 
 All settings run at the same time, each on a network of its own, since they mostly sleep. If `alone` is far below 100 %,
 give fewer of them or a larger --stretch.
 
-Speed is a share of that of replicas that never communicate: the median of the timed updates, with their range. Traffic
-is what a host sends per update, by the kernel's count, over the size of the float32 gradients.
+Speed is a share of that of equal replicas that never communicate: the median of the timed updates, with their range.
+Traffic is what a host sends per update, by the kernel's count, over the size of the float32 gradients.
 
 Gloo's all-reduce is a ring. On two hosts NCCL takes a tree, which about halves DDP's traffic, to that of heturun in the
 same precision. The race leaves out PCIe, and the codecs' time on a GPU.
@@ -41,10 +44,19 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
 from bench import netns  # noqa: E402
-from bench.slow_link_worker import GRADIENT_BYTES, SHRINK, STOCK, TIMEOUT_S, UPDATE_S, WARM_UP, run_replica  # noqa: E402
+from bench.slow_link_worker import (  # noqa: E402
+    GRADIENT_BYTES,
+    HOOKED,
+    SHRINK,
+    STOCK,
+    TIMEOUT_S,
+    UPDATE_S,
+    WARM_UP,
+    run_replica,
+)
 from pipeline.torch_internals import import_dynamo  # noqa: E402
 
-SETTINGS = (*STOCK, "heturun", "heturun --compressor bf16", "heturun --compressor int8")
+SETTINGS = (*STOCK, "ddp-int8", "heturun", "heturun --compressor bf16", "heturun --compressor int8")
 BASELINE = "ddp-bf16"
 
 
@@ -131,13 +143,14 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, default=2)
     parser.add_argument("--per-host", type=int, default=4, help="replicas on each host")
     parser.add_argument("--gbit", type=float, default=10, help="the rate of the link at full scale")
+    parser.add_argument("--slow", type=float, default=1, help="how many times slower the last replica is")
     parser.add_argument("--stretch", type=float, default=32, help="the factor on all times")
     parser.add_argument("--updates", type=int, default=3, help="how many are timed")
     options = parser.parse_args()
     for setting in options.settings:
-        if setting not in STOCK and setting.split()[:1] != ["heturun"]:
-            parser.error(f"{setting}: expected one of {', '.join(STOCK)}, or 'heturun FLAGS'")
-    if options.hosts < 2 or min(options.per_host, options.gbit, options.stretch, options.updates) <= 0:
+        if setting not in STOCK + HOOKED and setting.split()[:1] != ["heturun"]:
+            parser.error(f"{setting}: expected one of {', '.join(STOCK + HOOKED)}, or 'heturun FLAGS'")
+    if options.hosts < 2 or min(options.per_host, options.gbit, options.slow, options.stretch, options.updates) <= 0:
         parser.error("expected at least 2 hosts, and positive numbers")
     if obstacle := netns.why_not():
         sys.exit(obstacle)

@@ -9,6 +9,7 @@ import shlex
 import signal
 import time
 from contextlib import nullcontext
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import DataLoader, DistributedSampler
 
 from bench.netns import Host
 from heturun import fit
 from heturun.agent.main import die_with_parent
+from heturun.ddp import HookState, ShareSampler, comm_hook
 from pipeline.replicas.reducer import GradientReducer
 
 SHRINK = 64
@@ -35,6 +38,7 @@ UPDATE_S = BATCH_SIZE * ACCUMULATE * SAMPLE_S
 WARM_UP = 2  # updates; DDP rebuilds its buckets after the first, and its PowerSGD starts after the second
 TIMEOUT_S = 1200
 STOCK = ("alone", "ddp", "ddp-bf16", "ddp-powersgd")
+HOOKED = ("ddp-int8", "ddp-shares", "ddp-int8-shares")  # DDP with heturun's hook
 DDP_BUCKET_MIB = 25  # its default
 HIDDEN_GAP_S = 0.002  # as on a GPU, so short a piece of the host's work between two layers costs nothing
 LEARNING_RATE = 0.01
@@ -44,6 +48,7 @@ class Sleep(torch.autograd.Function):
     """Takes a layer's time: a third of it in the forward, and the rest in the backward."""
 
     stretch = 1.0
+    slowdown = 1.0
     busy_until = 0.0
 
     @staticmethod
@@ -51,7 +56,7 @@ class Sleep(torch.autograd.Function):
         now = time.monotonic()
         if now - Sleep.busy_until > HIDDEN_GAP_S * Sleep.stretch:
             Sleep.busy_until = now
-        Sleep.busy_until += samples * SAMPLE_S * Sleep.stretch * share / LAYERS
+        Sleep.busy_until += samples * SAMPLE_S * Sleep.stretch * Sleep.slowdown * share / LAYERS
         time.sleep(max(0, Sleep.busy_until - now))
 
     @staticmethod
@@ -100,7 +105,16 @@ def mark_update(optimizer: torch.optim.Optimizer, *_: object) -> None:
         time.sleep(0.2)  # slow_link.py has the deadline
 
 
-def train_with_ddp(model: Model, setting: str, updates: int) -> None:
+def shares_of(replicas: int, slowdown: float) -> list[int]:
+    """Divide the global batch so that the slowest replica ends soonest; the last one has the slowdown."""
+    sample_times = [1.0] * (replicas - 1) + [slowdown]
+    shares = [1] * replicas
+    for _ in range(replicas * (BATCH_SIZE - 1)):
+        shares[min(range(replicas), key=lambda rank: (shares[rank] + 1) * sample_times[rank])] += 1
+    return shares
+
+
+def train_with_ddp(model: Model, setting: str, updates: int, slowdown: float) -> None:
     dist.init_process_group("gloo")
     # PowerSGD gets one bucket: over Gloo, the chained collectives of several start in different orders.
     bucket_mib = DDP_BUCKET_MIB if setting == "ddp-powersgd" else DDP_BUCKET_MIB / SHRINK
@@ -113,9 +127,20 @@ def train_with_ddp(model: Model, setting: str, updates: int) -> None:
         state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=WARM_UP)
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
+    data: Any = torch.randint(WORDS, (updates * ACCUMULATE * BATCH_SIZE * dist.get_world_size(),))
+    sampler = None
+    loader = DataLoader(data, BATCH_SIZE, sampler=DistributedSampler(data))
+    if setting.endswith("shares"):
+        sampler = ShareSampler(data, shares_of(dist.get_world_size(), slowdown))
+        loader = DataLoader(data, sampler.batch_size, sampler=sampler)
+    if setting in HOOKED:
+        compressor = "int8" if "int8" in setting else "none"
+        ddp.register_comm_hook(HookState(ddp, compressor=compressor, sampler=sampler), comm_hook)
+
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
+    batches = iter(loader)
     for _ in range(updates):
-        for number, ids in enumerate(torch.randint(WORDS, (ACCUMULATE, BATCH_SIZE)), 1):
+        for number, ids in enumerate(islice(batches, ACCUMULATE), 1):
             exchanges = number == ACCUMULATE and setting != "alone"
             with nullcontext() if exchanges else ddp.no_sync():
                 loss = nn.functional.cross_entropy(ddp(ids), ids) / ACCUMULATE
@@ -158,10 +183,12 @@ def run_replica(
         register_optimizer_step_post_hook(mark_update)
 
     Sleep.stretch = options.stretch
+    if int(environment["RANK"]) == int(environment["WORLD_SIZE"]) - 1:
+        Sleep.slowdown = options.slow
     torch.set_num_threads(1)
     torch.manual_seed(0)
     updates = WARM_UP + options.updates
-    if setting in STOCK:
-        train_with_ddp(Model(), setting, updates)
+    if setting in STOCK + HOOKED:
+        train_with_ddp(Model(), setting, updates, options.slow)
     else:
         train_with_heturun(Model(), shlex.split(setting)[1:], updates)

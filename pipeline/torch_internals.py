@@ -13,6 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
@@ -54,6 +55,7 @@ __all__ = [
     "empty_host_cache",
     "engine_run_backward",
     "forcing_eager",
+    "group_timeout",
     "has_cuda_context",
     "has_kernel",
     "has_saved_tensors_hooks",
@@ -197,6 +199,12 @@ def empty_host_cache() -> None:
 
 def allgather_options() -> Any:
     return _C._distributed_c10d.AllgatherOptions()
+
+
+def group_timeout(group: Any, device: torch.device) -> timedelta | None:
+    """Return how long a process group's collectives on this device may wait; None if its backend does not tell."""
+    options = getattr(group._get_backend(device), "options", None)
+    return getattr(options, "_timeout", None)
 
 
 def default_store() -> Any:

@@ -93,6 +93,12 @@ SCENARIOS = {
         spreads_over="replicas",
         tolerance=0.05,
     ),
+    "ddp-hook": Scenario(
+        entry_point="pipeline.selfcheck.with_ddp:DdpHook",
+        help="DDP: the int8 hook, unequal shares",
+        spreads_over="replicas",
+        tolerance=0.05,
+    ),
     "v": Scenario(entry_point="pipeline.selfcheck.with_fit:ChunkedV", help="fit: V schedule, chunked loss"),
     "bfloat16": Scenario(
         entry_point="pipeline.selfcheck.with_fit:Bfloat16", help="fit: bfloat16 weights", tolerance=0.25

@@ -51,7 +51,7 @@ def simulate_gpus(count: int) -> None:
     import atexit
 
     from pipeline.core.import_hooks import when_imported
-    from tests.simulated_gpu import Machine, counters
+    from tests.simulated_gpu import Machine, counters, ddp
 
     def fail_after_faults():
         if counters.faults:
@@ -59,6 +59,7 @@ def simulate_gpus(count: int) -> None:
             os._exit(1)
 
     Machine(gpus=count, serial_nccl=True).install()
+    ddp.install()
     atexit.register(fail_after_faults)
     when_imported("pipeline.selfcheck.overlap", lambda module: setattr(module, "GPU_MESSAGE_BYTES", 8 << 20))
     when_imported("pipeline.selfcheck.images", lambda module: vars(module).update(LARGE_SIDE=16, LARGE_CHANNELS=8))

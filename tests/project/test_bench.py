@@ -111,6 +111,7 @@ def test_the_plain_loop_and_ours_minimise_the_same_loss(gpu: Any, name: str) -> 
 def test_the_race_over_a_slow_link_counts_the_bytes_of_each_setting() -> None:
     if obstacle := netns.why_not():
         pytest.skip(obstacle)
-    text = run("slow_link.py", "--per-host", "2", "--stretch", "2", "ddp-bf16", "heturun --compressor int8")
+    settings = ("ddp-bf16", "ddp-int8-shares", "heturun --compressor int8")
+    text = run("slow_link.py", "--per-host", "2", "--stretch", "2", "--slow", "1.5", *settings)
     traffic = [float(row.split("|")[2]) for row in text.splitlines()[2:]]
-    assert traffic == pytest.approx([1.5 / 2, 1 / 4], rel=0.2), text  # a ring of four; one message per host
+    assert traffic == pytest.approx([1.5 / 2, 1 / 4, 1 / 4], rel=0.2), text  # a ring of four; one message per host

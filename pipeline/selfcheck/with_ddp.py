@@ -1,0 +1,104 @@
+"""Stock DDP with heturun's hook and sampler, against a plain PyTorch loop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+from typing_extensions import override
+
+from pipeline.api.ddp_hook import HookState, comm_hook
+from pipeline.api.ddp_sampler import ShareSampler
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.frontend.job import join_job
+from pipeline.frontend.options import resolve_options
+from pipeline.selfcheck.experiment import (
+    BATCH_SIZE,
+    LEARNING_RATE,
+    STEPS,
+    Experiment,
+    Outcome,
+    trained_weights,
+    updates_between,
+)
+
+WIDTH = 192  # so that int8 rounds the square matrices, and spares the head
+CLASSES = 4
+LARGEST_SHARE = 0.3  # of the bytes that an exact all-reduce sends between hosts
+SAVING = "the bytes that compression saves"
+
+
+class DdpHook(Experiment):
+    """Every second rank has a threefold share, and the ranks count as at least two hosts."""
+
+    @override
+    def reference(self) -> Outcome:
+        model = self._build()
+        updates = self._train(model, model, DataLoader(self._data(), sum(self._shares)))
+        return Outcome(updates, {SAVING: torch.tensor(1.0)})
+
+    @override
+    def run(self) -> Outcome:
+        with self._process_group() as hosts:
+            model = self._build()
+            data = self._data()
+            sampler = ShareSampler(data, self._shares, shuffle=False)
+            state = HookState(model, sampler=sampler)
+            ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+            ddp.register_comm_hook(state, comm_hook)
+            updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler))
+        # Pretending divides at most one real host in two.
+        exact_bytes = STEPS * 2 * hosts * sum(parameter.nbytes for parameter in model.parameters())
+        is_compressed = 0 < state.bytes_between_hosts <= LARGEST_SHARE * exact_bytes
+        return Outcome(updates, {SAVING: torch.tensor(float(is_compressed))})
+
+    @property
+    def _shares(self) -> list[int]:
+        return [BATCH_SIZE if rank % 2 else 3 * BATCH_SIZE for rank in range(self.num_pipelines)]
+
+    @contextmanager
+    def _process_group(self) -> Iterator[int]:
+        """Meet as the other scenarios do, and make the group that a DDP program would. Yield the number of hosts."""
+        world = join_job(resolve_options({}, []))
+        world.connect()
+        dist.barrier()
+        dist.destroy_process_group()
+        dist.init_process_group(
+            "nccl" if world.uses_nccl else "gloo",
+            store=dist.PrefixStore("ddp", world.store),
+            rank=world.rank,
+            world_size=world.size,
+            timeout=timedelta(seconds=world.timeout_s),
+        )
+        os.environ[PRETEND_HOSTS] = "2"
+        try:
+            yield len({place.host for place in world.places})
+        finally:
+            del os.environ[PRETEND_HOSTS]
+        world.close()
+
+    def _build(self) -> nn.Module:
+        torch.manual_seed(0)
+        layers = [nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, CLASSES)]
+        return nn.Sequential(*layers).to(self.device)
+
+    def _data(self) -> TensorDataset:
+        inputs = torch.randn(STEPS * sum(self._shares), WIDTH, generator=torch.Generator().manual_seed(0))
+        return TensorDataset(inputs, inputs[:, :CLASSES].argmax(dim=1))
+
+    def _train(self, model: nn.Module, wrapped: nn.Module, batches: Iterable[Sequence[Tensor]]) -> dict[str, Tensor]:
+        """Return the updates."""
+        initial = trained_weights(model)
+        optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
+        for inputs, labels in batches:
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(wrapped(inputs.to(self.device)), labels.to(self.device))
+            torch.autograd.backward(loss)
+            optimizer.step()
+        return updates_between(initial, trained_weights(model))

@@ -1,0 +1,152 @@
+"""The hook for DDP on GPUs: values and races on the simulated one, and torch's own DDP and futures on the stand-in."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from heturun.ddp import HookState, comm_hook
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
+from pipeline.replicas.int8_mean import Int8Exchange
+from pipeline.replicas.rounding_watch import WINDOW
+from tests import cuda_stand_in, simulated_gpu
+from tests.conftest import thorough
+from tests.helpers.log_capture import logged_lines
+from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
+from tests.simulated_gpu import ddp
+
+pytestmark = [thorough, pytest.mark.integration]
+
+EXCHANGES = [("aabb", "nccl"), ("abaa", "nccl"), ("abcc", "nccl"), ("aabb", "gloo")]
+BUCKETS = [[list(SHAPES)], [["odd", "bias", "faint"], ["zero"], ["tied", "large", "rare", "never"]]]  # by update
+
+
+def hooked_model(rank, hosts, shapes):
+    os.environ["GROUP_RANK"] = hosts[rank]
+    model = nn.ParameterDict([(name, torch.zeros(shape, device="cuda")) for name, shape in shapes.items()])
+    return model, HookState(model)
+
+
+def average(model, state, names_by_bucket, gradients):
+    """Return the means by name, and whether the host has waited for the device."""
+    buckets = []
+    for index, names in enumerate(names_by_bucket):
+        values = [gradients.get(name, torch.zeros(model[name].shape)).cuda() for name in names]
+        buckets.append(ddp.Bucket(index, [model[name] for name in names], values, is_last=names == names_by_bucket[-1]))
+    waits = sum(simulated_gpu.counters.waits.values())
+    futures = [comm_hook(state, bucket) for bucket in buckets]
+    has_waited = sum(simulated_gpu.counters.waits.values()) > waits
+    means = {}
+    for names, bucket, future in zip(names_by_bucket, buckets, futures, strict=True):
+        assert future.wait() is bucket.buffer()
+        pieces = bucket.buffer().cpu().split([model[name].numel() for name in names])
+        means |= {name: piece.view(model[name].shape) for name, piece in zip(names, pieces, strict=True)}
+    return means, has_waited
+
+
+def exchange(rank, hosts, backend):
+    """Return the means of an update with an overflow, and of one without, after DDP has rebuilt its buckets."""
+    # The further matrices use up what may travel exactly.
+    model, state = hooked_model(rank, hosts, SHAPES | {f"small{number}": (2, 2) for number in range(6000)})
+    results = []
+    for update, names_by_bucket in enumerate(BUCKETS):
+        gradients = gradients_of(rank, update)
+        if (rank, update) == (1, 0):
+            gradients["odd"][-1, -1] = math.inf
+        means, has_waited = average(model, state, names_by_bucket, gradients)
+        assert not (has_waited and update and backend == "nccl")
+        assert not means.pop("never").any()
+        results.append(means)
+    return results
+
+
+def warnings_of_a_frozen_matrix(rank):
+    model, state = hooked_model(rank, "aabb", {"frozen": (256, 128)})
+    with logged_lines() as lines:
+        for update in range(WINDOW + 2):
+            gradient = torch.randn(256, 128)
+            gradient[:, 0] = 1e5
+            _, has_waited = average(model, state, [["frozen"]], {"frozen": gradient})
+            assert not (has_waited and update)
+    return [line for line in lines if line.startswith("warning")]
+
+
+def all_exchanges(folder):
+    ddp.install()
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank)
+    results = []
+    for backend in ("gloo", "nccl"):
+        dist.init_process_group(backend, f"file://{folder}/{backend}", rank=rank, world_size=4)
+        results += [(hosts, exchange(rank, hosts, backend)) for hosts, kind in EXCHANGES if kind == backend]
+        if backend == "gloo":
+            dist.barrier()
+            dist.destroy_process_group()
+    return results, warnings_of_a_frozen_matrix(rank)
+
+
+@pytest.mark.xdist_group("simulated_gpu")
+def test_hand_made_buckets_get_the_same_bits_of_the_plainly_computed_mean_without_a_wait(tmp_path):
+    machine = simulated_gpu.Machine(gpus=4, serial_nccl=True)
+    by_rank, warnings = zip(*simulated_gpu.run_ranks(4, all_exchanges, tmp_path, machine=machine), strict=True)
+    for results in zip(*by_rank, strict=True):
+        hosts = results[0][0]
+        overflowed, means = zip(*(updates for _, updates in results), strict=True)
+        assert not any(each["odd"].isfinite().all() for each in overflowed)
+        torch.testing.assert_close(means, means[:1] * 4, rtol=0, atol=0)
+        assert_is_mean(means[0], [gradients_of(rank, 1) for rank in range(4)], hosts, "int8")
+    assert [len(lines) for lines in warnings] == [1, 0, 0, 0]
+    assert "of frozen to zero" in warnings[0][0]
+
+
+def train_on_the_stand_in(compressor):
+    """Return the counts of the last update, and whether the compute stream waits for a slow exchange."""
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank)
+    dist.init_process_group("cpu:gloo,cuda:nccl")  # the stand-in's collectives move no data
+    model = nn.Sequential(*(nn.Linear(2048, 2048, device="cuda") for _ in range(4)))
+    # To rebuild its buckets, DDP would read them from the device; it does not if it looks for unused parameters.
+    options = {"init_sync": False, "gradient_as_bucket_view": True, "find_unused_parameters": True}
+    wrapped = nn.parallel.DistributedDataParallel(model, **options)
+    state = HookState(wrapped, compressor=compressor)
+    wrapped.register_comm_hook(state, comm_hook)
+    inputs = torch.zeros(8, 2048, device="cuda")
+    for update in range(WINDOW + 2):
+        if update == 1:
+            before = cuda_stand_in.counts()
+        wrapped(inputs).sum().backward()
+    counts = cuda_stand_in.counts().since(before, per=WINDOW + 1)
+    assert not any("int8" in thread.name for thread in threading.enumerate())
+    assert cuda_stand_in.devices_with_context() == [rank]
+
+    streams = set()
+    average = Int8Exchange.average
+
+    def slow_average(*arguments):
+        streams.add(torch.cuda.current_stream())
+        cuda_stand_in.occupy(1)
+        average(*arguments)
+
+    torch.cuda.synchronize()
+    with mock.patch.object(Int8Exchange, "average", slow_average):
+        wrapped(inputs).sum().backward()
+    assert torch.cuda.current_stream() not in streams
+    return counts, not torch.cuda.current_stream().query(), state.bytes_between_hosts / (WINDOW + 3)
+
+
+@pytest.mark.xdist_group("cuda_stand_in")
+@pytest.mark.parametrize("compressor", ["int8", "none"])
+def test_under_ddp_the_compute_stream_waits_for_the_exchange_and_the_host_does_not(compressor):
+    is_int8 = compressor == "int8"
+    for counts, waits, sent in cuda_stand_in.run_ranks(4, train_on_the_stand_in, compressor, env={PRETEND_HOSTS: "2"}):
+        assert counts.synchronisations == 0
+        assert counts.nccl_launches >= 2 and counts.kernels < 150
+        assert waits == is_int8
+        assert sent == pytest.approx(is_int8 * 2 * 4 * 2048**2, rel=0.03)
