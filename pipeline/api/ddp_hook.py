@@ -23,6 +23,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
@@ -86,7 +87,7 @@ class HookState:
         """What the int8 exchanges of all ranks have sent to other hosts so far."""
         return 0 if self._int8 is None else self._int8.bytes_between_hosts
 
-    def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    def _average(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         buffer = bucket.buffer()
         if not self._is_connected:
             self._connect(buffer.device)
@@ -127,7 +128,7 @@ class HookState:
         return self.sampler.take_weight(self._updates)
 
 
-def comm_hook(state: HookState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients over all ranks: exactly inside each host, and as int8 between hosts.
 
     Register it with `model.register_comm_hook(HookState(model), comm_hook)`. All ranks get the same bits, and an
@@ -241,7 +242,7 @@ class _Int8Buckets:
             logger.info(f"heturun's hook sends int8 between {groups.hosts} hosts")
             logger.info(describe_exact_limit(self._limit, sizes))
 
-    def start(self, bucket: dist.GradBucket, weight: float) -> torch.futures.Future[Tensor]:
+    def start(self, bucket: GradBucket, weight: float) -> torch.futures.Future[Tensor]:
         buffer = bucket.buffer()
         layout = self._layout_of(bucket)
         for spec in (BucketSpec(layout.quantised, buffer.dtype, INT8), BucketSpec(layout.exact, buffer.dtype)):
@@ -270,7 +271,7 @@ class _Int8Buckets:
         self._thread.submit(average_or_fail)
         return outcome
 
-    def _layout_of(self, bucket: dist.GradBucket) -> _Layout:
+    def _layout_of(self, bucket: GradBucket) -> _Layout:
         """Return a bucket's layout. DDP rebuilds its buckets after the first update."""
         parameters = bucket.parameters()
         layout = self._layouts.get(bucket.index())

@@ -69,6 +69,7 @@ class ShareSampler(DistributedSampler[int]):
         self._last_sizes = _divide(rest, self.batch_sizes) if rest and not drop_last else ()
         self._counts_epochs = True
         self._is_reading = False
+        self._has_read_last = False  # the short batch of this pass
         self._needs_weights = len(set(self.batch_sizes)) > 1  # and has not been asked for them yet
         self._guard: RemovableHandle | None = None
         self._has_warned = False
@@ -124,15 +125,20 @@ class ShareSampler(DistributedSampler[int]):
         if self._needs_weights and torch.is_grad_enabled():
             self._guard_weights()
         self.passes += 1
+        whole_batches, last_batch = self._indices()
         self._is_reading = True
+        self._has_read_last = False
         try:
-            yield from self._indices()
+            yield from whole_batches
+            self._has_read_last = bool(last_batch)
+            yield from last_batch
         finally:
             self._is_reading = False
         if self._counts_epochs:
             self.epoch += 1
 
-    def _indices(self) -> list[int]:
+    def _indices(self) -> tuple[list[int], list[int]]:
+        """Return this rank's samples in the whole batches, and in the short last one."""
         order = torch.arange(self._size, device="cpu")
         if self.shuffle:
             generator = torch.Generator().manual_seed(self.seed + self.epoch)
@@ -141,10 +147,10 @@ class ShareSampler(DistributedSampler[int]):
         whole_size = self._whole_batches * global_size
         batches = order[:whole_size].view(self._whole_batches, global_size)
         indices: list[int] = torch.split(batches, list(self.batch_sizes), dim=1)[self.rank].flatten().tolist()
-        if self._last_sizes:
-            last = torch.split(order[whole_size:], list(self._last_sizes))[self.rank]
-            indices += last.tolist() or [int(order[0])]
-        return indices
+        if not self._last_sizes:
+            return indices, []
+        last = torch.split(order[whole_size:], list(self._last_sizes))[self.rank]
+        return indices, last.tolist() or [int(order[0])]
 
     def take_weight(self, update: int) -> float:
         """Return the hook's factor on this rank's gradient in an update of the current pass, counted from 0.
@@ -156,7 +162,7 @@ class ShareSampler(DistributedSampler[int]):
             self._guard.remove()
             self._guard = None
         sizes = self.batch_sizes
-        if self._last_sizes and update == self._whole_batches:
+        if self._has_read_last and update == self._whole_batches:
             sizes = self._last_sizes
         return sizes[self.rank] * self.num_replicas / sum(sizes)
 

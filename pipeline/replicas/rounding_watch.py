@@ -70,7 +70,7 @@ class RoundingWatch:
         torch.index_select(bucket, 0, self._positions, out=self._means[self._update])
         self._update = (self._update + 1) % WINDOW
         if self._copied is not None:
-            if self._copied.query():
+            if self._copied.query():  # type: ignore[no-untyped-call]
                 self._copied = None
                 self._report()
         elif self._update == 0:

@@ -10,6 +10,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.utils.data import DataLoader, TensorDataset
 from typing_extensions import override
 
@@ -71,7 +72,7 @@ class DdpHook(Experiment):
         dist.destroy_process_group()
         dist.init_process_group(
             "nccl" if world.uses_nccl else "gloo",
-            store=dist.PrefixStore("ddp", world.store),
+            store=PrefixStore("ddp", world.store),
             rank=world.rank,
             world_size=world.size,
             timeout=timedelta(seconds=world.timeout_s),

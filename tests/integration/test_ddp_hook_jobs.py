@@ -193,7 +193,8 @@ def test_ddp_accelerate_and_lightning_train_with_the_hook_and_the_sampler_on_two
             assert [len(batch) for batch in large["batches"]] == [48, 48, 48, 48, 48, 5] * EPOCHS
             assert [len(batch) for batch in small["batches"]] == [16, 16, 16, 16, 16, 2] * EPOCHS
             batches = [first + second for first, second in zip(large["batches"], small["batches"], strict=True)]
-            first_epoch, second_epoch = list(chain(*batches[:6])), list(chain(*batches[6:]))
+            first_epoch = list(chain(*batches[:6]))
+            second_epoch = list(chain(*batches[6:]))
             assert sorted(first_epoch) == sorted(second_epoch) == list(range(SAMPLES))
             assert first_epoch != second_epoch
 

@@ -53,12 +53,22 @@ def test_all_ranks_have_as_many_batches_and_each_sample_has_the_same_weight_in_i
         assert all(torch.allclose(batch, torch.tensor(1 / len(batch))) for batch in kept)
 
 
+def test_two_backwards_per_batch_do_not_give_a_whole_batch_the_weights_of_the_last():
+    sampler = ShareSampler(range(8 * 4 + 1), [6, 2])
+    with as_rank(1), torch.no_grad():
+        batches = iter(DataLoader(sampler.dataset, 2, sampler=sampler))
+        for batch in range(4):
+            next(batches)
+            assert sampler.take_weight(2 * batch) == sampler.take_weight(2 * batch + 1) == 0.5
+
+
 def test_each_pass_has_a_new_order_unless_the_program_sets_the_epoch():
     sampler = pickle.loads(pickle.dumps(ShareSampler(range(64), [6, 2])))
     assert isinstance(sampler, DistributedSampler)
     with as_rank(0), torch.no_grad():
         next(iter(sampler))  # a look at one batch, perhaps on one rank only
-        first, second = batches_of(sampler), batches_of(sampler)
+        first = batches_of(sampler)
+        second = batches_of(sampler)
         sampler.set_epoch(0)
         assert batches_of(sampler) == batches_of(sampler) == first != second
     with as_rank(1):
