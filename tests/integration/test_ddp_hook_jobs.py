@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from heturun.ddp import HookState, ShareSampler, comm_hook
 from pipeline.errors import UserError
 from pipeline.replicas.rounding_watch import WINDOW
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.netns import two_hosts
@@ -169,6 +169,7 @@ def test_shares_that_no_hook_weights_or_that_differ_between_ranks_are_refused():
             wrapped(*data[:2]).backward()
 
 
+@thorough
 @pytest.mark.integration
 def test_ddp_accelerate_and_lightning_train_with_the_hook_and_the_sampler_on_two_hosts(tmp_path):
     with two_hosts(ssh=False) as net, ExitStack() as stack:
