@@ -59,8 +59,8 @@ def simulate_gpus(count: int) -> None:
             os._exit(1)
 
     Machine(gpus=count, serial_nccl=True).install()
-    ddp.install()
     atexit.register(fail_after_faults)
+    when_imported("pipeline.selfcheck.with_ddp", lambda module: ddp.install())
     when_imported("pipeline.selfcheck.overlap", lambda module: setattr(module, "GPU_MESSAGE_BYTES", 8 << 20))
     when_imported("pipeline.selfcheck.images", lambda module: vars(module).update(LARGE_SIDE=16, LARGE_CHANNELS=8))
     when_imported("trl.kernels.chunked_logprob", lambda module: setattr(module, "_use_triton", lambda device: False))

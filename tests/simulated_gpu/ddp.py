@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 import torch
 from torch import nn
 
 from tests.simulated_gpu import streams
 
 
-class Future(torch.futures.Future):
+T = TypeVar("T")
+
+
+class Future(torch.futures.Future[T]):
     """Given a device, it makes the stream that waits for it wait for the one that has set its result."""
 
     def __init__(self, *, devices=None) -> None:
