@@ -22,6 +22,7 @@ FEATURES = {
     "test_an_unchanged_program_has_the_stock_results[heturun-best_model]": ["--trainer"],
     "test_an_unchanged_loop_saves_the_stock_checkpoint[itself]": ["--split"],
     "test_a_ddp_script_has_the_gradient_of_one_process": ["--ddp"],
+    "test_unequal_shares_equal_one_process_on_each_sample_once": ["heturun.ddp"],
     "test_the_trl_command_equals_the_stock_script": ["trl sft", "--config"],
     "test_chats_become_an_adapter_that_loads_without_heturun": ["examples/finetune_chat.yaml", "--dataset_name"],
     "test_every_scenario_passes_on_cpus": ["heturun doctor", "--train"],
