@@ -427,7 +427,10 @@ class _BatchReader:
         Raises:
             UserError: the sample is on a GPU.
         """
-        read = self.__getitems__(keys[:1]) if keys else ()
+        try:
+            read = self.__getitems__(keys[:1])
+        except Exception:  # a `collate` may need several samples; any other error recurs in a loader process
+            return 0
         if isinstance(read, _ReadError):
             return 0
         if any(tensor.is_cuda for tensor in read):

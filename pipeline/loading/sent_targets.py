@@ -170,5 +170,6 @@ def _unpacked(message: Tensors, *, pin_memory: bool) -> Sequence[Batch]:
     """Invert `_packed`."""
     sizes, dtypes = from_host_data(message[0])
     columns = pinned(message[1:]) if pin_memory else message[1:]
-    parts = [column.view(dtype_named(name)).split(sizes) for column, name in zip(columns, dtypes, strict=True)]
+    typed = [column.view(dtype_named(name)) for column, name in zip(columns, dtypes, strict=True)]
+    parts = [torch.split(column, sizes) for column in typed]
     return [tuple(part[number] for part in parts) if size else () for number, size in enumerate(sizes)]

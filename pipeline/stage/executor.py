@@ -237,7 +237,9 @@ class Executor:
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage), from its forward to its backward
         self._clock = clock
-        self._checking_labels = nullcontext if late_checks is None else late_checks.collecting
+        self._checking_labels: Callable[[], AbstractContextManager[None]] = nullcontext
+        if late_checks is not None:
+            self._checking_labels = late_checks.collecting
         self._busy_s = 0.0
         handlers = self._handlers()
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}

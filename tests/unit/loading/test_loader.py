@@ -405,6 +405,16 @@ def test_an_exception_in_a_worker_keeps_its_type_and_traceback() -> None:
 
 
 @pytest.mark.integration
+def test_workers_read_a_data_set_that_cannot_make_a_batch_of_one() -> None:
+    class Paired(Numbers):
+        def together(self, keys: list[tuple[int, int]]) -> tuple[Tensor, ...]:
+            return (torch.tensor([index for _, index in keys]).view(-1, 2),)
+
+    feed = MicrobatchFeed(Paired(4), ValidationSampler(size=4, batch_size=2), workers=1)
+    assert [pairs.tolist() for _, (pairs,) in feed] == [[[0, 1]], [[2, 3]]]
+
+
+@pytest.mark.integration
 def test_a_feed_that_is_left_half_way_follows_another_sampler_with_the_same_workers() -> None:
     feed = MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=2)
     next(iter(feed))
