@@ -14,7 +14,7 @@ A gradient moves into its bucket as soon as it exists, and later backwards accum
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -43,6 +43,7 @@ class _Entry:
     bucket: Bucket
     all_reduce: AllReduce
     number: int
+    group_name: str
     traffic: Traffic
     padding: Tensor | None
     watch: RoundingWatch | None
@@ -91,6 +92,7 @@ class GradientReducer:
 
     Attributes:
         updates_without_overlap: in this many further updates, buckets leave only with the backward's last gradient.
+        before_collective: under NCCL, is called with the name of a group before a collective of a step is queued there.
     """
 
     def __init__(
@@ -120,6 +122,8 @@ class GradientReducer:
         self._codec = codec
         self._exact_limit = exact_limit
         self._nccl = has_nccl(last, weights.device)
+        self._group_name = self._name_of(last)
+        self.before_collective: Callable[[str], object] = lambda group_name: None
         self._side_stream: torch.cuda.Stream | None = None
         if self._nccl and codec == INT8:
             self._side_stream = exchange_stream(weights.device)
@@ -140,6 +144,12 @@ class GradientReducer:
         for index, slot in enumerate(weights.slots):
             if slot.name not in late:
                 weights.on_gradient(index, partial(self._arrived, index))
+
+    def _name_of(self, group: dist.ProcessGroup) -> str:
+        """Return a name that all members of a group give it; "" unless NCCL carries its collectives."""
+        if not self._nccl:
+            return ""
+        return f"ranks {','.join(map(str, dist.get_process_group_ranks(group)))}"
 
     def _connect(self, section: ReducedSection, timeout: Timeout) -> None:
         device = self._weights.device
@@ -165,6 +175,7 @@ class GradientReducer:
         all_reduce = shared or TorchAllReduce(specs, self._mean(section.group, host_groups, largest, timeout), device)
         self.uses_shared_memory |= shared is not None
         self._all_reduces.append(all_reduce)
+        group_name = self._name_of(section.group)
         for number, bucket in enumerate(buckets):
             if shared or host_groups:
                 traffic = two_level_traffic(bucket.spec, hosts, passes_messages_on=not shared)
@@ -175,7 +186,7 @@ class GradientReducer:
             if bucket.spec.codec == INT8 and section.group.rank() == 0:
                 matrices = [Matrix(slots[index].name, at, slots[index].size) for index, at in bucket.offsets.items()]
                 watch = RoundingWatch(matrices, bucket.spec.dtype, device)
-            self._entries.append(_Entry(bucket, all_reduce, number, traffic, padding, watch))
+            self._entries.append(_Entry(bucket, all_reduce, number, group_name, traffic, padding, watch))
         positions = {index: position for position, index in enumerate(section.slots)}
         self._flags.append((all_reduce.buckets[-1][-len(positions) :], positions))
 
@@ -246,6 +257,8 @@ class GradientReducer:
             entry = self._entries[self._started]
             if entry.watch is not None:
                 entry.watch.before(entry.buffer)
+            if self._nccl:
+                self.before_collective(entry.group_name)
             entry.start()
             self.bytes_sent += entry.traffic.total
             self.bytes_between_hosts += entry.traffic.between_hosts
@@ -254,6 +267,8 @@ class GradientReducer:
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Average the loss normalisers (scalars) over the replicas, so that P batches of b weigh like one of P * b."""
         flat = torch.stack(counts)
+        if self._nccl:
+            self.before_collective(self._group_name)
         dist.all_reduce(flat, group=self._group())
         return tuple(flat.div_(self._replicas))
 

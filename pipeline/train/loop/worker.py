@@ -406,6 +406,8 @@ class Worker(ABC):
             uneven=task.criterion.uneven,
         )
         self.replicas = components.replicas
+        if self._gpu_progress is not None and isinstance(self.replicas.reducer, GradientReducer):
+            self.replicas.reducer.before_collective = self._gpu_progress.mark
         self._health = components.health
         schedule_states = self.build_lr_schedule()
         self.cuda_timer = self._make_cuda_timer()
