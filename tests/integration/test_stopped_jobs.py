@@ -182,9 +182,7 @@ def test_the_same_command_continues_from_its_snapshot_and_deletes_it_only_at_the
 
 @thorough
 @pytest.mark.usefixtures("short_job")
-def test_the_same_command_keeps_the_shares_of_a_slow_replica_and_gives_them_up_after_an_edit(hosts: LocalHosts) -> None:
-    script = Path(shutil.copy(replan_script.__file__, hosts.folder))
-    hosts.script[1] = str(script)
+def test_the_same_command_keeps_the_shares_of_a_slow_replica(hosts: LocalHosts) -> None:
     flags = ("--placement", "1x2", "--hetero", "slow:pipeline=1,factor=3", "--replan-after", "2")
     first = same_command(hosts, *flags)
     shares = first.wait_for(r"(?s)relaunch 1: [^\n]*(layout [^;]*);.*Batch \[")[1]
@@ -192,13 +190,22 @@ def test_the_same_command_keeps_the_shares_of_a_slow_replica_and_gives_them_up_a
     second = same_command(hosts, *flags)
     assert second.wait_for(r"starting with (layout [^;]*);")[1] == shares
     second.wait_for(TRAINS)
-    saved_step = stop(second)
 
-    script.write_text(script.read_text().replace("clip_grad_norm=0.5", "clip_grad_norm=0.25"))
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_the_same_command_resumes_only_the_checkpoint_after_an_edit_of_the_model(hosts: LocalHosts) -> None:
+    script = Path(shutil.copy(replan_script.__file__, hosts.folder))
+    hosts.script[1] = str(script)
+    first = same_command(hosts, "--placement", "1x1")
+    first.wait_for(TRAINS)
+    saved_step = stop(first)
+
+    script.write_text(script.read_text().replace(".tanh()", ".relu()"))
     (hosts.folder / "fast").touch()
-    third = same_command(hosts, *flags)
-    third.wait_for(rf"(?s)are not used, since [^\n]*clip-grad-norm.*resumed from saved/\S+ after {saved_step} updates")
-    third.ends_with(0)
+    second = same_command(hosts, "--placement", "1x1")
+    second.wait_for(rf"(?s)are not used, since [^\n]*computes.*resumed from saved/\S+ after {saved_step} updates")
+    second.ends_with(0)
     assert hosts.states("home") == []
 
 
