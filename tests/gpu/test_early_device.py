@@ -62,6 +62,39 @@ def test_training_arguments_report_the_ranks_device_and_touch_no_other(layout, f
     assert simulated_gpu.run(start_as_second_rank, layout, flags, preload=("transformers.training_args",)) == expected
 
 
+def import_as_second_rank(statement, is_cuda_started):
+    """Return the current GPU, and whether Accelerate has been made to see one process."""
+    import accelerate
+
+    stock_constructor = accelerate.PartialState.__init__
+    del os.environ["MASTER_PORT"]
+    os.environ.update(RANK="1", LOCAL_RANK="1", WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", HETURUN_STARTED_FOR="{}")
+    os.environ.update(MASTER_ADDR="127.0.0.1")
+    for name in ("heturun", "heturun.ddp"):
+        sys.modules.pop(name, None)
+    at_start = []
+    torch.cuda._lazy_call = (lambda call: call()) if is_cuda_started else at_start.append
+    exec(statement, {"__name__": "script"})
+    for call in at_start:
+        call()
+    return torch.cuda.current_device(), accelerate.PartialState.__init__ is not stock_constructor
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_cuda_started", "expected"),
+    [
+        ("from heturun.ddp import HookState, comm_hook", True, (0, False)),
+        ("from heturun import ddp", True, (0, False)),
+        ("import heturun, heturun.ddp", False, (0, True)),
+        ("import heturun; ddp = False", True, (1, True)),
+    ],
+)
+@thorough(except_cases=["from heturun.ddp*"])
+def test_importing_the_hook_neither_chooses_a_gpu_nor_hides_the_ranks(statement, is_cuda_started, expected):
+    preload = ("transformers.training_args",)
+    assert simulated_gpu.run(import_as_second_rank, statement, is_cuda_started, preload=preload) == expected
+
+
 @thorough
 def test_each_rank_loads_a_four_bit_model_onto_its_own_gpu(tmp_path):
     require_support()

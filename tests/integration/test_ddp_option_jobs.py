@@ -19,13 +19,13 @@ from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
 DDP_SCRIPT = """
 import copy, sys, torch, torch.distributed as dist
-#HOOK_IMPORT
+from heturun.ddp import HookState, comm_hook
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 torch.manual_seed(0)
 inputs, plain = torch.randn(12, 4), torch.nn.Linear(4, 1)
 model = torch.nn.parallel.DistributedDataParallel(copy.deepcopy(plain))
-#HOOK_USE
+model.register_comm_hook(HookState(model), comm_hook)
 plain(inputs).square().mean().backward()
 model(inputs[rank::size]).square().mean().backward()
 torch.testing.assert_close(model.module.weight.grad, plain.weight.grad)

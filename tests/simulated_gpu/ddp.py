@@ -9,7 +9,6 @@ from torch import nn
 
 from tests.simulated_gpu import streams
 
-
 T = TypeVar("T")
 
 
