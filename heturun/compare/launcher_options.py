@@ -15,14 +15,14 @@ from functools import cache
 from typing import NamedTuple
 
 ENV = "--env"
+# These decide when a killed pipeline returns, so they are measured only where a scenario kills some.
+AFTER_A_KILL = ("--max-restarts", "--min-replicas", "--no-standby")
 # These say how a job starts, ends or recovers, and no time or sample that a report counts depends on them.
 MAY_CHANGE = (
-    "--max-restarts",
-    "--min-replicas",
+    *AFTER_A_KILL,
     "--grace",
     "--timeout",
     "--wait-for-hosts",
-    "--no-standby",
     "--log-dir",
     "--require-encryption",
     "--public-address",
@@ -99,7 +99,7 @@ def hide_env_values(text: str, launcher: Sequence[str]) -> str:
 def changed_options(stored: Sequence[str], requested: Sequence[str]) -> list[str]:
     """Return the names of the options that differ, in whatever order they stand.
 
-    A forwarded variable may have any value, so `--env NAME` can take the place of `--env NAME=VALUE`.
+    A forwarded variable may have any value, so `--env NAME` and `--env NAME=VALUE` can take each other's place.
 
     >>> changed_options("-w 4 --env A=1 --env B=1".split(), "--env=B=2 --env A --grace=9 -w 4".split())
     ['--grace', '--env B']
@@ -112,7 +112,8 @@ def changed_options(stored: Sequence[str], requested: Sequence[str]) -> list[str
     new_digests = _digests(requested)
     for name in old_digests | new_digests:
         is_in_both = name in old_digests and name in new_digests
-        if not is_in_both or new_digests[name] not in (None, old_digests[name]):
+        known_digests = {old_digests.get(name), new_digests.get(name)} - {None}
+        if not is_in_both or len(known_digests) > 1:
             changed.append(f"{ENV} {name}")
     return changed
 

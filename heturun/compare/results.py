@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from heturun.commands.run import without_replan_flags
-from heturun.compare.launcher_options import MAY_CHANGE, changed_options, with_env_digests
+from heturun.compare.launcher_options import AFTER_A_KILL, MAY_CHANGE, changed_options, with_env_digests
 from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
 from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_label, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
@@ -361,11 +361,12 @@ def _check_launcher(stored: Comparison, requested: Comparison, *, where: str) ->
             f"--out {where} has a comparison with another set of launcher options ({', '.join(measured)}); "
             "give them as before, or another --out"
         )
+    after_a_kill = [name for name in changed if name in AFTER_A_KILL]
     for result in stored.results:
-        if "--max-restarts" in changed and result.is_complete and _kills_pipelines(result.trial.hetero):
+        if after_a_kill and result.is_complete and _kills_pipelines(result.trial.hetero):
             raise UserError(
-                f"--out {where} has results for --hetero {result.trial.hetero}, whose pipelines return only as often "
-                "as --max-restarts allows; give that as before, or another --out"
+                f"--out {where} has results for --hetero {result.trial.hetero}, which kills pipelines, so they depend "
+                f"on {', '.join(after_a_kill)}; give that as before, or another --out"
             )
 
 
