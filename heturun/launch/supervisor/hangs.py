@@ -2,7 +2,7 @@
 
     a rank that stands still                                           is named   its device is at fault
     has a GPU that has not begun an operation that others' GPUs have   yes        yes
-    has a busy GPU, and no other has                                   yes        yes
+    has the only busy GPU, while the others wait                       yes        yes
     has a busy GPU otherwise: it waits in NCCL, whatever its host does no
     computes                                                           yes        yes
     does not reply                                                     yes        yes
@@ -91,5 +91,7 @@ def _has_hung_gpu(rank: int, still: Mapping[int, WorkerStatus], *, have_all_repl
         is_behind |= max(begun_by_others) > begun
     if is_behind:
         return True
-    # Otherwise it may be inside an operation that all have begun, as when the network fails.
-    return have_all_replied and not any(status.is_gpu_busy for status in others)
+    # Otherwise it may be inside an operation that all have begun, as when the network fails. Or it is inside one that
+    # is not counted, such as a validation's sum, and waits for a rank whose host is stuck.
+    all_wait_for_it = all(status.activity is Activity.WAITS and not status.is_gpu_busy for status in others)
+    return have_all_replied and all_wait_for_it

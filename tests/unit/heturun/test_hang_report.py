@@ -123,6 +123,7 @@ COMPUTES = still(Activity.COMPUTES)
         ([busy_gpu(all=9), busy_gpu(all=9)], {}),
         ([busy_gpu(all=9), None], {1: True}),
         ([busy_gpu(all=9), still(Activity.LOADS)._replace(begun={"all": 8})], {1: False}),
+        ([busy_gpu(all=9), still(Activity.SAVES)._replace(begun={"all": 9})], {1: False}),
         ([busy_gpu(a=5), busy_gpu(a=4, b=5), busy_gpu(b=4)], {2: True}),  # stage 1 is behind only since it waits too
         ([WAITS._replace(begun={"a": 4}), busy_gpu(a=4)], {1: True}),
     ],
