@@ -11,7 +11,7 @@ import inspect
 import math
 from collections.abc import Iterator, Sequence
 from numbers import Integral
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -37,17 +37,19 @@ class ShareSampler(DistributedSampler[int]):
     """Divides each global batch between the ranks, which all get the same number of batches.
 
     Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and give it to `HookState`. It may be made
-    before the process group. If `set_epoch` is never called, each complete pass begins a new epoch.
+    before the process group. If `set_epoch` is never called, a pass that follows training has a new order.
 
     Args:
         batch_sizes: that of each rank, the same list on all ranks.
         drop_last: whether to leave out a short last batch. Otherwise it is divided in proportion, and a rank whose
-            part would be empty repeats one sample, with a weight of zero.
+            part would be empty repeats one sample, whose weight is zero if each batch is one update.
 
     Raises:
         UserError: the sizes do not fit the ranks or the loader, Accelerate has prepared the loader, or an optimiser
             steps on unequal shares that no hook has weighted.
     """
+
+    _has_served_a_hook: ClassVar[bool] = False  # any sampler of this process; the others may be for validation
 
     def __init__(
         self, dataset: Any, batch_sizes: Sequence[int], *, shuffle: bool = True, seed: int = 0, drop_last: bool = False
@@ -67,7 +69,8 @@ class ShareSampler(DistributedSampler[int]):
         self._size = len(dataset)
         self._whole_batches, rest = divmod(self._size, sum(self.batch_sizes))
         self._last_sizes = _divide(rest, self.batch_sizes) if rest and not drop_last else ()
-        self._counts_epochs = True
+        self._has_epochs = False  # whether the program sets them
+        self._weights_taken = 0
         self._is_reading = False
         self._has_read_last = False  # the short batch of this pass
         self._needs_weights = len(set(self.batch_sizes)) > 1  # and has not been asked for them yet
@@ -112,7 +115,7 @@ class ShareSampler(DistributedSampler[int]):
     @override
     def set_epoch(self, epoch: int) -> None:
         self.epoch = epoch
-        self._counts_epochs = False
+        self._has_epochs = True
 
     def describe(self) -> str:
         """Return what must be equal on all ranks."""
@@ -134,14 +137,14 @@ class ShareSampler(DistributedSampler[int]):
             yield from last_batch
         finally:
             self._is_reading = False
-        if self._counts_epochs:
-            self.epoch += 1
 
     def _indices(self) -> tuple[list[int], list[int]]:
         """Return this rank's samples in the whole batches, and in the short last one."""
         order = torch.arange(self._size, device="cpu")
         if self.shuffle:
-            generator = torch.Generator().manual_seed(self.seed + self.epoch)
+            # All ranks have taken as many weights. Their passes may differ, as when one alone looks at the data.
+            offset = self.epoch if self._has_epochs else self._weights_taken
+            generator = torch.Generator().manual_seed(self.seed + offset)
             order = torch.randperm(self._size, generator=generator, device="cpu")
         global_size = sum(self.batch_sizes)
         whole_size = self._whole_batches * global_size
@@ -157,6 +160,8 @@ class ShareSampler(DistributedSampler[int]):
 
         The hook cannot see which batches an update has. With one each, the count tells when the short one has come.
         """
+        ShareSampler._has_served_a_hook = True
+        self._weights_taken += 1
         self._needs_weights = False
         if self._guard is not None:
             self._guard.remove()
@@ -202,9 +207,9 @@ class ShareSampler(DistributedSampler[int]):
 
     def _complain(self, *_: object) -> None:
         problem = f"no hook weights the gradients of the unequal shares {list(self.batch_sizes)}"
-        if self._is_reading:
+        if self._is_reading and not ShareSampler._has_served_a_hook:
             raise UserError(f"{problem}; {_REMEDY}")
-        if not self._has_warned:  # the pass has ended, so it may have been a validation
+        if not self._has_warned:  # the pass may be a validation
             self._has_warned = True
             logger.warning(f"warning: {problem}; if you train on them, {_REMEDY}")
 

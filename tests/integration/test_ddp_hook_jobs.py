@@ -149,7 +149,8 @@ def test_unequal_shares_equal_one_process_on_each_sample_once(shares):
 
 @scenario("2x2")
 def test_shares_that_no_hook_weights_or_that_differ_between_ranks_are_refused():
-    with process_group("aabb") as rank:
+    as_in_a_new_process = mock.patch.object(ShareSampler, "_has_served_a_hook", False)
+    with process_group("aabb") as rank, as_in_a_new_process:
         data = make_data()
         sampler = ShareSampler(data, [6, 2, 2, 2])
         model = Model()

@@ -62,12 +62,13 @@ def test_two_backwards_per_batch_do_not_give_a_whole_batch_the_weights_of_the_la
             assert sampler.take_weight(2 * batch) == sampler.take_weight(2 * batch + 1) == 0.5
 
 
-def test_each_pass_has_a_new_order_unless_the_program_sets_the_epoch():
+def test_a_pass_after_training_has_a_new_order_unless_the_program_sets_the_epoch():
     sampler = pickle.loads(pickle.dumps(ShareSampler(range(64), [6, 2])))
     assert isinstance(sampler, DistributedSampler)
     with as_rank(0), torch.no_grad():
-        next(iter(sampler))  # a look at one batch, perhaps on one rank only
         first = batches_of(sampler)
+        assert batches_of(sampler) == first  # a pass without training, perhaps on one rank only
+        sampler.take_weight(0)
         second = batches_of(sampler)
         sampler.set_epoch(0)
         assert batches_of(sampler) == batches_of(sampler) == first != second
