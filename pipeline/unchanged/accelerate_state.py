@@ -51,8 +51,9 @@ def has_prepared_loader() -> bool:
     module = sys.modules.get("accelerate.accelerator")
     if module is None:
         return False
-    referrers = gc.get_referrers(module.Accelerator)  # Accelerate keeps no list of the instances
-    return any(type(referrer) is module.Accelerator and referrer._dataloaders for referrer in referrers)
+    classes = (module.Accelerator, *module.Accelerator.__subclasses__())
+    referrers = gc.get_referrers(*classes)  # Accelerate keeps no list of the instances
+    return any(type(referrer) in classes and referrer._dataloaders for referrer in referrers)
 
 
 def take_over() -> None:
