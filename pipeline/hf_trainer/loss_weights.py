@@ -39,7 +39,7 @@ def add_loss_weights(model: nn.Module, optimizer: Optimizer, code: Mapping[str, 
         if id(weight) in reached and isinstance(weight, nn.Parameter):
             model.register_parameter(f"{LOSS_WEIGHT}{number}", weight)
     if loss_weights_of(model) and _leave_out not in model._state_dict_hooks.values():
-        model.register_state_dict_post_hook(_leave_out)
+        model.register_state_dict_post_hook(_leave_out)  # type: ignore[no-untyped-call]
         model.register_load_state_dict_pre_hook(_keep_values)  # type: ignore[no-untyped-call]
 
 

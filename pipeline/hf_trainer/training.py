@@ -352,8 +352,8 @@ class Training:
             return True
         if self._jobs.world.size == 1 or not trainer.accelerator.sync_gradients:
             return True
-        callbacks = trainer.callback_handler.callbacks
-        return trl_class(trainer) is not None and any(_may_log(type(callback)) for callback in callbacks)
+        callback_classes: list[type] = [type(callback) for callback in trainer.callback_handler.callbacks]
+        return trl_class(trainer) is not None and any(map(_may_log, callback_classes))
 
     def _log_update(self) -> None:
         job = self._jobs.running

@@ -45,5 +45,5 @@ class GpuProgress:
 def _begun(marks: deque[tuple[int, Any]]) -> int:
     for number, event in reversed(marks):
         if event.query():
-            return number
+            return int(number)
     return marks[0][0] - 1 if marks else 0

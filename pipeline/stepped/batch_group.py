@@ -54,7 +54,7 @@ class BatchGroup:
         if self.group is None:
             return own_batch
         is_source = world.rank == self.source
-        by_rank = {}
+        by_rank: dict[int, Any] = {}
         if is_source:
             for pipeline in range(world.num_pipelines):
                 batch = own_batch if pipeline == world.pipeline else batch_of(pipeline)
