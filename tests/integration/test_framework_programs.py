@@ -26,6 +26,7 @@ HABITS = (
     "records_metrics",
     "averages_weights",
     "has_own_plumbing",
+    "has_weights_in_its_loss",
     *HABITS_WITH_WARNINGS,
 )
 JOBS = {  # name -> its flags and scenarios
