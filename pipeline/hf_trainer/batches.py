@@ -213,14 +213,14 @@ class Shares(NamedTuple):
     Attributes:
         samples: of each batch. Where there are none, another pipeline's sample stands in.
         order: a checksum of the indices of all pipelines' samples.
-        digests: what the ranks compare of their data, in the first update of a training.
+        digests: what the ranks compare of their data, in the first update of an epoch.
         read_whole: returns the step of the global batches; None if a subclass has changed the rows.
     """
 
     samples: Sequence[int]
     usage: Sequence[Usage]
     order: int
-    digests: list[int | None] | None
+    digests: list[int | None]
     read_whole: Callable[[], Step] | None
 
     def size_of(self, index: int, batch: Batch) -> int:

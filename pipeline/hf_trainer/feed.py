@@ -28,6 +28,7 @@ from pipeline.hf_trainer.row_reading import (
     Requests,
     RowReader,
     checksum_of_order,
+    collate_of,
     drawing_from,
     is_prepared,
     on_device_of,
@@ -81,6 +82,8 @@ class Feed:
         self._jobs = jobs
         self._run = run
         self._epoch = 0
+        self._compared_epoch: int | None = None
+        self._collate: Any = None  # of the global loader; a callback may replace it
         self._has_own_sampling = is_overridden(trainer, "get_batch_samples")
         self._has_own_step = is_overridden(trainer, "training_step")
         is_seen = any(is_overridden(trainer, name) for name in _SEEING_BATCHES)
@@ -104,7 +107,8 @@ class Feed:
     def loader_of_epoch(self, loader: Any, epoch: int) -> Any:
         """Return what Trainer's loop is to iterate in place of the loader of the global batches."""
         self._epoch = epoch
-        if loader is not self._global_loader:
+        if loader is not self._global_loader or collate_of(loader) is not self._collate:
+            self._collate = collate_of(loader)
             self._global_loader = loader
             self._loader = self._replacement(loader)
         return self._loader
@@ -241,20 +245,26 @@ class Feed:
                 samples=[len(request.rows) for request in requests],
                 usage=[share.usage for share in self._shares],
                 order=checksum_of_order([request.indices for request in requests]),
-                digests=None if self._has_made_step else self._digests(),
+                digests=self._digests(),
                 read_whole=partial(self._whole_step, step) if self._are_as_loaded else None,
             )
             step = step._replace(shares=own_shares)
         return step
 
     def _digests(self) -> list[int | None]:
-        """Return what the ranks compare: the first global batch, and a few samples from all over the data set."""
+        """Return what the ranks compare: a few samples when an epoch begins, and at the start a global batch too."""
         assert self._reader is not None
+        if self._compared_epoch == self._epoch:
+            return []
+        self._compared_epoch = self._epoch
+        size = len(self._reader) if hasattr(self._global_loader.dataset, "__len__") else 0
+        digests = self._reader.digests(range(size))
+        if self._has_made_step:
+            return digests
         whole = self._read_first_whole()
         shape = main_shape(self._trainer, whole)
         self._is_packed = shape[:1] == (1,) and len(self._shares[0].request.indices) > 1
-        size = len(self._reader) if hasattr(self._global_loader.dataset, "__len__") else 0
-        return [digest(without_samples(whole)), *self._reader.digests(range(size))]
+        return [digest(without_samples(whole)), *digests]
 
     def _whole_step(self, step: Step) -> Step:
         loaded = [self._read(share.request.whole()) for share in self._shares]

@@ -54,6 +54,10 @@ def is_prepared(loader: Any) -> bool:
     return type(loader) is DataLoaderShard and not loader.use_stateful_dataloader
 
 
+def collate_of(loader: Any) -> Any:
+    return getattr(loader.base_dataloader if is_prepared(loader) else loader, "collate_fn", None)
+
+
 def seed_of(*values: Any) -> int:
     return int.from_bytes(hashlib.sha256(repr(values).encode()).digest()[:8], "little") >> 1
 
@@ -63,7 +67,7 @@ def drawing_from(seed: int, device: torch.device) -> Iterator[None]:
     """Seed the global generators, also that of `device`, for the body alone."""
     with kept_torch_generators(device), seeded(seed):
         if device.type == "cuda":
-            torch.cuda.default_generators[device.index].manual_seed(seed)
+            torch.cuda.default_generators[device.index or 0].manual_seed(seed)
         yield
 
 
@@ -109,6 +113,11 @@ def spread_over(indices: Sequence[Any]) -> list[Any]:
     return [indices[(len(indices) - 1) * step // max(1, count - 1)] for step in range(count)]
 
 
+def own_seed_of(collator: Any) -> int | None:
+    is_masking = isinstance(collator, transformers.DataCollatorForLanguageModeling)
+    return getattr(collator, "seed", None) if is_masking else None
+
+
 class RowReader(StandIn):
     """Stands for a loader's data set, and reads and collates what a `Request` asks for.
 
@@ -120,9 +129,9 @@ class RowReader(StandIn):
     _collate: Callable[[Any], Any]
     _collator: Any
 
-    def __init__(self, loader: Any, collator: Any = None) -> None:
+    def __init__(self, loader: Any, collator: Any) -> None:
         super().__init__(loader.dataset)
-        vars(self).update(_collate=loader.collate_fn, _collator=collator)
+        vars(self).update(_collate=collate_of(loader), _collator=collator)
 
     def __len__(self) -> int:
         return len(self._original)
@@ -145,10 +154,8 @@ class RowReader(StandIn):
 
     @contextmanager
     def _without_own_seed(self) -> Iterator[None]:
-        collator = self._collator
-        is_masking = isinstance(collator, transformers.DataCollatorForLanguageModeling)
-        if is_masking and getattr(collator, "seed", None) is not None:
-            with patches.COLLATOR_SEED.applied(collator, seed=None, generator=None):
+        if own_seed_of(self._collator) is not None:
+            with patches.COLLATOR_SEED.applied(self._collator, seed=None, generator=None):
                 yield
         else:
             yield

@@ -2,9 +2,9 @@
 
     a round:   each pipeline reads and evaluates its batches ──► all exchange the results ──► Trainer's loop gets them
 
-Each batch is the one that a single process would have, and so are the results. That does not hold for code that also
-keeps something of a batch (`side_effects.py`) or waits for other ranks. Its round is undone, and from there on every
-pipeline evaluates every batch. So it does if the ranks' data differ.
+Apart from random numbers, each batch is the one that a single process would have, and so are the results. That does not
+hold for code that also keeps something of a batch (`side_effects.py`) or waits for other ranks. Its round is undone,
+and from there on every pipeline evaluates every batch. So it does if the ranks' data differ.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from pipeline.hf_trainer.row_reading import (
     drawing_from,
     is_prepared,
     on_device_of,
+    own_seed_of,
     prepared_like,
     request_loader,
     seed_of,
@@ -122,8 +123,10 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         self._own_step = getattr(own_step, "__func__", own_step)
         self._loss_only = loss_only
         self._ignore_keys = ignore_keys
-        self._reader = RowReader(loader)
+        self._reader = RowReader(loader, trainer.data_collator)
         self._seed = seed_of(zlib.crc32(torch.get_rng_state().numpy().tobytes()), trainer.state.global_step)
+        collator_seed = own_seed_of(trainer.data_collator)  # which asks for the same masks in every evaluation
+        self._loading_seed = self._seed if collator_seed is None else collator_seed
         self._sampled: Iterator[Sequence[Any]] = iter(())
         self._unshared: EvaluationBatches | None = None
         self._iteration = self._iterate()
@@ -183,7 +186,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         return assign(len(self._indices), self._job.batch_sizes)
 
     def _request(self, number: int) -> Request:
-        return Request.for_all(self._indices[number], seed_of(self._seed, number))
+        return Request.for_all(self._indices[number], seed_of(self._loading_seed, number))
 
     def _own_loader(self) -> DataLoader[Any]:
         """Its start takes from the global generator what that of the trainer's loader would."""

@@ -17,6 +17,7 @@ class StepTotals(NamedTuple):
     Attributes:
         needs_loss_at_once: whether the program may look at the update's results before Trainer's loop logs.
         order: a checksum of the samples' indices; None if the ranks' differ.
+        digests: as in `Shares`; None likewise.
         items: Trainer's `num_items_in_batch`.
         sums, minima, maxima: of each batch.
         shapes: the largest size of each batch's main input in every dimension after the first.
@@ -24,6 +25,7 @@ class StepTotals(NamedTuple):
 
     needs_loss_at_once: Annotated[bool, Fold.ANY]
     order: Annotated[int | None, Fold.SAME] = 0
+    digests: Annotated[list[int | None] | None, Fold.SAME] = []  # noqa: RUF012
     items: Annotated[float, Fold.SUM] = 0.0
     sums: Annotated[ByBatch, Fold.SUM] = {}  # noqa: RUF012
     minima: Annotated[ByBatch, Fold.MIN] = {}  # noqa: RUF012
@@ -34,9 +36,10 @@ class StepTotals(NamedTuple):
     def of(step: Step, division: Division, *, is_first_stage: bool) -> StepTotals:
         if step.shares is None:
             return StepTotals(step.needs_loss_at_once)
+        totals = StepTotals(step.needs_loss_at_once, step.shares.order, step.shares.digests)
         if not is_first_stage:
-            return StepTotals(step.needs_loss_at_once, step.shares.order)
-        totals = StepTotals(step.needs_loss_at_once, step.shares.order, step.items or 0.0, {}, {}, {}, {})
+            return totals
+        totals = totals._replace(items=step.items or 0.0, sums={}, minima={}, maxima={}, shapes={})
         for index, batch in enumerate(step.batches):
             if not step.shares.samples[index]:
                 continue

@@ -118,6 +118,8 @@ class Updates:
         elif self._has_one_order and totals.order is None:
             self._has_one_order = False
             self._judge_in_training(data)
+        elif totals.digests is None and not self.data_differ:
+            self._judge_in_training(data)
         if step.shares is not None and step.shares.read_whole is not None and self.uses_one_ranks_batches:
             step = step.shares.read_whole()
         parts = self._own_parts(step, totals)
@@ -313,8 +315,9 @@ class Updates:
         self._verdict = None
         self._has_one_order = step.shares is not None and totals.order is not None
         if self._world.size > 1:
-            digests = digest(step.batches[0].inputs) if step.shares is None else step.shares.digests
-            if not self._peers.are_alike([digests, data.describe_loop()]) or totals.order is None:
+            first_batch = digest(step.batches[0].inputs) if step.shares is None else None
+            are_alike = self._peers.are_alike([first_batch, data.describe_loop()])
+            if not are_alike or totals.order is None or totals.digests is None:
                 problem = self._judge(data).refusal
                 if problem:
                     raise UserError(problem)

@@ -275,6 +275,22 @@ def test_data_that_differ_only_in_their_last_sample_are_found():
 
 @scenario("2x2")
 @thorough
+def test_data_that_differ_from_the_second_epoch_on_are_found():
+    class Shuffling(transformers.TrainerCallback):
+        def on_epoch_end(self, *_, **__):
+            if rank():
+                random.Random(rank()).shuffle(rows)
+
+    rows = [row(index) for index in range(SAMPLES)]
+    with in_layout("1x4"):
+        trainer = build(rows, callbacks=[Shuffling()], num_train_epochs=2)
+        trainer.train()
+        trainer.end()
+    assert_close(trainer.model.state_dict(), plain_loop(epochs=2)[0])
+
+
+@scenario("2x2")
+@thorough
 def test_an_unseeded_collator_does_not_make_the_pipelines_read_everything():
     def collate_unseeded(rows):
         batch = collate(rows)
