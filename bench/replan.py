@@ -23,7 +23,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import median
+from statistics import harmonic_mean, median
 from subprocess import DEVNULL, Popen
 from typing import Any
 
@@ -161,6 +161,14 @@ def replicas_command(*flags: str) -> list[str]:
     return [str(ROOT / "bench" / "replan_replicas.py"), *flags]
 
 
+def _mean_speed(job: ReplanJob, attempt: int, lines: int) -> float:
+    """Return the samples per second of an attempt's last updates; its first line has no interval to measure.
+
+    Two loader processes deliver together, so short and long updates alternate, and a median would show only one kind.
+    """
+    return harmonic_mean(job.numbers(SPEED, attempt)[1:][-lines:])
+
+
 def _one_slow_replica(folder: Path, lines: int, factor: float, *flags: str) -> str:
     """Run replicas of which one takes `factor` times as long per sample. At the limit, none would ever wait."""
     limit = (3 + 1 / factor) / SAMPLE_S
@@ -168,9 +176,9 @@ def _one_slow_replica(folder: Path, lines: int, factor: float, *flags: str) -> s
         began = job.wait_for_training(0)
         job.wait_until(lambda: "the job pauses" in job.text(), within_s=ANSWER_S, what="the pause")
         paused = time.monotonic()
-        before = median(job.numbers(SPEED, 0)[-lines:])
-        job.wait_for_training(1, lines)
-        (speed, _) = speed_of(job, 1, 2 * lines)
+        before = _mean_speed(job, 0, 2 * lines)
+        job.wait_for_training(1, 3 * lines)
+        speed = _mean_speed(job, 1, 2 * lines)
         return (
             f"{len(job.relaunches())} relaunch after {paused - began:.0f} s; from {before / limit:.0%} to "
             f"{speed / limit:.0%} of the limit\n    {job.relaunches()[0]}"

@@ -27,6 +27,15 @@ options = parser.parse_args()
 rank = int(os.environ["RANK"])
 is_slow = rank == options.replicas - 1
 pass_starts = [0.0]
+overslept_s = 0.0
+
+
+def occupy_storage(seconds: float) -> None:
+    """Sleep for a read. On a busy machine each sleep lasts a millisecond too long, so later ones make up for that."""
+    global overslept_s
+    started = time.monotonic()
+    time.sleep(max(0.0, seconds - overslept_s))
+    overslept_s += time.monotonic() - started - seconds
 
 
 class Rows(torch.utils.data.Dataset):
@@ -35,7 +44,7 @@ class Rows(torch.utils.data.Dataset):
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
         if options.read_s:
-            time.sleep(options.read_s * (options.loader_factor if is_slow else 1))
+            occupy_storage(options.read_s * (options.loader_factor if is_slow else 1))
         return {"x": torch.full((4,), index / len(self)), "labels": torch.tensor(index % 2)}
 
 
