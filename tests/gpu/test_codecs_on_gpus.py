@@ -163,7 +163,7 @@ def test_a_preset_under_int8_validates_and_saves_with_few_further_launches(tmp_p
     print(f"{preset} on {hosts} hosts: {launches - exact_launches:g} further launches, traffic {traffic:.3f}")
     assert 0 < launches - exact_launches <= MAX_FURTHER_LAUNCHES
     assert waits <= exact_waits
-    assert traffic == pytest.approx(share, rel=0.05)
+    assert traffic == pytest.approx(share * 260 / 256, rel=0.05)  # with the scales; the small matrices add the rest
     assert "validation" in {event["event"] for event in read_events(tmp_path)}
     assert dcp.read_values(dcp.latest(tmp_path / "saved"))["updates"] == UPDATES
 
