@@ -7,6 +7,7 @@ on:
   schedule:
     - cron: "17 2 * * *" # every night: all tests
     - cron: "43 5 * * 1" # every Monday: the newest releases of the dependencies
+    - cron: "43 5 * * 4" # every Thursday: the fuzzers, whole sweeps and models from the Hub
   workflow_dispatch:
 
 permissions:
@@ -39,3 +40,6 @@ jobs:
         run: |
           sudo .ci/install-slurm
           sudo make test-latest
+      - name: Search
+        if: github.event.schedule == '43 5 * * 4'
+        run: sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" make search
