@@ -121,6 +121,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         self._loader = loader
         self._persistent = persistent
         self._own_step = getattr(own_step, "__func__", own_step)
+        self._preprocess = trainer.preprocess_logits_for_metrics  # which `EvaluationSteps` may take from the trainer
         self._loss_only = loss_only
         self._ignore_keys = ignore_keys
         self._reader = RowReader(loader, trainer.data_collator)
@@ -282,7 +283,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         else:  # what a model notes of its last batch is of no use to transformers' own step
             owners = {name: owner for name, owner in owners.items() if not name.startswith("model")}
         if not self._loss_only:
-            code["preprocess_logits_for_metrics"] = trainer.preprocess_logits_for_metrics
+            code["preprocess_logits_for_metrics"] = self._preprocess
         return SideEffects(job.model, job.world.device, code, owners, job.loss.other_models())
 
     @contextmanager
