@@ -15,7 +15,7 @@ from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.batch_source import BatchSource, Keys
 from pipeline.loading.loader import Batch, Key, MicrobatchFeed, pinned
 from pipeline.loading.split import Split
-from pipeline.loading.stream_processes import processes_for
+from pipeline.loading.stream_processes import feed_options
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.rows import Rows, Samples
 from pipeline.torch_internals import tree_map_only
@@ -56,7 +56,7 @@ class LoopData:
                 workers=workers,
                 pin_memory=pins,
                 timeout_s=world.timeout_s,
-                start_processes=processes_for(self.source.reader),
+                **feed_options(self.source.reader),
             )
             if self.keeps_workers:
                 feed = self.kept_feeds.setdefault(workers, feed)

@@ -18,7 +18,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -158,6 +158,7 @@ class MicrobatchFeed:
         is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
             costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
         start_processes: takes the arguments of `LoaderProcesses`; a stream needs those of `stream_processes.py`.
+        on_trial: the context in which a sample is read only for its size.
 
     Raises, while iterating:
         UserError: a sample is damaged or missing.
@@ -173,6 +174,7 @@ class MicrobatchFeed:
         stop_microbatch: int | None = None,
         workers: int = 0,
         start_processes: Callable[..., LoaderProcesses] = LoaderProcesses,
+        on_trial: Callable[[], AbstractContextManager[None]] = nullcontext,
         pin_memory: bool = False,
         timeout_s: float = 0.0,
         device: torch.device | None = None,
@@ -188,6 +190,7 @@ class MicrobatchFeed:
         self._samples = _BatchReader(samples, workers, targets)
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
         self._start_processes = start_processes
+        self._on_trial = on_trial
         self._workers = workers
         self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
@@ -240,8 +243,10 @@ class MicrobatchFeed:
     def processes(self, keys: list[tuple[int, int]]) -> LoaderProcesses:
         """Return the worker processes; if there are none, start them for micro-batches like that of `keys`."""
         if self._processes is None:
+            with self._on_trial():
+                size_bytes = self._samples.size_bytes(keys)
             by_pipe = not can_use_shared_memory(
-                needed_bytes=self._samples.size_bytes(keys) * IN_FLIGHT * self._workers,
+                needed_bytes=size_bytes * IN_FLIGHT * self._workers,
                 free_bytes=_free_shared_memory(),
                 temporary=tempfile.gettempdir(),
             )

@@ -148,6 +148,8 @@ class LoadingMonitor:
         waits = f"{first} waits for its inputs {percent}, with {self._workers} loader process(es)"
         if not self._is_stream:
             return f"{waits}; raise --workers if cores are free, or use faster storage or smaller files"
+        if self._workers:  # they run a `collate`, which may be what is slow
+            waits += "; raise --workers if cores are free and collate is slow"
         return (
             f"{waits}; every pipeline reads the whole stream in its training process, so decode the samples in "
             "heturun.fit's collate=, which runs in the processes of --workers, or use heturun.Pipeline with a loader "

@@ -159,6 +159,8 @@ class _SamplePickler(pickle.Pickler):
         return NotImplemented
 
 
-def processes_for(stream: StreamReader | None) -> Callable[..., LoaderProcesses]:
-    """Return the `start_processes` of a feed whose samples come from this stream, if any."""
-    return LoaderProcesses if stream is None else partial(StreamProcesses, stream)
+def feed_options(stream: StreamReader | None) -> dict[str, Any]:
+    """Return the further arguments of a `MicrobatchFeed` whose samples come from this stream, if any."""
+    if stream is None:
+        return {}
+    return {"start_processes": partial(StreamProcesses, stream), "on_trial": stream.on_trial}

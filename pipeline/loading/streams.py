@@ -16,6 +16,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -90,6 +91,7 @@ class StreamReader:
         self._held: tuple[int, int] | None = None  # the epoch and index of `hold_from`
         self._bytes_before_held = 0
         self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process
+        self._returns_copies = False
         self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
         self._first_state = self._state()
@@ -133,7 +135,21 @@ class StreamReader:
                 self._advance()
             self._failed = False
             explain_answers()
-            return self._recent[position - self._epoch * self._size - self._next][0]
+            sample, _ = self._recent[position - self._epoch * self._size - self._next]
+            if self._returns_copies:
+                with suppress(Exception):  # it may hold a lock or an open file
+                    return deepcopy(sample)
+            return sample
+
+    @contextmanager
+    def on_trial(self) -> Iterator[None]:
+        """Let `read` return copies in the body, since a `collate` may change samples that are still to be trained."""
+        with generator_lock():
+            self._returns_copies = True
+            try:
+                yield
+            finally:
+                self._returns_copies = False
 
     def answer_with(self, samples: Mapping[tuple[int, int], Any]) -> None:
         """In a loader process, let `read` return these samples by epoch and index, and never touch the stream."""

@@ -40,7 +40,7 @@ from pipeline.loading.loader import (
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.sent_targets import SentTargets, Updates
-from pipeline.loading.stream_processes import processes_for
+from pipeline.loading.stream_processes import feed_options
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
@@ -262,7 +262,7 @@ class Worker(ABC):
             pin_memory=is_on_gpu,
             device=world.device,
             timeout_s=world.timeout_s,
-            start_processes=processes_for(getattr(data, "reader", None)),
+            **feed_options(getattr(data, "reader", None)),
         )
         sent = None
         if is_read_with_inputs(data.targets):

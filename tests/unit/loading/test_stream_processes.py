@@ -20,7 +20,7 @@ from pipeline.checkpointing.directory import checkpoints
 from pipeline.errors import UserError
 from pipeline.loading import streams
 from pipeline.loading.loader import MicrobatchFeed
-from pipeline.loading.stream_processes import processes_for
+from pipeline.loading.stream_processes import feed_options
 from pipeline.loading.user_batches import prepare_data
 from tests.conftest import thorough
 
@@ -85,7 +85,7 @@ def feed_of(stream, collate=tell_process):
     data = prepare_data(nn.Linear(1, 1), stream, collate=collate, loss=lambda model, batch: None)
     split = data.split(data.train)
     assert split.is_collated_stream
-    return MicrobatchFeed(split.inputs, EveryOtherBatch(), workers=2, start_processes=processes_for(split.reader))
+    return MicrobatchFeed(split.inputs, EveryOtherBatch(), workers=2, **feed_options(split.reader))
 
 
 def test_the_processes_collate_the_pipelines_rows_in_turn():
@@ -106,6 +106,18 @@ def test_samples_that_were_read_in_advance_are_kept_for_a_pass_that_begins_earli
     feed.follow(EveryOtherBatch(), 5, 7)
     assert [numbers.tolist() for _, (numbers, _) in feed] == [numbers_of(5), numbers_of(6)]
     assert len(stream.starts) == starts
+
+
+def test_a_collate_that_changes_its_samples_sees_each_once():
+    def negate(rows):
+        for row in rows:
+            row["number"].neg_()
+        return tell_process(rows)
+
+    feed = feed_of(Numbers(), negate)
+    feed.follow(EveryOtherBatch(), 20, 21)  # beyond the samples that the start has tried
+    ((_, (numbers, _)),) = feed
+    assert (-numbers).tolist() == numbers_of(20)
 
 
 def test_an_error_of_the_stream_comes_only_with_its_batch():
