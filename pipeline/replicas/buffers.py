@@ -10,7 +10,7 @@ import json
 import math
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -35,6 +35,14 @@ UNCHECKED_BYTES = 1 << 20  # on a GPU, sending a buffer up to this size costs le
 ALIGNMENT = 16  # of the values in a message
 
 
+class _State(NamedTuple):
+    """A replica's buffers and extra state at one time."""
+
+    homes: Mapping[str, Home]
+    values: Values
+    description: Description
+
+
 class SharedBuffers:
     """The buffers and extra state of a stage, or of one `section` of it, that follow the leader.
 
@@ -47,21 +55,34 @@ class SharedBuffers:
         # Hand-written blocks, such as the LSTM's, keep the state of their own pipeline in non-persistent buffers.
         self._is_cut = any(chunk.segment is not None for chunk in stage.chunks)
         self._has_any = bool(self._homes())
+        self._common: Description | None = None  # that all replicas had at the last broadcast
+        self._looked_at: _State | None = None  # by `has_changed`, for the next broadcast
 
-    def broadcast(self, group: dist.ProcessGroup) -> None:
-        """Take the values of the first rank of a static group; this costs one small all-reduce if all are equal."""
+    def has_changed(self) -> bool:
+        """Return whether this replica's description is not the one that all had last time; needs no other replica."""
+        if not self._has_any:
+            return False
+        self._looked_at = self._read()
+        return self._looked_at.description != self._common
+
+    def broadcast(self, group: dist.ProcessGroup, *, are_alike: bool = False) -> None:
+        """Take the values of the first rank of a static group; this costs one small all-reduce if all are equal.
+
+        Args:
+            are_alike: whether the replicas have just agreed that none `has_changed`, which spares that all-reduce.
+        """
         if not self._has_any:
             return
-        values = self._read()
-        mine = _describe(values)
-        digest = zlib.crc32(json.dumps(mine).encode())
-        extremes = torch.tensor([digest, -digest], device="cpu")
-        dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
-        everyone = [mine] if extremes.sum() == 0 else gather_values(mine, group)
-        names = self._to_send(everyone)
+        state = self._looked_at if are_alike and self._looked_at is not None else self._read()
+        self._looked_at = None
+        everyone = [state.description] if are_alike else _compare(state.description, group)
+        self._common = state.description if len(everyone) == 1 else None
+        names = _to_send(state.homes, everyone)
+        if not names:
+            return
         leads = dist.get_rank(group) == 0
         if leads:
-            message = self._join(values, names)
+            message = self._join(state.values, names)
         else:
             message = torch.empty(sum(_sizes(everyone[0], names)), dtype=torch.uint8, device=self._stage.device)
         if message.numel():
@@ -74,20 +95,20 @@ class SharedBuffers:
         if not self._has_any or len(group.members) == 1:
             return True
         leader, *followers = group.members
-        values = self._read()
+        state = self._read()
         leads = context.pipeline == leader
-        mine = _describe(values)
         peers = followers if leads else [leader]
-        pairs = [self._with_peer(peer, group, values, mine) for peer in peers]
+        pairs = [self._with_peer(peer, group, state) for peer in peers]
         done = [drive_generator(pair, context) for pair in pairs]  # one by one: a lost follower holds up no other
         return all(done)
 
-    def _with_peer(self, peer: int, group: Group, values: Values, mine: Description) -> CommGenerator[bool]:
+    def _with_peer(self, peer: int, group: Group, state: _State) -> CommGenerator[bool]:
+        homes, values, mine = state
         text = torch.frombuffer(bytearray(json.dumps(mine).encode()), dtype=torch.uint8)
         replies = yield Exchange({peer: (text,)}, "buffer descriptions", group.round, group.generations)
         theirs = parse_json(replies[peer][0].numpy().tobytes())
         leads = peer != group.members[0]
-        names = self._to_send([mine, theirs] if leads else [theirs, mine])
+        names = _to_send(homes, [mine, theirs] if leads else [theirs, mine])
         if names:
             payload = (self._join(values, names),) if leads else ()
             replies = yield Exchange({peer: payload}, "buffers", group.round, group.generations)
@@ -102,25 +123,11 @@ class SharedBuffers:
             if not home.is_statistic and (home.is_persistent or self._is_cut)
         }
 
-    def _read(self) -> Values:
-        values = read_homes(self._homes())
-        return {name: value for name, value in values.items() if value is None or value.layout is torch.strided}
-
-    def _to_send(self, everyone: Sequence[Description]) -> list[str]:
-        """Return the names whose values may differ, given the descriptions of all replicas, the leader's first.
-
-        A non-persistent buffer of unequal shapes is a cache of each replica, such as a table of positions, and stays.
-        """
+    def _read(self) -> _State:
         homes = self._homes()
-        names = []
-        for name, first in everyone[0].items():
-            if all(name in description for description in everyone):
-                layouts = [description[name] for description in everyone]
-                lacks_checksum = first is not None and first[2] is None
-                differs = lacks_checksum or any(layout != first for layout in layouts)
-                if differs and (homes[name].is_persistent or _is_alike(layouts)):
-                    names.append(name)
-        return names
+        found = read_homes(homes).items()
+        values = {name: value for name, value in found if value is None or value.layout is torch.strided}
+        return _State(homes, values, _describe(values))
 
     def _join(self, values: Values, names: Sequence[str]) -> Tensor:
         device = self._stage.device
@@ -139,6 +146,30 @@ class SharedBuffers:
                 dtype, shape, _ = leader[name]
                 values[name] = part.view(dtype_named(dtype))[: math.prod(shape)].view(shape)
         self._stage.restore(values)
+
+
+def _compare(mine: Description, group: dist.ProcessGroup) -> list[Description]:
+    """Return the descriptions of all replicas of a static group, or only one if they are equal."""
+    digest = zlib.crc32(json.dumps(mine).encode())
+    extremes = torch.tensor([digest, -digest], device="cpu")
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
+    return [mine] if extremes.sum() == 0 else gather_values(mine, group)
+
+
+def _to_send(homes: Mapping[str, Home], everyone: Sequence[Description]) -> list[str]:
+    """Return the names whose values may differ, given the descriptions of all replicas, the leader's first.
+
+    A non-persistent buffer of unequal shapes is a cache of each replica, such as a table of positions, and stays.
+    """
+    names = []
+    for name, first in everyone[0].items():
+        if all(name in description for description in everyone):
+            layouts = [description[name] for description in everyone]
+            lacks_checksum = first is not None and first[2] is None
+            differs = lacks_checksum or any(layout != first for layout in layouts)
+            if differs and (homes[name].is_persistent or _is_alike(layouts)):
+                names.append(name)
+    return names
 
 
 def _is_alike(layouts: Sequence[Any]) -> bool:

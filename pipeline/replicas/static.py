@@ -186,9 +186,13 @@ class StaticReplicas:
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         self.share_buffers()
 
-    def share_buffers(self) -> None:
+    def have_buffers_changed(self) -> bool:
+        """Return whether this rank's buffers must be compared at the next `share_buffers`; needs no other rank."""
+        return any(buffers.has_changed() for buffers in self._buffers)
+
+    def share_buffers(self, *, are_alike: bool = False) -> None:
         for section, buffers in zip(self._sections, self._buffers, strict=True):
-            buffers.broadcast(self._group(section))
+            buffers.broadcast(self._group(section), are_alike=are_alike)
 
     @torch.no_grad()
     def final_sync(self) -> None:

@@ -161,8 +161,9 @@ class SteppedRank:
         if self.worker.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
             return record
+        buffers_changed = self.worker.static_replicas.have_buffers_changed()
         started = perf_counter()
-        vote = self.agree(JobCall.STEP, Vote(rebuild=bool(changed), record=record))
+        vote = self.agree(JobCall.STEP, Vote(rebuild=bool(changed), buffers_changed=buffers_changed, record=record))
         waited_s = perf_counter() - started
         self.worker.live_stats.prepared(waited_s)
         if self.worker.world.stage == 0:  # the other stages end a step earlier, and wait here for the first
@@ -170,6 +171,8 @@ class SteppedRank:
         if vote.rebuild:
             self.worker.rebuild(self._new_task)
             self._note_parameters()
+        # As late as in DDP, so that the caller has seen this replica's own.
+        self.worker.static_replicas.share_buffers(are_alike=not (vote.buffers_changed or vote.rebuild))
         return vote.record
 
     def _check_may_change(self, name: str, is_new: bool) -> None:

@@ -175,7 +175,7 @@ class AllReduceReplicas(StaticReplicas):
         return self._given
 
     @override
-    def share_buffers(self) -> None:
+    def share_buffers(self, *, are_alike: bool = False) -> None:
         return None
 
     @override

@@ -47,6 +47,7 @@ class Vote(NamedTuple):
         exports: the paths to which ranks are about to export.
         merge: whether that export merges the adapters.
         rebuild: whether the model has other trained parameters than the stage.
+        buffers_changed: whether the replicas must compare their buffers before the step.
         wishes: what a Trainer's callbacks have asked for, such as "should_log".
         record: an encoded record of the loop's, which thus needs no agreement of its own.
         unvalidated: whether a validation was given up because of a signal.
@@ -59,6 +60,7 @@ class Vote(NamedTuple):
     exports: Annotated[frozenset[str], Fold.UNION] = frozenset()
     merge: Annotated[bool, Fold.ANY] = False
     rebuild: Annotated[bool, Fold.ANY] = False
+    buffers_changed: Annotated[bool, Fold.ANY] = False
     wishes: Annotated[frozenset[str], Fold.UNION] = frozenset()
     record: Annotated[Any, Fold.RECORD] = None
     unvalidated: Annotated[bool, Fold.ANY] = False

@@ -171,6 +171,11 @@ class SteppedWorker(Worker):
         self._sums: dict[str, torch.Tensor] = {}  # the step's, in host memory once `_sums_copied` has happened
         self._sums_copied: torch.Event | None = None
 
+    @property
+    def static_replicas(self) -> StaticReplicas:
+        assert isinstance(self.replicas, StaticReplicas)
+        return self.replicas
+
     def rebuild(self, make_task: Callable[[], Task]) -> None:
         """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
         self._wait_for_device()
@@ -324,7 +329,8 @@ class SteppedWorker(Worker):
         self._check_has_resumed()
         started = perf_counter()
         self.live_stats.begin(self.samples)
-        self.replicas.share_buffers()  # as late as in DDP, so that the caller has seen this replica's own
+        if self.collectives.is_elastic:  # static replicas have shared theirs after their vote on the step
+            self.replicas.share_buffers()
         weights = self._from_stage(0, weights)
         numbers = self._supply_step(inputs, weights)
         self.executor.share_tied_weight(numbers.start)  # only now, since the caller may have changed them
