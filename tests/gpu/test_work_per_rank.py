@@ -229,7 +229,8 @@ def count_on_rank(directory, ways):
     found = {}
     for way in ways:
         RUNS[way]()
-        second_epoch, third_epoch = after_update[-2 * BATCHES : -BATCHES], after_update[-BATCHES:]
+        second_epoch = after_update[-2 * BATCHES : -BATCHES]
+        third_epoch = after_update[-BATCHES:]
         # Loaders may be a batch ahead, so the last update of an epoch and the first of the next go with the evaluation.
         update = second_epoch[1] - second_epoch[0]
         evaluation = third_epoch[0] - second_epoch[0]

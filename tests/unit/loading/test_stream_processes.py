@@ -37,7 +37,8 @@ class Numbers(IterableDataset):
         self.starts = []
 
     def __iter__(self):
-        first, self.first = self.first, 0
+        first = self.first
+        self.first = 0
         self.starts.append(first)
         for number in range(first, 10_000):
             self.next = number + 1
