@@ -47,14 +47,19 @@ def seeded_for_loading(seed: int) -> Iterator[None]:
 @contextmanager
 def seeded_for_sample(seed: int, split: int, key: Key) -> Iterator[None]:
     """Run the body with global generators that depend on the seed, the split, the epoch and the index alone."""
+    with generator_lock(), forked_generators():
+        seed_for_sample(seed, split, key)
+        yield
+
+
+def seed_for_sample(seed: int, split: int, key: Key) -> None:
+    """Seed the global generators as `seeded_for_sample` does, for a caller that has locked and forked them."""
     epoch, index = key if isinstance(key, tuple) else (0, key)
     bits = draw(seed, split, int(epoch), int(index))
-    with generator_lock(), forked_generators():
-        # All three are Mersenne Twisters: with one seed, torch and NumPy would draw the same numbers.
-        torch.default_generator.manual_seed(bits)  # uses the low 32 bits
-        np.random.seed(bits >> 31)
-        random.seed(bits)
-        yield
+    # All three are Mersenne Twisters: with one seed, torch and NumPy would draw the same numbers.
+    torch.default_generator.manual_seed(bits)  # uses the low 32 bits
+    np.random.seed(bits >> 31)
+    random.seed(bits)
 
 
 @dataclass(frozen=True, eq=False)

@@ -92,7 +92,8 @@ class StreamProcesses(LoaderProcesses):
         if read.keys == [EMPTY_KEY]:
             return
         try:
-            samples = [self._sample(key) for key in read.keys]
+            with self._stream.reading():
+                samples = [self._sample(key) for key in read.keys]
         except Exception as error:
             self._outcomes[read] = error
             return

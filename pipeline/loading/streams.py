@@ -32,7 +32,8 @@ from pipeline.core.hidden_rank import as_one_process, explain_answers
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
-from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
+from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seed_for_sample, seeded_for_sample
+from pipeline.models.global_rng import forked_generators
 from pipeline.models.sample_walker import SampleWalker
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -92,6 +93,7 @@ class StreamReader:
         self._bytes_before_held = 0
         self._sent: Mapping[tuple[int, int], Any] | None = None  # in a loader process
         self._returns_copies = False
+        self._is_reading = False
         self._most_bytes = WINDOW_BYTES
         self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
         self._first_state = self._state()
@@ -115,7 +117,7 @@ class StreamReader:
         if self._sent is not None:
             return self._sent[epoch, index]
         position = epoch * self._size + index
-        with generator_lock(), as_one_process():
+        with self.reading():
             behind = self._epoch * self._size + self._next - position
             if behind > len(self._recent) and position:  # the start is read again after the first checks
                 self._most_bytes *= 2
@@ -140,6 +142,20 @@ class StreamReader:
                 with suppress(Exception):  # it may hold a lock or an open file
                     return deepcopy(sample)
             return sample
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Fork the generators once for all calls of `read` in the body; that costs more than most samples."""
+        with generator_lock():
+            if self._is_reading:
+                yield
+                return
+            self._is_reading = True
+            try:
+                with forked_generators(), as_one_process():
+                    yield
+            finally:
+                self._is_reading = False
 
     @contextmanager
     def on_trial(self) -> Iterator[None]:
@@ -313,8 +329,9 @@ class StreamReader:
 
     def _take(self) -> Any:
         assert self._iterator is not None
-        with seeded_for_sample(self._seed, TRAIN, (self._epoch, self._next)):
-            return _copy_of(next(self._iterator, _END))
+        assert self._is_reading, "the generators must be forked"
+        seed_for_sample(self._seed, TRAIN, (self._epoch, self._next))
+        return _copy_of(next(self._iterator, _END))
 
 
 def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
