@@ -25,6 +25,7 @@ MAX_BYTES = 64 << 20  # per value
 SHORT_BYTES = 1024  # a value up to this size travels with its length, so that a vote takes one collective
 _HEAD = struct.Struct(f"<q{SHORT_BYTES}s")
 _CPU = torch.device("cpu")
+_SCALARS = frozenset({type(None), bool, int, float, str})
 _VALUE = b'["value",'
 
 
@@ -120,7 +121,7 @@ class _Payloads:
 
 def _exchange_lengths(mine: bytes, group: dist.ProcessGroup, device: torch.device) -> _Payloads:
     """All-gather the payloads' lengths and first bytes."""
-    heads = torch.empty(dist.get_world_size(group), _HEAD.size, dtype=torch.uint8, device=device)
+    heads = torch.empty(group.size(), _HEAD.size, dtype=torch.uint8, device=device)
     length = len(mine) if mine.startswith(_VALUE) else -len(mine)
     dist.all_gather(list(heads), _tensor(_HEAD.pack(length, mine), device), group=group)
     return _Payloads(mine, list(_HEAD.iter_unpack(_bytes(heads))), device)
@@ -183,10 +184,12 @@ def _check(value: Any, where: str) -> None:
         for key, item in value.items():
             if not isinstance(key, str):
                 raise TypeError(f"{where} has the key {key!r:.60}, but JSON keys must be strings")
-            _check(item, f"{where}[{key!r:.60}]")
+            if type(item) not in _SCALARS:  # naming each place would take longer than the exchange
+                _check(item, f"{where}[{key!r:.60}]")
     elif isinstance(value, list | tuple):
         for at, item in enumerate(value):
-            _check(item, f"{where}[{at}]")
+            if type(item) not in _SCALARS:
+                _check(item, f"{where}[{at}]")
     elif not (value is None or isinstance(value, bool | int | float | str)):
         raise TypeError(f"{where} is a {type(value).__name__}, which is not JSON-serialisable")
 
