@@ -59,7 +59,8 @@ def assert_follows(result, job, make_sync, updates=None):
 def assert_averages_as_recorded(job, flags):
     result = job.train(f"{flags} --hetero {PAUSES}+slow:pipeline=1,factor=2")
     if result.is_main:
-        assert fault_in(job.histories(), batches=job.batches) == ""
+        fault = fault_in(job.histories(), batches=job.batches)
+        assert fault == "", fault
         assert_follows(result, job, job.recorded_averaging)
         assert largest_difference(result.weights, job.replay(algorithms.Synchroniser())) > 10 * ROUNDING
 
@@ -82,7 +83,10 @@ def test_four_replicas_average_in_changing_groups(flags):
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.parametrize("sync", AVERAGING)
 def test_a_float16_recipe_skips_only_the_update_that_overflows(sync, recipe):
-    assert_averages_as_recorded(RECIPES[recipe], AVERAGING[sync])
+    job = RECIPES[recipe]
+    if sync == "preduce":  # two replicas need meet only once in 20 rounds
+        job = replace(job, batches=26 * job.accumulate)
+    assert_averages_as_recorded(job, AVERAGING[sync])
 
 
 @scenario("2x2")
