@@ -19,7 +19,6 @@ from typing import Annotated, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
-import torch.distributed as dist
 from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import GradientState
 from accelerate.utils import send_to_device
@@ -292,7 +291,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         trainer = self._trainer
 
         def check_group(group: Any, _: str) -> None:
-            if group is dist.group.WORLD:
+            if self._job.peers.is_default_group(group):
                 raise _NeedsAllRanks
 
         with ExitStack() as stack:

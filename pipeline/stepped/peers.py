@@ -67,6 +67,10 @@ class Peers:
     def is_logging_rank(self) -> bool:
         return self._collectives.is_logging_rank()
 
+    def is_default_group(self, group: object) -> bool:
+        """Return whether `group` is torch's default process group, whose collectives need all ranks."""
+        return group is dist.group.WORLD
+
     def form_batch_group(self) -> None:
         """Set `batch_group`, the ranks that can use one rank's batches: all, or a pipeline of an elastic job."""
         world = self._world
