@@ -21,7 +21,7 @@ HELPERS = "from tests.helpers import training_check; training_check"
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout
-    assert "16 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert "17 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
     assert "of the transfers" in done.stdout
     assert done.returncode == ("WRONG" in done.stdout)  # such as a container's small /dev/shm
     assert not list(tmp_path.iterdir())
