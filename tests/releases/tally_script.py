@@ -96,7 +96,7 @@ def main(kind):
     if kind == "stream":
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
-        fit(Tallying(144), ROWS, batch_size=BATCH_SIZE, compressor="int8")  # a matrix of 81 KiB
+        fit(Tallying(160), ROWS, batch_size=BATCH_SIZE, compressor="int8")  # too large to travel exactly
     else:
         train_with_trainer()
 
