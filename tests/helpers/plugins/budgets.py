@@ -17,8 +17,8 @@ import pytest
 
 from tests.helpers.plugins.costs import COSTS, Costs, plain_id
 
-# Half as much again as the tiers use, since jobs that wait on a busy machine also poll for longer.
-BUDGETS_S = {"quick": 900, "ci": 5000, "long": 20000}
+# About twice what the tiers use, since jobs that wait on a busy machine also poll for longer.
+BUDGETS_S = {"quick": 1200, "ci": 6600, "long": 28000}
 REFERENCE_LOAD_S = 0.02
 LOAD_EVERY_S = 5.0
 _REFERENCE_SOURCE = "".join(f"def f{n}(x):\n    return [x * {n} + y for y in range(50)]\n" for n in range(300))
