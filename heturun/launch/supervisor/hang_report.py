@@ -28,6 +28,7 @@ SAME_HANG_S = 30.0  # timeouts within this interval belong to the same hang
 USUAL_STEPS = 30  # a job that has been still for so many gets a report
 STEP_REPORTS = 32  # from which the length of a usual step is taken
 POLLS = 10  # in `DEADLINES.still_s`
+EQUAL_POLLS = 3  # in a row, which must find every rank in the same place
 
 
 class HangReporter:
@@ -93,6 +94,26 @@ class Standstill:
         return still_s
 
 
+class Places:
+    """Tells a job that stands still from one that works without steps, as in the start-up of a second training."""
+
+    def __init__(self) -> None:
+        self._recent: deque[dict[int, object]] = deque(maxlen=EQUAL_POLLS)
+
+    def are_unchanged(self, statuses: Mapping[int, WorkerStatus | None]) -> bool:
+        """Note a poll, and return whether the last few have found every rank in the same place."""
+        places: dict[int, object] = {}
+        for rank, status in statuses.items():
+            if status is None:
+                places[rank] = None
+            elif status.activity in (Activity.WAITS, Activity.COMPUTES):  # these may spin
+                places[rank] = status.activity
+            else:
+                places[rank] = status.line
+        self._recent.append(places)
+        return self._recent.count(places) == EQUAL_POLLS
+
+
 class StandstillWatch:
     """Polls the workers on a thread while a job makes no step, and passes each `HangReport` to `deliver`."""
 
@@ -115,12 +136,15 @@ class StandstillWatch:
             self._standstill.stepped(step, time.monotonic())
 
     def _watch(self) -> None:
+        places = Places()
         while not self._closed.wait(DEADLINES.still_s / POLLS):
             if time.monotonic() - self._standstill.since < DEADLINES.still_s:
                 continue
             statuses = collect_statuses(self._poller)
-            with self._lock:
-                still_s = self._standstill.to_report(statuses, time.monotonic())
+            still_s = None
+            if places.are_unchanged(statuses):
+                with self._lock:
+                    still_s = self._standstill.to_report(statuses, time.monotonic())
             self._deliver(HangReport(None, statuses, still_s))
 
 

@@ -12,7 +12,7 @@ from heturun.launch.events import Exited, Failed, HangReport, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
 from heturun.launch.supervisor.faults import Cause
-from heturun.launch.supervisor.hang_report import HangReporter, Standstill, format_hang_report
+from heturun.launch.supervisor.hang_report import HangReporter, Places, Standstill, format_hang_report
 from heturun.launch.supervisor.hangs import Hang, diagnose
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
@@ -254,3 +254,13 @@ tiny.main()
     rows = {line.split()[1]: line for line in running.lines if line.startswith("heturun: ") and "localhost/" in line}
     assert rows.keys() == {"0", "1"}, "\n".join(running.lines)
     assert "stage 1" in rows["0"] and "no reply" in rows["1"], running.lines
+
+
+def test_ranks_that_move_on_between_polls_do_not_stand_still_unless_they_spin() -> None:
+    def unchanged(activity: Activity, lines: str) -> list[bool]:
+        places = Places()
+        polls = [{0: WorkerStatus("U3", 30.0, "", (), activity, line), 1: None} for line in lines]
+        return [places.are_unchanged(statuses) for statuses in polls]
+
+    assert unchanged(Activity.OTHER, "abbcccc") == [False] * 5 + [True] * 2
+    assert unchanged(Activity.WAITS, "abc") == unchanged(Activity.COMPUTES, "abc") == [False, False, True]
