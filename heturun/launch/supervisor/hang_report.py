@@ -85,8 +85,8 @@ class Standstill:
         usual_s = (last_time - first_time) / (last_step - first_step)
 
         replies = [status for status in statuses.values() if status is not None]
-        if len(replies) == len(statuses) and all(status.activity is Activity.OTHER for status in replies):
-            return None  # the script does something else than to train
+        if all(status.activity is Activity.OTHER for status in replies):
+            return None  # no rank is known to train or wait; one that imports a library may be too busy to reply
         still_s = min([now - self.since, *(status.seconds for status in replies)])  # a validation makes no step
         if still_s < max(DEADLINES.still_s, USUAL_STEPS * usual_s, 2 * self._longest_s):
             return None

@@ -199,6 +199,8 @@ def test_a_start_a_validation_the_scripts_own_work_and_a_pause_that_has_passed_b
         standstill.stepped(step, 400.0)
     assert standstill.to_report({0: WAITS, 1: still(Activity.UNKNOWN, 0.1)}, 700.0) is None
     assert reported_after(standstill, 400.0, Activity.OTHER, Activity.OTHER) == []
+    assert standstill.to_report({0: still(Activity.OTHER), 1: None}, 425.0) is None
+    assert standstill.to_report({0: None, 1: None}, 425.0) is None
     assert standstill.to_report({0: still(Activity.SAVES), 1: WAITS}, 425.0) == 25
     standstill.stepped(1000, 430.0)
     assert reported_after(standstill, 430.0, Activity.SAVES, Activity.WAITS) == [60]
