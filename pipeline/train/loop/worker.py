@@ -254,7 +254,7 @@ class Worker(ABC):
         if self.damage is not None:
             inputs = WithStandIns(inputs, self.damage.limit)
             targets = WithStandIns(targets, self.damage.limit)
-        make_feed = partial(
+        make_feed: Callable[..., MicrobatchFeed] = partial(
             MicrobatchFeed,
             plan=sampler,
             start_microbatch=start,
