@@ -20,7 +20,7 @@ from pipeline.stage.stage import Stage
 from pipeline.stage.weights import Weights
 from pipeline.train import run
 from tests import cuda_stand_in, simulated_gpu
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.cuda_stand_in.recipes import Job, Rank
 from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
 from tests.helpers.scripts import unequal_script
@@ -152,6 +152,7 @@ def train_preset(folder, preset, flags, *, hosts):
     return launches, waits, between_hosts / UPDATES / hosts / (4 * parameters)
 
 
+@search(except_cases=["bf16-*-bert*", "fp16-*-resnet*"])
 @thorough
 @pytest.mark.xdist_group("cuda_stand_in")
 @pytest.mark.parametrize("preset", PRESETS)

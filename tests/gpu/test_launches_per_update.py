@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from pipeline.stage.stage import Stage
-from tests.conftest import thorough
+from tests.conftest import search, thorough
 from tests.cuda_stand_in import counts, run_ranks
 from tests.cuda_stand_in.recipes import Job, Rank
 
@@ -32,6 +32,10 @@ MAX_WAITS = {
     "--pipeline pipedream --sync powersgd": 10,
     "--pipeline hetpipe": 100,  # each slice for the servers is copied to the host
 }
+EACH_SYNCHRONISER_ONCE = [
+    *("resnet*pipedream", "resnet*adpsgd", "resnet*powersgd", "resnet*hetpipe"),
+    *("bert*preduce", "bert*local-sgd", "bert*int8"),
+]
 
 
 class PerUpdate(NamedTuple):
@@ -85,6 +89,7 @@ class CountingRank(Rank):
         return PerUpdate(launches - passes, waits)
 
 
+@search(except_cases=EACH_SYNCHRONISER_ONCE)
 @thorough
 @pytest.mark.integration
 @pytest.mark.xdist_group("cuda_stand_in")

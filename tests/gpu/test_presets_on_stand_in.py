@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from pipeline.checkpointing.directory import checkpoints
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, search, thorough
 from tests.cuda_stand_in import Hardware
 from tests.cuda_stand_in.recipes import Job, Rank, StageReport, train
 from tests.simulated_gpu.jobs import read_events
@@ -19,6 +19,7 @@ WORKSPACE_SHARE = 0.15
 BATCHES = 76  # an update has 32; weights are predicted only after the first, and the pipeline refills after the second
 
 
+@search(except_cases=["auto-resnet*", "fp16-bert*"])
 @thorough
 @pytest.mark.integration
 @pytest.mark.xdist_group("cuda_stand_in")

@@ -7,7 +7,7 @@ import runpy
 import pytest
 
 from pipeline.checkpointing import dcp
-from tests.conftest import ROOT, thorough
+from tests.conftest import ROOT, search, thorough
 from tests.cuda_stand_in import Hardware, counts, devices_with_context, run_ranks
 from tests.cuda_stand_in.recipes import Job, Rank
 from tests.simulated_gpu.jobs import read_events
@@ -21,6 +21,7 @@ class DeviceRank(Rank):
         return devices_with_context(), counts().nccl_launches
 
 
+@search(except_cases=["*fp16-resnet*", "*bf16-bert*"])
 @thorough
 @pytest.mark.integration
 @pytest.mark.xdist_group("cuda_stand_in")

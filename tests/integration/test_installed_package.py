@@ -30,7 +30,7 @@ from heturun.commands.init import FIRST_RUN
 from pipeline.cluster import version_check
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.project_files import TEMPLATES, project_files
-from tests.conftest import ROOT, shared_data, thorough
+from tests.conftest import ROOT, search, shared_data, thorough
 from tests.helpers.base_dependencies import link_base_dependencies
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.ports import free_port
@@ -346,7 +346,7 @@ def test_an_unchanged_trainer_script_gives_its_stock_weights(installed: Installa
     torch.testing.assert_close(load_file(tmp_path / "split/model.safetensors"), expected, rtol=0, atol=1e-6)
 
 
-@thorough
+@search  # it repeats all of `doctor --train`
 @pytest.mark.usefixtures("without_gpus")
 def test_the_notebook_installs_checks_and_fine_tunes(
     checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

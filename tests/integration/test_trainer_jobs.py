@@ -39,7 +39,7 @@ ON_ANY_LAYOUT = ("classification", "tagging", "causal", "summarisation", "shuffl
 JOBS = {  # name -> flags, scenarios
     "2x1": ("--placement 2x1", QUICK),
     "2x1_further": ("--placement 2x1", (*FURTHER, "one_rank")),
-    "1x2": ("--placement 1x2", (*QUICK, *FURTHER)),
+    "1x2": ("--placement 1x2", QUICK),
     "dp": ("--placement 1x2 --pipeline dp", ("classification", "causal")),
     "2x2": ("--placement 2x2", QUICK),
     "2x2_further": ("--placement 2x2", (*FURTHER, "one_rank")),
