@@ -14,7 +14,7 @@ from heturun.launch.supervisor.status_server import FILE
 from pipeline.cluster.secure import channel
 from pipeline.errors import UserError
 
-CONNECT_S = 5.0
+CONNECT_S = channel.HANDSHAKE_S
 OTHER_VERSION = "that job was started with another version of heturun; run `heturun top` of that version"
 
 
@@ -29,13 +29,13 @@ class JobEndpoint(NamedTuple):
 
 def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
     """Return the endpoints in this user's job directories, sorted by pid. Killed jobs may be among them."""
-    jobs_by_pid = {}
+    jobs = set()  # a killed job may have had the pid of a running one
     for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
         for directory in Path(place).glob("heturun-*"):
             job = _read(directory)
             if job is not None:
-                jobs_by_pid[job.pid] = job
-    return [jobs_by_pid[pid] for pid in sorted(jobs_by_pid)]
+                jobs.add(job)
+    return sorted(jobs)
 
 
 def _read(directory: Path) -> JobEndpoint | None:
@@ -79,16 +79,19 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
     """Connect to the job whose launcher has this pid or, without a pid, to the only job.
 
     Raises:
-        UserError: there is no such job, or there are several.
+        UserError: there is no such job, it does not answer, or there are several.
     """
     clients = []
     has_older_job = False
+    silent_job = None
     for job in jobs:
         if pid in (None, job.pid):
             try:
                 clients.append(StatusClient(job))
             except channel.OtherProtocol:
                 has_older_job = True
+            except TimeoutError:
+                silent_job = job
             except OSError:  # a killed job leaves its directory behind
                 continue
     if len(clients) == 1:
@@ -98,6 +101,11 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
     if clients:
         listed = "\n".join(f"    heturun top {client.job.pid}    {client.job.command}" for client in clients)
         raise UserError(f"{len(clients)} jobs run here; choose one:\n{listed}")
+    if silent_job is not None:
+        raise UserError(
+            f"the job with process {silent_job.pid} has not answered for {CONNECT_S:g} s; it may be suspended or its "
+            "machine overloaded, so try again"
+        )
     if has_older_job:
         raise UserError(OTHER_VERSION)
     which = "" if pid is None else f" with process {pid}"

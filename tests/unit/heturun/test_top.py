@@ -290,6 +290,33 @@ def test_discovery_finds_the_users_live_jobs_and_skips_dead_ones(tmp_path: Path)
             attach(None, [job])
 
 
+def leave_endpoint(folder, listener, pid):
+    directory = folder / "heturun-left"
+    directory.mkdir(parents=True)
+    values = {"pid": pid, "command": "old.py", "address": f"127.0.0.1:{listener.getsockname()[1]}", "key": "00"}
+    (directory / "window.json").write_text(json.dumps(values))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_killed_job_does_not_hide_a_later_one_with_its_pid(tmp_path, order):
+    snapshot = poll(job_state(), {})
+    with attached_client(tmp_path, snapshot), socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        leave_endpoint(tmp_path / "other", refusing, os.getpid())
+        places = [str(tmp_path), str(tmp_path / "other")]
+        client = attach(os.getpid(), find_jobs(places[::order]))
+        assert client.poll() == snapshot
+        client.close()
+
+
+def test_a_job_that_does_not_answer_is_not_said_to_be_absent(tmp_path, monkeypatch):
+    monkeypatch.setattr("heturun.top.discovery.CONNECT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        leave_endpoint(tmp_path, silent, os.getpid())
+        with pytest.raises(UserError, match=f"process {os.getpid()} has not answered for 0.05 s"):
+            attach(None, find_jobs([str(tmp_path)]))
+
+
 def test_unresponsive_process_is_not_polled_again() -> None:
     """A frozen process delays one poll only, and finds a single request when it resumes."""
 
