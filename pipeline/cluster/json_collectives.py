@@ -1,4 +1,4 @@
-"""Gather and broadcast of JSON values over a process group, so that nothing from the network is unpickled.
+"""Gather, reduce and broadcast JSON values over a process group, so that nothing from the network is unpickled.
 
     every rank ── payload length (negative for an error), and the payload if it is short ──► all ranks
                ── if any is long: payload, padded to the longest ──► all ranks; or one receiver, if there is no error
@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -22,7 +23,7 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UntrustedMessage, UserError, one_line
 
 MAX_BYTES = 64 << 20  # per value
-SHORT_BYTES = 1024  # a value up to this size travels with its length, so that a vote takes one collective
+SHORT_BYTES = 4096  # a value up to this size, such as a vote, travels with its length
 _HEAD = struct.Struct(f"<q{SHORT_BYTES}s")
 _CPU = torch.device("cpu")
 _SCALARS = frozenset({type(None), bool, int, float, str})
@@ -67,6 +68,34 @@ def gather_values_at(
     return None if buffers is None else payloads.decoded(buffers)
 
 
+def reduce_values(value: Any, group: dist.ProcessGroup | None, reduce: Callable[[list[Any]], Any]) -> Any:
+    """Return `reduce(gather_values(value, group))`, which must be a JSON value. Collective, on the host.
+
+    The first rank reduces for all, so that N ranks send 2 (N - 1) messages, where Gloo's all-gather sends N (N - 1).
+    If a value is long or anything fails, they do gather all values, and so each raises the error itself.
+    """
+    if group is None:
+        return reduce(gather_values(value, None))
+    root = dist.get_global_rank(group, 0)
+    head = _head_of(_encoded(value), _CPU)
+    result = torch.zeros_like(head)
+    if group.rank() == 0:
+        heads = head.new_empty(group.size(), _HEAD.size)
+        dist.gather(head, list(heads), dst=root, group=group)
+        with suppress(UserError, UntrustedMessage, TypeError, ValueError):
+            payloads = _Payloads(b"", heads)
+            if payloads.are_short:
+                result = _head_of(_encoded(reduce(payloads.gathered(group))), _CPU)
+    else:
+        dist.gather(head, None, dst=root, group=group)
+    dist.broadcast(result, src=root, group=group)
+
+    length, text = _HEAD.unpack(_bytes(result))
+    if 0 < length <= SHORT_BYTES:
+        return _decoded(text[:length], 0)
+    return reduce(gather_values(value, group))
+
+
 def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int, device: torch.device = _CPU) -> Any:
     """Broadcast the value of group rank `source`. Collective; arguments and errors as for `gather_values`."""
     if group is None:
@@ -86,14 +115,13 @@ def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int,
 class _Payloads:
     """Buffers for the payloads of all ranks, padded to a common length."""
 
-    def __init__(self, mine: bytes, heads: Sequence[tuple[int, bytes]], device: torch.device) -> None:
-        lengths = [length for length, _ in heads]
-        self._starts = [start for _, start in heads]
+    def __init__(self, mine: bytes, heads: Tensor) -> None:
+        lengths, self._starts = zip(*_HEAD.iter_unpack(_bytes(heads)), strict=True)
         self.errors = any(length < 0 for length in lengths)
         self._lengths = [_checked(abs(length), rank) for rank, length in enumerate(lengths)]
         self._longest = max(self._lengths)
         self.are_short = self._longest <= SHORT_BYTES
-        self._device = device
+        self._device = heads.device
         self._mine = mine
 
     @property
@@ -122,9 +150,13 @@ class _Payloads:
 def _exchange_lengths(mine: bytes, group: dist.ProcessGroup, device: torch.device) -> _Payloads:
     """All-gather the payloads' lengths and first bytes."""
     heads = torch.empty(group.size(), _HEAD.size, dtype=torch.uint8, device=device)
-    length = len(mine) if mine.startswith(_VALUE) else -len(mine)
-    dist.all_gather(list(heads), _tensor(_HEAD.pack(length, mine), device), group=group)
-    return _Payloads(mine, list(_HEAD.iter_unpack(_bytes(heads))), device)
+    dist.all_gather(list(heads), _head_of(mine, device), group=group)
+    return _Payloads(mine, heads)
+
+
+def _head_of(payload: bytes, device: torch.device) -> Tensor:
+    length = len(payload) if payload.startswith(_VALUE) else -len(payload)
+    return _tensor(_HEAD.pack(length, payload), device)
 
 
 def _tensor(data: bytes, device: torch.device) -> Tensor:

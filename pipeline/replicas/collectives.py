@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple, Protocol
 
 import torch.distributed as dist
 
-from pipeline.cluster.json_collectives import broadcast_value, gather_values
+from pipeline.cluster.json_collectives import broadcast_value, reduce_values
 from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold, Record, decode_record, encode_record, fold_records
 from pipeline.errors import Fenced, UserError
@@ -208,11 +208,7 @@ class StaticCollectives:
             assert not last_stages, "the barrier needs all ranks"
             world.barrier(awaited)
         with world.waiting(awaited, ranks):
-            messages = gather_values(encode_record(record), group)
-        try:
-            values = fold_records(messages)
-        except ValueError as error:
-            raise UserError(f"the ranks cannot agree: {error}; all must make the same calls, in one order") from None
+            values = reduce_values(encode_record(record), group, _fold_or_refuse)
         return decode_record(type(record), values)
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
@@ -269,6 +265,13 @@ class StaticCollectives:
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return 0, {}
+
+
+def _fold_or_refuse(messages: Sequence[Any]) -> list[Any]:
+    try:
+        return fold_records(messages)
+    except ValueError as error:
+        raise UserError(f"the ranks cannot agree: {error}; all must make the same calls, in one order") from None
 
 
 def main_rank(collectives: Collectives, chief: str | None, *, is_candidate: bool = True) -> int | None:

@@ -29,7 +29,7 @@ THREE = """
     from pathlib import Path
     import torch.distributed as dist
     from pipeline.errors import UserError
-    from pipeline.cluster.json_collectives import broadcast_value, gather_values, gather_values_at
+    from pipeline.cluster.json_collectives import broadcast_value, gather_values, gather_values_at, reduce_values
     rank, said = int(sys.argv[1]), {}
     dist.init_process_group("gloo", store=dist.FileStore("store", 3), rank=rank, world_size=3)
     everyone, pair = dist.group.WORLD, dist.new_group([1, 2])
@@ -38,14 +38,20 @@ THREE = """
             return act()
         except Exception as error:
             return f"{type(error).__name__}: {error}"
-    said["gathered"] = gather_values({"rank": rank, "long": "x" * 1000 * rank}, everyone)
+    said["gathered"] = gather_values({"rank": rank, "long": "x" * 3000 * rank}, everyone)
     said["at one"] = gather_values_at([rank], everyone, receiver=1)
     said["from two"] = broadcast_value(("of", rank), everyone, source=2)
     mistake = UserError("profile bad.json: damaged; delete it")
     said["mistake"] = told(lambda: broadcast_value(mistake if rank == 0 else None, everyone, source=0))
     said["mistake of one"] = told(lambda: gather_values_at(mistake if rank == 1 else rank, everyone, receiver=0))
     said["no JSON"] = told(lambda: gather_values({"a": [1, Path("x")]} if rank == 2 else {}, everyone))
+    said["reduced by"] = reduce_values(rank + 1, everyone, lambda values: [rank, sum(values)])
+    said["long value"] = reduce_values("x" * 3000 * rank, everyone, lambda values: len("".join(values)))
+    said["long result"] = reduce_values(str(rank) * 2000, everyone, "".join)
+    said["reduced mistake"] = told(lambda: reduce_values(mistake if rank == 2 else rank, everyone, sum))
+    said["not reducible"] = told(lambda: reduce_values(rank or None, everyone, sum))
     if rank:
+        said["reduced pair"] = reduce_values(rank, pair, sum)
         said["pair"] = gather_values(rank, pair), broadcast_value(rank, pair, source=1)
         said["pair at one"] = gather_values_at(rank, pair, receiver=0)
     said["after all"] = gather_values(rank, everyone)
@@ -68,7 +74,7 @@ def test_three_processes_gather_broadcast_and_fail_together(tmp_path: Path) -> N
     everyone = [json.loads((tmp_path / f"said-{rank}").read_text()) for rank in range(3)]
     for rank, result in enumerate(everyone):
         assert [each["rank"] for each in result["gathered"]] == [0, 1, 2]
-        assert result["gathered"][2]["long"] == "x" * 2000
+        assert result["gathered"][2]["long"] == "x" * 6000
         assert result["at one"] == ([[0], [1], [2]] if rank == 1 else None)
         assert result["from two"] == ["of", 2]
         assert result["mistake"] == result["mistake of one"] == "UserError: profile bad.json: damaged; delete it"
@@ -76,6 +82,12 @@ def test_three_processes_gather_broadcast_and_fail_together(tmp_path: Path) -> N
             result["no JSON"]
             == "TypeError: rank 2 of the group: the value['a'][1] is a PosixPath, which is not JSON-serialisable"
         )
+        assert result["reduced by"] == [0, 6]
+        assert result["long value"] == 9000
+        assert result["long result"] == "0" * 2000 + "1" * 2000 + "2" * 2000
+        assert result["reduced mistake"] == result["mistake"]
+        assert result["not reducible"].startswith("TypeError: unsupported operand")
+        assert result.get("reduced pair") == (3 if rank else None)
         assert result["after all"] == [0, 1, 2]
     assert [result["pair"] for result in everyone[1:]] == [[[1, 2], 2]] * 2
     assert [result["pair at one"] for result in everyone[1:]] == [[1, 2], None]
