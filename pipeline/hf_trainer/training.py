@@ -50,6 +50,7 @@ from pipeline.unchanged.trainer_program import SPLIT_REMEDY, divided_by_rank
 logger = get_logger(__name__)
 
 _WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+_VOTE_AFTER_LOG = "vote_after_log"  # the wish of a rank on which logging runs the program's code, which may ask to stop
 _PROGRESS = ("global_step", "epoch", "num_input_tokens_seen")  # what `log` takes from Trainer's state
 
 
@@ -185,16 +186,19 @@ class Training:
                 self._jobs.running.synchronise()
         return result
 
+    def _has_own_callback(self, event: str) -> bool:
+        """Whether this event runs code that is neither transformers' nor heturun's."""
+        methods = (getattr(callback, event, None) for callback in self._trainer.callback_handler.callbacks)
+        modules = (str(getattr(method, "__module__", None)) for method in methods)
+        return not all(module.startswith(("transformers.", "pipeline.")) for module in modules)
+
     def _lending_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the program's callbacks can read the weights of all stages."""
         handler = self._trainer.callback_handler
         call_stock = patches.CALLBACK_WEIGHTS.original(handler, "call_event")
 
         def call_event(event: str, *more: Any, **named: Any) -> Any:
-            methods = (getattr(callback, event, None) for callback in handler.callbacks)
-            modules = (str(getattr(method, "__module__", None)) for method in methods)
-            are_known = all(module.startswith(("transformers.", "pipeline.")) for module in modules)
-            if are_known or not self._jobs.is_started:
+            if not self._has_own_callback(event) or not self._jobs.is_started:
                 return call_stock(event, *more, **named)
             with self._jobs.running.state.weights_on_demand():
                 return call_stock(event, *more, **named)
@@ -429,7 +433,8 @@ class Training:
             control.should_evaluate = False
             control.should_save = False
         saves = control.should_save
-        is_due = control.should_log or control.should_evaluate or saves
+        runs_own_log = control.should_log and _VOTE_AFTER_LOG in vote.wishes
+        is_due = runs_own_log or control.should_evaluate or saves
         self._stock._maybe_log_save_evaluate(*more, **named)
         if is_due and not vote.signal:  # callbacks have run, and a signal may have come meanwhile
             vote = self._agree()
@@ -441,7 +446,10 @@ class Training:
 
     def _agree(self) -> Vote:
         trainer = self._trainer
-        vote = self._jobs.running.vote_after_update(name for name in _WISHES if getattr(trainer.control, name))
+        wishes = [name for name in _WISHES if getattr(trainer.control, name)]
+        if self._has_own_callback("on_log") or checks.is_overridden(trainer, "log"):
+            wishes.append(_VOTE_AFTER_LOG)
+        vote = self._jobs.running.vote_after_update(wishes)
         for name in vote.wishes.intersection(_WISHES):
             setattr(trainer.control, name, True)
         self._jobs.follow_main()

@@ -168,7 +168,8 @@ def test_a_pipeline_reads_its_own_rows_and_logs_those_of_all(layout, workers):
 
 
 @scenario("2x2")
-def test_an_update_needs_two_agreements():
+@pytest.mark.parametrize("logging_steps", [1, 100])
+def test_an_update_needs_two_agreements(logging_steps):
     counts = []
 
     class Counting(transformers.TrainerCallback):
@@ -176,11 +177,23 @@ def test_an_update_needs_two_agreements():
             counts.append(agree.call_count)
 
     with mock.patch.object(StaticCollectives, "agree", autospec=True, side_effect=StaticCollectives.agree) as agree:
-        trainer = build(Rows(), callbacks=[Counting()], per_device_train_batch_size=4)
+        trainer = build(Rows(), callbacks=[Counting()], per_device_train_batch_size=4, logging_steps=logging_steps)
         result = trainer.train()
         trainer.end()
     assert list(np.diff(counts[1:])) == [2] * 4
     assert result.training_loss == pytest.approx(np.mean(plain_loop()[1]))
+
+
+@scenario("2x2")
+def test_one_ranks_callback_stops_all_from_its_log():
+    class Stopping(transformers.TrainerCallback):
+        def on_log(self, args, state, control, **_):
+            control.should_training_stop = True
+
+    callbacks = [Stopping()] if rank() == 3 else []
+    trainer = build(Rows(), callbacks=callbacks, per_device_train_batch_size=4, logging_steps=2)
+    assert trainer.train().global_step == 2
+    trainer.end()
 
 
 @scenario("2x2")
