@@ -6,18 +6,24 @@
     last stage     └─► targets of 0 1 2                  └─► of 3 4 5
 
 The loss is divided by a count over the whole update, so the last stage needs all its targets before its first forward.
-Inputs that would exceed a bound on memory until then are dropped, and read again when their turn comes.
+Inputs that would exceed a bound on memory until then are dropped, and read again when their turn comes. A stream
+cannot go back, so its inputs wait in a temporary file.
 """
 
 from __future__ import annotations
 
+import io
+import tempfile
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from typing import IO, NamedTuple
 
 import torch
 from torch import Tensor
 
+from pipeline.errors import UserError
 from pipeline.loading.loader import Batch, Feed, MicrobatchFeed, Reads, inputs_and_targets, pinned
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.dtypes import dtype_name, dtype_named
@@ -36,11 +42,13 @@ class Updates:
         ends: micro-batch -> whether it is the last of its update.
         length: the micro-batches of a whole update.
         most_bytes: of the inputs that are held or prefetched, besides the two micro-batches of each loader process.
+        can_read_again: whether inputs beyond that bound may be dropped.
     """
 
     ends: Callable[[int], bool] = lambda microbatch: True
     length: int = 1
     most_bytes: float = 0.0
+    can_read_again: bool = True
 
     def stop_of(self, microbatch: int) -> int:
         """Return the first micro-batch of the update after this one's."""
@@ -57,6 +65,52 @@ class Updates:
         if self.length * microbatch_bytes <= self.most_bytes:
             return self.length
         return max(1, int(self.most_bytes / microbatch_bytes))
+
+
+class _Spilled(NamedTuple):
+    """Where a micro-batch's inputs lie in the `_SpillFile`."""
+
+    offset: int
+    size: int
+    was_pinned: bool
+
+
+class _SpillFile:
+    """An unnamed temporary file, which is made when the first inputs need it. Each update overwrites the last."""
+
+    def __init__(self) -> None:
+        self._file: IO[bytes] | None = None
+
+    def rewind(self) -> None:
+        if self._file is not None:
+            self._file.seek(0)
+
+    def write(self, inputs: Batch) -> _Spilled:
+        saved = io.BytesIO()
+        torch.save(inputs, saved)
+        try:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile()  # noqa: SIM115
+            offset = self._file.tell()
+            size = self._file.write(saved.getbuffer())
+            self._file.flush()
+        except OSError as error:
+            raise UserError(
+                f"an update of the stream exceeds its share of the memory, and {tempfile.gettempdir()} cannot take the "
+                f"rest ({error.strerror}); set TMPDIR to a larger disk, or lower --accumulate"
+            ) from None
+        return _Spilled(offset, size, was_pinned=any(tensor.is_pinned() for tensor in inputs))
+
+    def read(self, spilled: _Spilled) -> Batch:
+        assert self._file is not None
+        self._file.seek(spilled.offset)
+        inputs: Batch = torch.load(io.BytesIO(self._file.read(spilled.size)), weights_only=True)
+        return pinned(inputs) if spilled.was_pinned else inputs
+
+    def close(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):  # `write` has reported it
+                self._file.close()
 
 
 class SentTargets:
@@ -78,25 +132,31 @@ class SentTargets:
 
     def inputs(self, feed: MicrobatchFeed) -> Feed:
         """Yield the inputs of a feed that reads targets too. An update's targets are sent before its first inputs."""
-        with feed.reading() as reads:
+        with feed.reading() as reads, closing(_SpillFile()) as file:
             first = reads.start
             while True:
                 stop = self._updates.stop_of(first)
-                held, targets = self._read_update(reads, first, stop)
+                held, targets = self._read_update(reads, file, first, stop)
                 if not targets:
                     return
                 self._send(first, targets)
                 for microbatch in range(first, first + len(targets)):
                     reads.prefetch(microbatch, microbatch + self._window(reads), skipped=held)
-                    if microbatch not in held:
-                        held[microbatch], _ = inputs_and_targets(reads.take(microbatch) or ())
-                    yield microbatch, reads.normalised(held.pop(microbatch))
+                    inputs = held.pop(microbatch, None)
+                    if inputs is None:
+                        inputs, _ = inputs_and_targets(reads.take(microbatch) or ())
+                    elif isinstance(inputs, _Spilled):
+                        inputs = file.read(inputs)
+                    yield microbatch, reads.normalised(inputs)
                 first = stop
 
-    def _read_update(self, reads: Reads, first: int, stop: int) -> tuple[dict[int, Batch], list[Batch]]:
+    def _read_update(
+        self, reads: Reads, file: _SpillFile, first: int, stop: int
+    ) -> tuple[dict[int, Batch | _Spilled], list[Batch]]:
         """Return the inputs that may be held, by micro-batch, and all targets; fewer if the feed ends before `stop`."""
         reads.commit(stop - 1)
-        held: dict[int, Batch] = {}
+        file.rewind()
+        held: dict[int, Batch | _Spilled] = {}
         held_bytes = 0
         all_targets = []
         requested = first
@@ -118,6 +178,9 @@ class SentTargets:
             if microbatch == first or held_bytes + size_bytes <= most_bytes:
                 held[microbatch] = inputs
                 held_bytes += size_bytes
+            elif is_on_host and not self._updates.can_read_again:
+                has_subclass = any(type(tensor) is not Tensor for tensor in inputs)  # it would have to be unpickled
+                held[microbatch] = inputs if has_subclass else file.write(inputs)
         return held, all_targets
 
     def _window(self, reads: Reads) -> int:

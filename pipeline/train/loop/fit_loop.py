@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
-from math import inf
 from signal import SIGTERM
 from time import perf_counter
 from typing import Any
@@ -578,12 +577,11 @@ class FitLoop(Worker):
     def _updates(self) -> Updates:
         """Return how the micro-batches form updates, and how much of one the first stage may hold."""
         most_bytes = HOST_MEMORY_SHARE * host_memory() / max(1, len(input_ranks(self.world)))
-        if is_stream(self.task.training_data):  # to read it again, its reader would have to hold the samples
-            most_bytes = inf
         return Updates(
             ends=lambda microbatch: self._spec.ends_update(microbatch),
             length=self.plan.microbatches * self.step_schedule.accumulate,
             most_bytes=most_bytes,
+            can_read_again=not is_stream(self.task.training_data),
         )
 
     def _supply_data(self, assignment: BatchAssignment) -> None:

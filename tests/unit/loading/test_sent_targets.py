@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections import Counter
 from concurrent.futures import Future
 from math import inf
@@ -11,6 +12,7 @@ import pytest
 import torch
 
 from pipeline.coordination.rpc.messages import BatchList
+from pipeline.errors import UserError
 from pipeline.loading.batch_dispatch import DispatchedSampler
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.pairs import open_pairs
@@ -41,11 +43,13 @@ def in_order(size, **options):
     return TrainSampler(size=size, order=sequential_order, **{"batch_size": 2} | options)
 
 
-def stages(rows, sampler, *, length, stop=None, most_bytes=inf, workers=0, last_worker=1):
+def stages(rows, sampler, *, length, stop=None, most_bytes=inf, workers=0, last_worker=1, **options):
     """Return the feeds of the first and of the last stage."""
     split = open_pairs(rows, seed=0, split=0)
     rows.reads.clear()
-    updates = Updates(ends=lambda microbatch: (microbatch + 1) % length == 0, length=length, most_bytes=most_bytes)
+    updates = Updates(
+        ends=lambda microbatch: (microbatch + 1) % length == 0, length=length, most_bytes=most_bytes, **options
+    )
     ends = [SentTargets(transport, updates, last_worker=last_worker) for transport in local_transports(2, timeout_s=1)]
     feed = MicrobatchFeed(
         split.inputs, sampler, stop_microbatch=stop, workers=workers, targets=split.targets, is_held=True
@@ -107,6 +111,33 @@ def test_only_the_inputs_beyond_the_bound_are_read_again():
     first, last = stages(rows, in_order(24), length=6, stop=12, most_bytes=4 * INPUT_BYTES)
     assert all(indices_of(inputs) == next(last)[1][0].tolist() == [2 * m, 2 * m + 1] for m, inputs in first)
     assert rows.reads == {index: 1 if index % 12 < 8 else 2 for index in range(24)}
+
+
+def test_a_streams_inputs_beyond_the_bound_leave_the_memory_and_are_not_read_again():
+    made = []
+
+    class Inputs:
+        def together(self, keys):
+            batch = torch.stack([torch.full((10, 10), float(index)) for _, index in keys])
+            made.append(weakref.ref(batch))
+            return (batch,)
+
+    labels = open_pairs(Rows(), seed=0, split=0).targets
+    updates = Updates(ends=lambda number: number % 6 == 5, length=6, most_bytes=2 * INPUT_BYTES, can_read_again=False)
+    feed = MicrobatchFeed(Inputs(), in_order(24), stop_microbatch=11, targets=labels)
+    found = []
+    for _, inputs in SentTargets(local_transports(1)[0], updates, last_worker=0).inputs(feed):
+        found += indices_of(inputs)
+        assert sum(batch() is not None for batch in made) <= 2
+    assert found == list(range(22))
+    assert len(made) == 11
+
+
+def test_a_full_temporary_directory_is_named(monkeypatch):
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda: open("/dev/full", "r+b"))  # noqa: SIM115
+    first, _ = stages(Rows(), in_order(24), length=4, most_bytes=INPUT_BYTES, can_read_again=False)
+    with pytest.raises(UserError, match=r"No space left on device\); set TMPDIR"):
+        next(first)
 
 
 def test_inputs_that_are_held_survive_a_collate_that_fills_the_same_buffer():
