@@ -8,11 +8,13 @@ rows of one and the same stream, so the other samples would never be trained. Wh
 
 So do the threads that it starts and the processes that it forks. The rest of the program, and heturun, see the truth.
 A rank that the stream was given earlier cannot be hidden; the ranks then find that their data differ.
+Nor can a number of ranks that it has stored, so one that seems to have done that gets a warning.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -46,6 +48,7 @@ _OUR_PACKAGES = ("pipeline", "heturun")
 # Modules that only pass a question on.
 _MESSENGERS = ("os", "collections.abc", "_collections_abc", _GROUP, __name__, "pipeline.unchanged.hidden_group")
 _STREAM_METHODS = ("__iter__", "__next__", "__len__", "set_epoch")
+_SIZE_NAME = re.compile(r"(?i)(.*_)?(world(_?size)?|(n|num)_?(replicas|ranks)|dp_size)")
 
 
 class _Reading(NamedTuple):
@@ -62,9 +65,11 @@ class _OnlyProcess:
     """The default process group as a stream finds it."""
 
     def rank(self) -> int:
+        _asked_of_group.add("rank")
         return 0
 
     def size(self) -> int:
+        _asked_of_group.add("size")
         return 1
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -78,6 +83,8 @@ _readings: list[_Reading] = []
 _threads_of_streams: WeakSet[threading.Thread] = WeakSet()
 _searches: list[None] = []  # one for each `streams_as_one_process` that is open
 _asked: dict[str, str] = {}  # what streams have asked for, with the true answer
+_asked_of_group: set[str] = set()  # of "existence", "rank" and "size"
+_stored_sizes: dict[str, int] = {}  # what looks like a number of ranks, in a stream that has asked for the group
 _explained: set[str] = set()
 
 
@@ -110,24 +117,55 @@ def streams_as_one_process() -> Iterator[None]:
 
 def explain_answers() -> None:
     """Say once what a stream has been told, if it has asked. Call this after it has yielded a sample."""
-    if not _asked:
+    if not (_asked or _asked_of_group):
         return
     sizes = [name for name, true in _asked.items() if name not in RANK_VARIABLES and true != "1"]
-    # Only rank 1 warns: rank 0 was told the truth, and cannot know whether there are others.
-    ranks = [name for name, true in _asked.items() if name in RANK_VARIABLES and true == "1"]
     if sizes and "size" not in _explained:
         _explained.add("size")
         rank_zero_logger.info(
             f"a stream asks {sizes[0]} for the number of processes, and is told that it is alone; heturun divides its "
             "samples among the pipelines"
         )
-    elif ranks and _asked.keys() <= RANK_VARIABLES and "rank" not in _explained:
-        _explained.add("rank")
-        logger.warning(
-            f"warning: a stream reads {ranks[0]}, and is told 0, since heturun divides its samples itself; if it "
-            "yields only a share by a number of ranks that it already knows, the rest is never trained; let it read "
-            "WORLD_SIZE too"
-        )
+    _warn_of_a_stored_size()
+
+
+def _warn_of_a_stored_size() -> None:
+    """Warn once, on one rank, if a stream seems to yield only the share of rank 0."""
+    if "rank" in _explained or "size" in _asked_of_group or _asked.keys() & SIZE_VARIABLES:
+        return
+    ranks = [name for name, true in _asked.items() if name in RANK_VARIABLES and true == "1"]
+    warn = rank_zero_logger.warning
+    if _stored_sizes:
+        name, size = min(_stored_sizes.items())
+        question = f"with {name} = {size} asks for its rank"
+    elif "rank" in _asked_of_group:
+        question = "calls get_rank"
+    elif ranks and _GROUP not in _asked:
+        question = f"reads {ranks[0]}"
+        warn = logger.warning  # on rank 1: rank 0 was told the truth, and cannot know whether there are others
+    else:
+        return
+    _explained.add("rank")
+    warn(
+        f"warning: a stream {question}, and is told 0, since heturun divides its samples itself; if it yields only a "
+        "share by a number of ranks that it already knows, the rest is never trained; let it ask for that number "
+        "where it asks for its rank"
+    )
+
+
+def _note_stored_sizes() -> None:
+    """Look for a number of ranks among the values of the stream that is asking for the group.
+
+    A stream that finds no group asks nothing more, so its questions do not show whether it knows that size already.
+    """
+    for frame in _callers():
+        if not _runs_stream(frame):
+            continue
+        used_globals = {name: frame.f_globals.get(name) for name in frame.f_code.co_names}
+        attributes = getattr(frame.f_locals.get("self"), "__dict__", {})
+        for name, value in {**used_globals, **frame.f_locals, **attributes}.items():
+            if type(value) is int and value > 1 and _SIZE_NAME.fullmatch(name):
+                _stored_sizes[name] = value
 
 
 @cache
@@ -145,6 +183,23 @@ def _adapt_libraries() -> None:
 
     patches.HIDDEN_RANK.set(environ_class, __getitem__=getitem)
     when_imported("torch.distributed.distributed_c10d", _adapt_group)
+    when_imported("torch.utils.data._utils.fetch", _adapt_fetcher)
+
+
+def _adapt_fetcher(module: ModuleType) -> None:
+    """Let a DataLoader's first process give the warning, since its parent does not learn what the stream has asked."""
+    fetcher_class = patches.HIDDEN_RANK.original(module, "_IterableDatasetFetcher")
+    stock_fetch = patches.HIDDEN_RANK.original(fetcher_class, "fetch")
+
+    @wraps(stock_fetch)
+    def fetch(*arguments: Any, **keywords: Any) -> Any:
+        batch = stock_fetch(*arguments, **keywords)
+        process = sys.modules["torch.utils.data"].get_worker_info()
+        if process is not None and process.id == 0:
+            _warn_of_a_stored_size()
+        return batch
+
+    patches.HIDDEN_RANK.set(fetcher_class, fetch=fetch)
 
 
 def _adapt_group(c10d: ModuleType) -> None:
@@ -155,9 +210,13 @@ def _adapt_group(c10d: ModuleType) -> None:
 
     def default_pg(world: Any) -> Any:
         group = stock_property.fget(world)
-        if group is None or not _is_asked_by_stream():
+        if not _is_asked_by_stream():
             return group
-        _asked[_GROUP] = str(group.size())
+        if "existence" not in _asked_of_group:
+            _asked_of_group.add("existence")
+            _note_stored_sizes()
+        if group is not None:
+            _asked[_GROUP] = str(group.size())
         return None
 
     @wraps(stock_get_default_group)

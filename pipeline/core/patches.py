@@ -206,8 +206,10 @@ WORKER_INFO = Patch(
 )
 HIDDEN_RANK = Patch(
     "torch",
-    "distributed_c10d._world _World.default_pg distributed_c10d._get_default_group _Environ.__getitem__",
-    "A stream that was written for DDP would yield only its rank's share, of which a pipeline takes only its rows.",
+    "distributed_c10d._world _World.default_pg distributed_c10d._get_default_group _Environ.__getitem__ "
+    "fetch._IterableDatasetFetcher _IterableDatasetFetcher.fetch",
+    "A stream that was written for DDP would yield only its rank's share, of which a pipeline takes only its rows. "
+    "A loader process must itself warn of one that still does.",
 )
 NCCL_TIMEOUT = Patch(
     "torch",

@@ -43,9 +43,10 @@ def adapt_queries(dist: Any) -> None:
 
     @wraps(stock_is_initialized)
     def is_initialized() -> bool:
+        exists = bool(stock_is_initialized())  # in any case, so that a stream's question is noted
         if _hidings and _is_asked_by_program():
             return False
-        return bool(stock_is_initialized())
+        return exists
 
     def hiding(stock: Callable[..., int]) -> Callable[..., int]:
         @wraps(stock)

@@ -35,6 +35,8 @@ def as_rank_1_of_4(monkeypatch):
         monkeypatch.setenv(rank, "1")
         monkeypatch.setenv(size, "4")
     monkeypatch.setattr(hidden_rank, "_asked", {})
+    monkeypatch.setattr(hidden_rank, "_asked_of_group", set())
+    monkeypatch.setattr(hidden_rank, "_stored_sizes", {})
     monkeypatch.setattr(hidden_rank, "_explained", set())
     dist.init_process_group("fake", rank=1, world_size=4, store=FakeStore())
     yield
@@ -193,6 +195,43 @@ def test_what_a_stream_is_told_is_printed_once(capsys):
 def test_a_stream_that_asks_only_for_its_rank_gets_a_warning(capsys):
     StreamReader(Sharded(lambda: (int(os.environ["RANK"]), 4)), seed=0).read(0, 0)
     assert "warning: a stream reads RANK, and is told 0" in capsys.readouterr().err
+
+
+class StoresItsSize(IterableDataset):
+    def __init__(self, ask):
+        self.ask = ask
+        self.world_size = int(os.environ["WORLD_SIZE"])
+
+    def __iter__(self):
+        return iter(ALL[self.ask() :: self.world_size])
+
+
+@pytest.mark.parametrize("ask", [get_rank, lambda: of_group()[0], lambda: of_group_object()[0]])
+def test_a_stream_that_has_stored_its_size_and_asks_the_group_gets_one_warning(ask, capsys):
+    reader = StreamReader(StoresItsSize(ask), seed=0)
+    assert [reader.read(0, index) for index in range(4)] == [0, 4, 8, 0]
+    assert capsys.readouterr().err.count("the rest is never trained") == 1
+
+
+def test_it_gets_that_warning_before_the_group_exists(capsys):
+    dist.destroy_process_group()
+    StreamReader(StoresItsSize(lambda: of_group()[0]), seed=0).read(0, 0)
+    dist.init_process_group("fake", rank=1, world_size=4, store=FakeStore())
+    assert "a stream with world_size = 4 asks for its rank" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("ask", [get_rank, lambda: of_group()[0], lambda: int(os.environ["RANK"])])
+def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd):
+    with group_hidden():
+        list(DataLoader(StoresItsSize(ask), num_workers=1, multiprocessing_context="fork"))
+    assert capfd.readouterr().err.count("the rest is never trained") == 1
+
+
+@every_way
+def test_a_stream_that_asks_for_both_gets_no_warning(ask, capsys):
+    validation_samples(Sharded(ask), seed=0)
+    assert capsys.readouterr().err == ""
 
 
 def test_a_collective_in_a_stream_is_refused():
