@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from heturun.launch.cluster_config import Cluster
 
-LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator or a server is lost
+LAST_CHECKPOINT_S = 60.0  # for the workers to begin a checkpoint when the coordinator or a server is lost
 Places = Callable[[Cluster, str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
 
 

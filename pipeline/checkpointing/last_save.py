@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FILE, head_of, run_of
-from pipeline.cluster.launcher_client import FIRST_STEP, OWN_LOOP, LauncherClient
+from pipeline.cluster.launcher_client import EMERGENCY_SAVE, FIRST_STEP, OWN_LOOP, LauncherClient
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.resume_rule import LAST_SAVE, RESTART_VARIABLE, SHARED_DIRECTORY, Save
@@ -43,6 +43,11 @@ def report_save(world: World, save: Save) -> None:
     is_part_of_a_trainers = path.parent.name == TRAINER_STATE_DIRECTORY and path.parent.parent.match("checkpoint-*")
     if not is_part_of_a_trainers:  # the Trainer reports the whole
         _publish(world, LAST_SAVE, save.to_json())
+
+
+def report_emergency_save(world: World, allowed_s: float) -> None:
+    """Ask the launcher not to end the job while this pipeline may still be saving."""
+    _publish(world, EMERGENCY_SAVE, str(allowed_s))
 
 
 def report_resume(world: World, folder: str) -> None:

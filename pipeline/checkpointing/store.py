@@ -24,7 +24,7 @@ from torch import Tensor
 from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
 from pipeline.checkpointing.disk import TIMEOUT_SHARE, Disk, DiskTask
 from pipeline.checkpointing.emergency import SaverElection
-from pipeline.checkpointing.last_save import report_save
+from pipeline.checkpointing.last_save import report_emergency_save, report_save
 from pipeline.checkpointing.lock import DEAD_S, SILENT_S, DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.signals import current_watch
@@ -158,6 +158,8 @@ class CheckpointStore:
                 has_won = None
                 while has_won is None:
                     has_won = stages.from_first(lambda: _result_within(waiting, TIMEOUT_SHARE * world.timeout_s))
+            if has_won:
+                report_emergency_save(world, self.disk.patience_s(is_optional=False, size_bytes=saver_bytes))
             yield has_won
         finally:
             if election is not None:

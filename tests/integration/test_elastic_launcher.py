@@ -35,9 +35,10 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
-from pipeline.cluster.launcher_client import COORDINATOR_SERVING, FINISHED, STOPPED
+from pipeline.cluster.launcher_client import COORDINATOR_SERVING, EMERGENCY_SAVE, FINISHED, STOPPED
 from pipeline.cluster.secure.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.secure.cipher import Cipher
+from pipeline.core.resume_rule import LAST_SAVE
 from pipeline.placement import Placement, cpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
@@ -293,6 +294,24 @@ def test_coordinator_restarts_are_unlimited_while_replacements_serve() -> None:
             RestartHelper(4, incarnation + 1, RootCause(4, 137, None))
         ]
     assert told.verdict(1000.0) is None
+
+
+@pytest.mark.parametrize("cause", ["coordinator", "too few pipelines"])
+@pytest.mark.parametrize(("saved_at", "ends_at"), [(None, 910.0), (500.0, 500.0 + END_S)])
+def test_the_job_lasts_as_long_as_its_emergency_save(cause, saved_at, ends_at):
+    told = with_last_replacement()
+    if cause == "coordinator":
+        told.at(1.0, Started(4, 3), *exit_events(4, 139, 3))
+    else:
+        told.at(1.0, Started(4, 3), Published(4, "coordinator", "x:2"), Published(4, STOPPED, "too few"))
+    told.at(10.0, Published(0, EMERGENCY_SAVE, "900"))
+    if saved_at is not None:
+        assert told.at(saved_at, Published(0, LAST_SAVE, "")) == []
+    assert told.at(ends_at - 1) == [] and told.verdict(ends_at - 1) is None
+    assert told.job_state.next_deadline(ends_at - 1) == ends_at
+    told.at(ends_at)
+    told.at(ends_at + SETTLE_S)
+    assert told.verdict(ends_at + SETTLE_S) is not None
 
 
 def test_a_coordinator_that_cannot_be_replaced_lets_the_workers_write_their_checkpoint() -> None:

@@ -31,6 +31,7 @@ from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import (
     COORDINATOR_SERVING,
     DIFFERS,
+    EMERGENCY_SAVE,
     FINISHED,
     FIRST_STEP,
     SERVER_LOST,
@@ -40,6 +41,7 @@ from pipeline.cluster.launcher_client import (
 from pipeline.cluster.signals import SAVES
 from pipeline.core.deadlines import DEADLINES
 from pipeline.core.error_report import ErrorReport
+from pipeline.core.resume_rule import LAST_SAVE
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
@@ -308,6 +310,7 @@ class SupervisorState:
         has_resumed: that attempt was elastic, so this one survives the loss of a pipeline from its start.
         began_at: when the first pipeline of this attempt had made a step.
         saves: the workers have begun to train with checkpoints.
+        saving_until: an emergency save may last until then; it extends the time that the workers have to exit.
         is_edited: the program that was last started is not the one that has trained.
         has_own_loop: only the program knows whether steps remain.
         hang, hang_at: what the last hang report has shown, and when.
@@ -329,6 +332,7 @@ class SupervisorState:
     is_restart: bool = False
     has_resumed: bool = False
     saves: bool = False
+    saving_until: float = -inf
     is_edited: bool = False
     has_own_loop: bool = False
     began_at: float | None = None
@@ -381,6 +385,10 @@ class SupervisorState:
             return replace(self, stopped=True, stop_by=min(self.stop_by, now + max(END_S, self.rules.stop_s)))
         if isinstance(event, Published) and event.key == SAVES:
             return replace(self, saves=self.saves or bool(event.value))
+        if isinstance(event, Published) and event.key == EMERGENCY_SAVE:
+            return replace(self, saving_until=now + float(event.value))
+        if isinstance(event, Published) and event.key == LAST_SAVE:  # a frozen pipeline must not use up that time
+            return replace(self, saving_until=min(self.saving_until, now + END_S))
         if isinstance(event, HangReport):
             return self._after_hang_report(event, now)
         if isinstance(event, Signalled):
@@ -494,7 +502,7 @@ class SupervisorState:
 
     def _at(self, now: float) -> SupervisorState:
         """Give up on all pipelines past `stop_by`; once one has finished, on those unreachable or past `end_by`."""
-        if now >= self.stop_by:
+        if now >= max(self.stop_by, self.saving_until):
             reason = "it did not exit after the coordinator had stopped the job"
             return replace(self, pipelines=tuple(pipeline.abandoned(reason, now) for pipeline in self.pipelines))
         finished = any(pipeline.outcome.over and not pipeline.outcome.failures for pipeline in self.pipelines)
@@ -728,9 +736,10 @@ class SupervisorState:
 
     def _fatal_at(self, failed: HelperState) -> float:
         """Return when a helper's failure ends the job: after its grace period if it was ready and workers still run."""
-        waits = failed.was_ready and not self.closed
+        if not failed.was_ready or self.closed:
+            return failed.failed_at
         grace_s = LAST_CHECKPOINT_S if self.saves_without_server else failed.helper.role.grace_s
-        return failed.failed_at + (grace_s if waits else 0.0)
+        return max(failed.failed_at + grace_s, self.saving_until)
 
     @property
     def saves_without_server(self) -> bool:
@@ -754,7 +763,8 @@ class SupervisorState:
             times.append(self._at_fault.next_deadline(now))
             return min((time for time in times if time is not None and time < inf), default=None)
         times = [pipeline.next_deadline(now) for pipeline in self.pipelines]
-        times += [when for when in (self.end_by, self.stop_by) if now < when and not self.closed]
+        exit_by = max(self.stop_by, self.saving_until)
+        times += [when for when in (self.end_by, exit_by) if now < when and not self.closed]
         times.append(self._settled_at if self.left < self.wanted else None)
         return min((time for time in times if time is not None and time < inf), default=None)
 

@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -12,9 +13,10 @@ import torch
 
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import Writer
-from pipeline.checkpointing.disk import Disk
+from pipeline.checkpointing.disk import SLOWEST_BYTES_PER_S, Disk
 from pipeline.checkpointing.emergency import SAVED_BY, TURN, SaverElection
 from pipeline.checkpointing.lock import ENDING, DirectoryLock
+from pipeline.cluster.launcher_client import EMERGENCY_SAVE
 from pipeline.cluster.signals import SignalWatch
 from pipeline.errors import UserError
 from tests.helpers.local_hosts import wait_until
@@ -119,6 +121,15 @@ def test_a_pipeline_waits_for_the_saver_as_long_as_a_state_of_its_size_may_take(
         else:
             with pytest.raises(UserError, match="has not answered"):
                 stack.enter_context(turn)
+
+
+def test_the_saver_tells_the_launcher_how_long_it_may_take(tmp_path):
+    store = make_store(tmp_path)
+    published = {}
+    with store.open():
+        store._collectives.world.control = SimpleNamespace(publish=published.__setitem__)
+        with store.turn_to_save_alone(5, may_be_cut_off=False, size_bytes=int(1000 * SLOWEST_BYTES_PER_S)):
+            assert float(published[EMERGENCY_SAVE]) == 2000
 
 
 def test_a_saver_that_has_lost_the_lock_does_not_take_it_again(tmp_path):
