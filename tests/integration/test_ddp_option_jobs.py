@@ -73,11 +73,23 @@ def test_a_ddp_script_has_the_gradient_of_one_process(tmp_path):
 
 
 @thorough
-def test_it_trains_on_unequal_hosts(tmp_path):
+@pytest.mark.parametrize("launcher", ["auto", "mpi"])
+def test_it_trains_on_unequal_hosts(tmp_path, launcher):
     (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
     (tmp_path / "hosts.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 2}]")
     with two_hosts() as net:
-        words = [*HETURUN, "-c", "hosts.yml", "-i", str(net.key), "--ddp", sys.executable, "ddp.py"]
+        words = [
+            *HETURUN,
+            "-c",
+            "hosts.yml",
+            "-i",
+            str(net.key),
+            "--launcher",
+            launcher,
+            "--ddp",
+            sys.executable,
+            "ddp.py",
+        ]
         options = {"cwd": tmp_path, "env": clean_environment(), "timeout": JOB_LIMIT_S}
         done = subprocess.run(net.command("w0", words), capture_output=True, text=True, **options)
     assert done.returncode == 0, done.stderr

@@ -35,6 +35,7 @@ from tests.helpers.base_dependencies import link_base_dependencies
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.ports import free_port
 from tests.helpers.training_check import NO_GPUS, ON_CPUS, verdicts
+from tests.integration.test_ddp_option_jobs import DDP_SCRIPT
 from tests.integration.test_file_examples import save_tiny
 
 pytestmark = pytest.mark.xdist_group("installed_package")
@@ -271,6 +272,12 @@ def test_the_main_job_trains_resnet_50_on_imagenets_photographs(installed, tmp_p
     weights = load_file(tmp_path / "weights.safetensors")
     assert weights["layer4.2.conv3.weight"].shape == (2048, 512, 1, 1)
     assert weights["bn1.running_mean"].any() and all(tensor.isfinite().all() for tensor in weights.values())
+
+
+@thorough
+def test_a_ddp_script_trains_with_the_hook(installed, tmp_path):
+    (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
+    assert installed.run("heturun -w 2 --ddp python3 ddp.py", tmp_path).count("trained as") == 2
 
 
 OWN_LOOP = """

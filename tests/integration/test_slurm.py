@@ -17,6 +17,7 @@ from tests.helpers.scripts import algorithms_script
 from tests.helpers.scripts.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.slurm import Slurm, private_slurm
 from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
+from tests.integration.test_ddp_option_jobs import DDP_SCRIPT
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("slurm")]
 
@@ -73,6 +74,15 @@ def test_a_submitted_trainer_program_has_the_stock_results(slurm: Slurm, tmp_pat
     assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
     assert "the loss of a batch is" in slurm.log(job)
     assert_short_program_as_stock(tmp_path)
+
+
+@thorough
+def test_a_submitted_ddp_program_has_the_gradient_of_one_process(slurm: Slurm, tmp_path: Path) -> None:
+    (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
+    job = submit(slurm, tmp_path, "--ddp", sys.executable, "ddp.py", "--checkpoint", "mine")
+    assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
+    assert slurm.log(job).count("of 2 with --checkpoint mine\n") == 2
+    assert "sends int8 between 2 hosts" in slurm.log(job)
 
 
 @thorough
@@ -170,7 +180,8 @@ def test_an_elastic_job_that_loses_a_worker_completes(slurm: Slurm, tmp_path: Pa
 @thorough
 def test_srun_starts_the_ranks_quietly_at_master_addr(slurm: Slurm, tmp_path: Path) -> None:
     srun = ("env", f"MASTER_ADDR={slurm.net.addresses['w0']}", "MASTER_PORT=23456", "srun", "-N2", "--mpi=pmi2")
-    done = slurm.run(*srun, *TRAIN, "--placement", "2x1", "--max-steps", "3", cwd=tmp_path)
+    # With --quiet, srun does not say that it has queued the job; the ranks' output stays.
+    done = slurm.run(*srun, "--quiet", *TRAIN, "--placement", "2x1", "--max-steps", "3", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
