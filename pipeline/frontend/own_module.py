@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from pipeline.errors import PeerLost
 from pipeline.models.modes import training_mode
 from pipeline.models.quantised import move_attached
 from pipeline.models.replay.units import held_tensors
@@ -21,7 +22,7 @@ def set_up_module(model: nn.Module, device: torch.device) -> Iterator[ExitStack]
     """Prepare a module for a run on `device`, in training mode; yield the stack on which the run's clean-up goes.
 
     However the run ends, the module then has its modes, devices and gradients again, and every weight that is not
-    released has memory of its own.
+    released has memory of its own. Only the loss of a peer leaves the weights on their GPU.
     """
     tensors = [(name, tensor) for name, tensor in held_tensors(model) if not (tensor.is_meta or is_lazy(tensor))]
     devices = {name: tensor.device for name, tensor in tensors}
@@ -31,9 +32,15 @@ def set_up_module(model: nn.Module, device: torch.device) -> Iterator[ExitStack]
         for parameter, gradient in gradients:
             parameter.grad = None
             stack.callback(_put_gradient, parameter, gradient)
-        stack.callback(_move_back, model, devices, frozen_addresses)
+        moves = stack.enter_context(ExitStack())
+        moves.callback(_move_back, model, devices, frozen_addresses)
         redirect_dispatch_hooks(model, device, stack)
-        yield stack
+        try:
+            yield stack
+        except PeerLost:
+            if device.type == "cuda":  # a copy would wait behind a transfer that never ends, and hold back the error
+                moves.pop_all()
+            raise
 
 
 def redirect_dispatch_hooks(model: nn.Module, device: torch.device, undo: ExitStack) -> None:

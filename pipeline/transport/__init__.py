@@ -144,7 +144,7 @@ def _nccl_peers(
             new_group = partial(world.group, pair, "nccl", timeout=timeout)
             shared = new_group(group_desc="stages")
             by_direction = []
-            if duplex:  # the watchdog prints the description
+            if duplex:  # torch 2.14's watchdog prints the description
                 by_direction = [new_group(group_desc=f"stages; {DUPLEX_REMEDY}", max_sms=DUPLEX_MAX_SMS) for _ in pair]
             if pipeline == world.pipeline and world.stage in (low, high):
                 peer = low + high - world.stage

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
+from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -14,6 +16,8 @@ import torch.distributed as dist
 from torch import nn
 
 import heturun
+from heturun.launch.supervisor.crash_output import find_cause
+from heturun.launch.supervisor.faults import is_timeout
 from pipeline.cluster import nccl_check
 from pipeline.replicas.nccl.pair import nccl_backend
 from pipeline.schedules import launch_order
@@ -315,3 +319,22 @@ def test_receives_that_overtake_a_batch_norm_hang_and_the_error_names_the_option
     env = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1"}  # else torch's watchdog waits a minute before it ends a rank
     with pytest.raises(RankFailed, match="if NCCL hangs, leave out --nccl-duplex"):
         cuda_stand_in.run_ranks(2, train_as_release_0_5_0, folder, env=env, timeout_s=120)
+
+
+def reduce_behind_a_long_kernel() -> None:
+    torch.cuda.set_device(0)
+    dist.init_process_group("nccl")
+    values = torch.ones(4, device="cuda")
+    dist.all_reduce(values)
+    torch.cuda.synchronize()
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1))
+    cuda_stand_in.occupy(60)
+    dist.all_reduce(values)
+    time.sleep(60)
+
+
+@thorough
+def test_the_launcher_recognises_the_abort_by_this_torchs_watchdog():
+    with pytest.raises(RankFailed) as failure:
+        cuda_stand_in.run_ranks(1, reduce_behind_a_long_kernel, env={"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1"})
+    assert is_timeout(find_cause(str(failure.value).splitlines(), was_signalled=True))

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 
 from heturun.compare.runner import last_line
+from heturun.launch.supervisor.faults import NCCL_TIMEOUT
 from pipeline.core.nccl_kernels import DUPLEX_REMEDY
 from pipeline.selfcheck.scenarios import DUPLEX_SCENARIO, RESULT_MARK, SCENARIOS
 
@@ -39,7 +40,7 @@ class DuplexTrial:
 
     def describe(self, status: int | None) -> str:
         """Return the line for the report, given the launch's exit status, or None if it was overdue."""
-        if status is None or DUPLEX_REMEDY in self._output:
+        if status is None or DUPLEX_REMEDY in self._output or NCCL_TIMEOUT.search(self._output):
             return f"{SUBJECT} hung, and was ended; the default does not use it"
         messages = [
             json.loads(line.partition(RESULT_MARK)[2]) for line in self._output.split("\n")[:-1] if RESULT_MARK in line

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pipeline.core.error_report import GPU_ERROR, ErrorReport
 
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")  # torch.distributed puts it before the lines of a traceback
-NCCL_ERROR = re.compile(r"NCCL error.*|Watchdog caught collective operation timeout.*")
+NCCL_ERROR = re.compile(r"NCCL error.*|Watchdog caught collective operation timeout.*|Aborting process on rank \d+ .*")
 TRACEBACK = "Traceback (most recent call last):"
 EXCEPTION = re.compile(r"(?:[\w<>]+\.)*(\w+)(?:: (.*))?")
 FATAL = re.compile(r"what\(\):\s+(.*)|(.*Assertion .* failed.*)|(Fatal Python error: .*)")

@@ -422,7 +422,7 @@ class SupervisorState:
             return verdict
         error = error_of(verdict, tail(verdict.rank)) or ErrorReport("")
         if now > self.hang_at + HANG_EXPLAINS_S:
-            return verdict._replace(hang=Hang()) if NCCL_TIMEOUT in error.line else verdict
+            return verdict._replace(hang=Hang()) if NCCL_TIMEOUT.search(error.line) else verdict
 
         # Gloo closes its connections at a timeout, so another rank's error may be the first to arrive.
         outcome = self.whole if self.elastic is None else pipeline.outcome

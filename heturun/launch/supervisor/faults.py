@@ -32,9 +32,8 @@ OUTAGE = re.compile(
     r"no progress for|Stale file handle|Input/output error|Transport endpoint|timed out"
     r"|Connection\w*Error|operation timeout|remote process exited"
 )
-NCCL_TIMEOUT = (
-    "collective operation timeout"  # torch's watchdog aborts any process that waits so long, also a healthy one
-)
+# torch's watchdog aborts any process that waits so long, also a healthy one. torch 2.16 has the last two wordings.
+NCCL_TIMEOUT = re.compile(r"collective operation timeout|on rank \d+ due to timeout|NCCL operation timed out")
 NO_PROGRESS = "no progress for"  # from a worker's own watchdog
 
 
@@ -80,7 +79,7 @@ def is_stop(verdict: RootCause) -> bool:
 
 def is_timeout(error: ErrorReport) -> bool:
     """Return whether a worker has given up waiting for other ranks, for its GPU or for its own step."""
-    return error.is_a("PeerOverdue") or NCCL_TIMEOUT in error.line or NO_PROGRESS in error.line
+    return error.is_a("PeerOverdue") or bool(NCCL_TIMEOUT.search(error.line)) or NO_PROGRESS in error.line
 
 
 def error_of(verdict: RootCause, stderr: Sequence[str] = ()) -> ErrorReport | None:
@@ -123,7 +122,7 @@ def classify(
     error = error_of(verdict, stderr) or ErrorReport("")
     if verdict.hang is not None:
         has_waited_for_others = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks
-        if has_waited_for_others or NCCL_TIMEOUT in error.line:
+        if has_waited_for_others or NCCL_TIMEOUT.search(error.line):
             return Fault(Cause.WORKER_LOST)
     identity = _identity(error) or f"status {verdict.exited}"
     out_of_memory = OUT_OF_MEMORY.search(error.line) is not None

@@ -141,6 +141,12 @@ def two_ranks_after(*events: Any) -> SupervisorState:
 
 
 ABORT = ["[rank0]: Watchdog caught collective operation timeout: WorkNCCL(SeqNum=9, OpType=ALLREDUCE) ran for 300 s"]
+ABORT_OF_2_16 = [
+    "[rank0]:[E102 19:16:42.6 WorkNCCL.cpp:379] [TC][rank=0][name=3] Operation timed out after 12568 ms",
+    "[rank0]:[E102 19:16:42.6 ProcessGroupNCCL.cpp:720] [TC][rank=0][name=3] Aborting process on rank 0 due to "
+    "timeout - timeout watchdog detected operation timeout",
+    "Fatal Python error: Aborted",
+]
 LOST_PEER = Failed(0, "...", secondary=True, status=1, error=ErrorReport("Connection closed", ("RuntimeError",)))
 GPU_1_HANGS = HangReport(None, {0: busy_gpu(all=9), 1: busy_gpu(all=8)})
 
@@ -150,6 +156,8 @@ GPU_1_HANGS = HangReport(None, {0: busy_gpu(all=9), 1: busy_gpu(all=8)})
     [
         ([GPU_1_HANGS, Exited(0, 134, killed=False)], ABORT, [1]),
         ([Exited(0, 134, killed=False)], ABORT, []),
+        ([GPU_1_HANGS, Exited(0, 134, killed=False)], ABORT_OF_2_16, [1]),
+        ([Exited(0, 134, killed=False)], ABORT_OF_2_16, []),
         ([LOST_PEER, HangReport(1, {0: still(Activity.OTHER), 1: COMPUTES})], [], [1]),
         ([GPU_1_HANGS, Exited(0, 134, killed=False), HangReport(None, {1: WAITS})], ABORT, [1]),
     ],
