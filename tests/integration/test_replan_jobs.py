@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,24 @@ def test_a_relaunch_on_two_hosts_keeps_the_compressed_all_reduce(tmp_path, monke
         assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
     assert job.numbers(r"all-reduce sends int8 between (\d) hosts", 1) == [2], job.text()
     assert 1e-5 < largest_difference(load_file(tmp_path / "weights.safetensors"), plain_weights()) < 0.01
+
+
+@thorough
+def test_the_same_command_continues_from_the_snapshots_of_two_hosts(tmp_path, monkeypatch):
+    monkeypatch.setenv(FEWER_STEPS, "70")
+    command = script(tmp_path, 1, "--checkpoint", "ck", "--resume", "--snapshot-every", "1s")
+    variables = ["--env", FEWER_STEPS, "--env", FAST]
+    with two_hosts(private=True) as net:
+        with ReplanJob(tmp_path, command, [["w0"], ["w1"]], net=net, more=variables) as first:
+            first.wait_for_training(0, 20)
+            for pid in [first.process.pid, *first.processes()]:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        assert not list(tmp_path.glob("ck/step-*"))
+        with ReplanJob(tmp_path, command, [["w0"], ["w1"]], net=net, more=variables) as second:
+            finish_like_a_plain_loop(second)
+    assert second.numbers(BATCH, 0)[0] > 2, second.text()
+    assert not (tmp_path / "ck/replan-job.json").exists()
 
 
 @thorough
