@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
@@ -20,6 +21,7 @@ from tests.conftest import pytest_plugins as PLUGINS
 from tests.conftest import thorough
 from tests.helpers.local_hosts import wait_until
 from tests.helpers.nat_network import nat_hosts
+from tests.helpers.plugins import costs
 from tests.helpers.plugins.costs import read_recorded_costs
 from tests.helpers.plugins.forking.plugin import ENABLED, ROOT, SITE, start_servers
 from tests.helpers.plugins.large_files import LARGE_BYTES
@@ -342,3 +344,11 @@ def test_a_free_port_is_given_out_once_and_a_job_can_listen_on_it(monkeypatch: p
         with pytest.raises(OSError, match="are in use"):
             free_port()
     socket.create_server(("127.0.0.1", port)).close()
+
+
+def test_a_child_that_has_ended_counts_before_it_is_reaped():
+    with subprocess.Popen(["sh", "-c", "i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done"]) as child:
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        zombie = psutil.Process(child.pid)
+        with mock.patch.object(psutil.Process, "children", side_effect=[[zombie], []]):  # without other tests' servers
+            assert costs._cpu_seconds_of_running_descendants() == sum(zombie.cpu_times()[:4]) > 0

@@ -41,7 +41,8 @@ def _cpu_seconds_of_running_descendants() -> float:
     descendants = []
     for child in psutil.Process().children():
         with suppress(psutil.Error):
-            if FORK_SERVER_MODULE not in child.cmdline():
+            # A zombie has no command line. Left out, it would be charged again to the test that reaps it.
+            if child.status() == psutil.STATUS_ZOMBIE or FORK_SERVER_MODULE not in child.cmdline():
                 descendants += [child, *child.children(recursive=True)]
     total = 0.0
     for process in descendants:
