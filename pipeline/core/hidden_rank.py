@@ -130,7 +130,7 @@ def explain_answers() -> None:
 
 
 def _warn_of_a_stored_size() -> None:
-    """Warn once, on one rank, if a stream seems to yield only the share of rank 0."""
+    """Warn, once in a process, if a stream seems to yield only the share of rank 0."""
     if "rank" in _explained or "size" in _asked_of_group or _asked.keys() & SIZE_VARIABLES:
         return
     ranks = [name for name, true in _asked.items() if name in RANK_VARIABLES and true == "1"]
@@ -159,7 +159,7 @@ def _note_stored_sizes() -> None:
     A stream that finds no group asks nothing more, so its questions do not show whether it knows that size already.
     """
     for frame in _callers():
-        if not _runs_stream(frame):
+        if not _runs_stream(frame) or "get_world_size" in frame.f_code.co_names:
             continue
         used_globals = {name: frame.f_globals.get(name) for name in frame.f_code.co_names}
         attributes = getattr(frame.f_locals.get("self"), "__dict__", {})

@@ -234,6 +234,15 @@ def test_a_stream_that_asks_for_both_gets_no_warning(ask, capsys):
     assert capsys.readouterr().err == ""
 
 
+def test_a_stored_size_gets_no_warning_if_the_stream_asks_for_it_again(capsys):
+    class AsksAgain(StoresItsSize):
+        def __iter__(self):
+            return iter(ALL[get_rank() :: get_world_size()] if is_initialized() else ALL)
+
+    assert validation_samples(AsksAgain(None), seed=0) == ALL
+    assert capsys.readouterr().err == ""
+
+
 def test_a_collective_in_a_stream_is_refused():
     with pytest.raises(UserError, match="not all ranks read it at the same time"):
         StreamReader(Sharded(lambda: dist.all_reduce(torch.ones(1))), seed=0).read(0, 0)
