@@ -79,7 +79,8 @@ def test_a_submitted_trainer_program_has_the_stock_results(slurm: Slurm, tmp_pat
 @thorough
 def test_a_submitted_ddp_program_has_the_gradient_of_one_process(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
-    job = submit(slurm, tmp_path, "--ddp", sys.executable, "ddp.py", "--checkpoint", "mine")
+    (tmp_path / "c.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]")
+    job = submit(slurm, tmp_path, "-c", "c.yml", "--ddp", sys.executable, "ddp.py", "--checkpoint", "mine")
     assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
     assert slurm.log(job).count("of 2 with --checkpoint mine\n") == 2
     assert "sends int8 between 2 hosts" in slurm.log(job)
