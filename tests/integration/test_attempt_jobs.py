@@ -43,6 +43,14 @@ def lines(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+def global_batches(folder):
+    """Join the rows that a Trainer's ranks have seen in each step; the stages of a pipeline see the same."""
+    shares_by_step = {}
+    for attempt, step, rows in lines(folder / "shares.txt"):
+        shares_by_step.setdefault((attempt, step), set()).add(tuple(rows))
+    return [sorted(row for share in shares for row in share) for shares in shares_by_step.values()]
+
+
 def assert_equals_plain_loop(folder, batches):
     found = load_file(folder / "model.safetensors")
     (expected, rates) = script.plain_loop(batches)
@@ -77,7 +85,7 @@ def test_trainer_on_changing_layouts_equals_a_plain_loop(tmp_path):
     for steps, (placement, layout) in [(2, ("2x2", None)), (2, THREE_BY_ONE), (3, UNEQUAL), (3, TWO_BY_TWO)]:
         launch(tmp_path, (script.__file__, "trainer", steps), placement, layout, status=STOPPED)
     launch(tmp_path, (script.__file__, "trainer", 0), "1x1", {})  # the last attempt was stopped after its last step
-    batches = lines(tmp_path / "batches.txt")
+    batches = global_batches(tmp_path)
     assert list(map(len, batches)) == [16, 16, 16, 10] * 2 + [16, 16] and (tmp_path / "steps.txt").read_text() == "10"
     for epoch in (batches[:4], batches[4:8]):
         assert sorted(index for batch in epoch for index in batch) == list(range(script.SAMPLES))
@@ -89,7 +97,7 @@ def test_a_killed_trainer_is_relaunched_and_resumes_its_last_checkpoint(tmp_path
     command = ("-w", "2", "--replan", sys.executable, script.__file__, "trainer", "4", "--placement", "1x2")
     done = heturun(*command, cwd=tmp_path, KILLS="1", KEYWORDS='{"save_steps": 3}')
     assert done.returncode == 0 and "relaunch 1" in done.stdout + done.stderr, done.stdout + done.stderr
-    batches = lines(tmp_path / "batches.txt")
+    batches = global_batches(tmp_path)
     rates = lines(tmp_path / "rates.txt")
     assert batches.pop(3) == batches[3] and rates.pop(3) == rates[3] and len(batches) == 10
     (tmp_path / "rates.txt").write_text("\n".join(map(str, rates)))

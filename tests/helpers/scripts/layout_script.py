@@ -107,9 +107,9 @@ def with_trainer(model, optimizer, scheduler):
 
     class Recording(heturun.Trainer):
         def training_step(self, model, inputs, num_items_in_batch=None):
-            if self.is_world_process_zero():
-                with open("batches.txt", "a") as file:
-                    print([TOKENS.tolist().index(row) for row in inputs["input_ids"].tolist()], file=file)
+            rows = [TOKENS.tolist().index(row) for row in inputs["input_ids"].tolist()]
+            with open("shares.txt", "a") as file:
+                print(json.dumps([os.environ.get("HETURUN_ATTEMPT"), self.state.global_step, rows]), file=file)
             return super().training_step(model, inputs, num_items_in_batch)
 
     arguments = transformers.TrainingArguments(
