@@ -109,7 +109,7 @@ def with_trainer(model, optimizer, scheduler):
         def training_step(self, model, inputs, num_items_in_batch=None):
             rows = [TOKENS.tolist().index(row) for row in inputs["input_ids"].tolist()]
             with open("shares.txt", "a") as file:
-                print(json.dumps([os.environ.get("HETURUN_ATTEMPT"), self.state.global_step, rows]), file=file)
+                print(json.dumps([os.environ.get("HETURUN_REPLAN"), self.state.global_step, rows]), file=file)
             return super().training_step(model, inputs, num_items_in_batch)
 
     arguments = transformers.TrainingArguments(
