@@ -414,6 +414,8 @@ def describe_run(plan: RunPlan, world: World) -> str:
         parts.append(f"{plan.settings.microbatches_text} micro-batches in batches of {plan.settings.batch_size_text}")
     elif spec.microbatches > 1:
         parts.append(f"{spec.microbatches} micro-batches a batch")
+    if len(set(plan.batch.sizes)) > 1 and not plan.batch.has_own_counts:
+        parts.append(f"batches of {plan.settings.batch_size_text}")
     if spec.extra_in_flight or spec.in_flight:
         parts.append(f"{pipedream_window(0, spec)} batches in flight")
     if spec.norm:
