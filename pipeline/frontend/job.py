@@ -92,7 +92,7 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     if amp_source != "trainer" and _has_script_group(wrapper):
         join_script_group(world, wrapper)
     elif identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
-        take_over()
+        take_over(keeps_group=_has_group_of_a_job())
     if world.size > 1:
         use_threads(world)
         if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress
@@ -100,9 +100,13 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     return world
 
 
+def _has_group_of_a_job() -> bool:
+    return dist.is_initialized() and any(world.job_group is dist.group.WORLD for world in _worlds)
+
+
 def _has_script_group(wrapper: DistributedDataParallel | None) -> bool:
     """Return whether the script has made torch's default process group for data parallelism of its own."""
-    if not dist.is_initialized() or any(world.job_group is dist.group.WORLD for world in _worlds):
+    if not dist.is_initialized() or _has_group_of_a_job():
         return False
     if has_own_group():  # under torchrun, TrainingArguments start Accelerate's group unasked
         return wrapper is not None or has_prepared_loader()

@@ -56,8 +56,12 @@ def has_prepared_loader() -> bool:
     return any(type(referrer) in classes and referrer._dataloaders for referrer in referrers)
 
 
-def take_over() -> None:
-    """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own."""
+def take_over(*, keeps_group: bool = False) -> None:
+    """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own.
+
+    Args:
+        keeps_group: whether Accelerate has only found the group of an earlier job, which still needs it to close.
+    """
     module = sys.modules.get(STATE_MODULE)
     if module is None or not module.PartialState._shared_state:
         return
@@ -67,7 +71,7 @@ def take_over() -> None:
     from pipeline.torch_internals import default_store
 
     _adapt(module)
-    if dist.is_initialized():
+    if dist.is_initialized() and not keeps_group:
         me = identify_quietly(os.environ)
         adopt_store(me, default_store())
         dist.destroy_process_group()

@@ -153,6 +153,30 @@ def test_a_half_converted_script_keeps_its_group_and_equals_a_plain_loop(tmp_pat
     assert (tmp_path / "loop.safetensors").exists()
 
 
+PIPELINE_THEN_TRAINER = """
+import heturun, torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+rows = [{"x": torch.full((2,), index / 8)} for index in range(8)]
+model = Model(2, 1)
+left_open = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=2)
+left_open.evaluate(rows)
+arguments = transformers.TrainingArguments("out", per_device_train_batch_size=2, num_train_epochs=1, use_cpu=True)
+assert heturun.Trainer(Model(2, 1), arguments, train_dataset=rows).train().global_step == 2
+"""
+
+
+@thorough
+def test_under_torchrun_a_trainer_follows_a_pipeline_whose_group_accelerate_has_found(tmp_path):
+    pytest.importorskip("transformers", minversion="5.15")
+    (tmp_path / "both.py").write_text(PIPELINE_THEN_TRAINER)
+    words = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "both.py"]
+    options = {"cwd": tmp_path, "env": clean_environment(), "timeout": JOB_LIMIT_S}
+    done = subprocess.run(words, capture_output=True, text=True, **options)
+    assert done.returncode == 0, done.stderr
+
+
 def small_model(norm=nn.Identity):
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(4, 4), norm(4), nn.Linear(4, 3))
