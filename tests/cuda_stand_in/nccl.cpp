@@ -20,6 +20,8 @@ namespace {
 
 constexpr int SYSTEM_ERROR = 2;
 constexpr int INVALID_USAGE = 5;
+constexpr int NO_COLOR = -1;
+constexpr int MAX_RANKS = 64;  // of a communicator that is split
 constexpr long RING_SIZE = 4096;  // more than the transfers of two groups
 constexpr size_t TYPE_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};  // by ncclDataType_t
 
@@ -51,9 +53,18 @@ struct Arrivals {
     Arrival ring[RING_SIZE];
 };
 
+// A rank's part in a split. A new communicator takes the id of its first member.
+struct SplitRequest {
+    int color;
+    int key;
+    UniqueId id;
+};
+
 struct SharedState {
     std::atomic<int> connected;
     Arrivals arrivals[2][2];  // by rank and role
+    std::atomic<long> split_calls;
+    SplitRequest split_requests[2][MAX_RANKS];  // by the split's parity, since a rank may be one split ahead
 };
 
 struct Communicator {
@@ -64,6 +75,7 @@ struct Communicator {
     int sms;
     double bytes_per_s;
     long launched[2] = {};  // by role
+    long splits = 0;
 };
 
 struct Transfer {
@@ -165,6 +177,28 @@ int ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id, i
         sms = config->max_ctas;
     }
     return answer(communicator, new Communicator{shared, atol(id.name), rank, size, sms, bytes_per_s});
+}
+
+// Blocks the host until all ranks of the parent have called it, also those that join no new communicator.
+int ncclCommSplit(Communicator* parent, int color, int key, Communicator** communicator, const Config* config) {
+    if (parent->size > MAX_RANKS) return INVALID_USAGE;
+    SplitRequest* requests = parent->shared->split_requests[++parent->splits % 2];
+    requests[parent->rank] = {color, key, {}};
+    ncclGetUniqueId(&requests[parent->rank].id);
+    parent->shared->split_calls++;
+    while (parent->shared->split_calls < parent->splits * parent->size) usleep(1000);
+    *communicator = nullptr;
+    if (color == NO_COLOR) return SUCCESS;
+
+    UniqueId id = {};
+    int size = 0;
+    int rank = 0;
+    for (int other = 0; other < parent->size; other++) {
+        if (requests[other].color != color) continue;
+        if (size++ == 0) id = requests[other].id;
+        rank += std::pair(requests[other].key, other) < std::pair(key, parent->rank);
+    }
+    return ncclCommInitRankConfig(communicator, size, id, rank, config);
 }
 
 int ncclCommGetAsyncError(Communicator*, int* error) { return answer(error, SUCCESS); }
