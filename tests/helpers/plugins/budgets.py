@@ -17,7 +17,7 @@ import pytest
 
 from tests.helpers.plugins.costs import COSTS, Costs, plain_id
 
-# About twice what the tiers use, since jobs that wait on a busy machine also poll for longer.
+# Well above what the tiers use, since jobs that wait on a busy machine also poll for longer.
 BUDGETS_S = {"quick": 1200, "ci": 6600, "long": 28000}
 REFERENCE_LOAD_S = 0.02
 LOAD_EVERY_S = 5.0
