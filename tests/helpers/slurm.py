@@ -106,6 +106,7 @@ class Slurm:
     def start_again(self, job: str) -> None:
         """Wait until the job has been requeued, and lift the delay that Slurm puts before its next start."""
         self.wait_for(job, lambda fields: fields["JobState"] == "PENDING" and fields["Restarts"] != "0")
+        time.sleep(2)  # Slurm may fail a start in the same second as the requeue, before the script runs
         self.run("scontrol", "update", f"job={job}", "StartTime=now")  # fails if the job has just started by itself
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, ROOT
 from tests.helpers.scripts import algorithms_script
 from tests.helpers.scripts.algorithms_script import ONE_PIPELINE, assert_equals_reference
-from tests.helpers.slurm import Slurm, private_slurm
+from tests.helpers.slurm import WAIT_S, Slurm, private_slurm
 from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
 from tests.integration.test_ddp_option_jobs import DDP_SCRIPT
 
@@ -34,6 +35,11 @@ def cluster() -> Iterator[Slurm]:
 
 @pytest.fixture
 def slurm(cluster: Slurm) -> Iterator[Slurm]:
+    """The cluster, once the last test's jobs have freed its nodes."""
+    deadline = time.monotonic() + WAIT_S
+    while left := cluster.output_of("squeue", "-h").strip():
+        assert time.monotonic() < deadline, left
+        time.sleep(0.3)
     yield cluster
     if jobs := cluster.output_of("squeue", "-h", "-o", "%A").split():
         cluster.run("scancel", "--full", "--signal=KILL", *jobs)
@@ -181,8 +187,7 @@ def test_an_elastic_job_that_loses_a_worker_completes(slurm: Slurm, tmp_path: Pa
 @thorough
 def test_srun_starts_the_ranks_quietly_at_master_addr(slurm: Slurm, tmp_path: Path) -> None:
     srun = ("env", f"MASTER_ADDR={slurm.net.addresses['w0']}", "MASTER_PORT=23456", "srun", "-N2", "--mpi=pmi2")
-    # With --quiet, srun does not say that it has queued the job; the ranks' output stays.
-    done = slurm.run(*srun, "--quiet", *TRAIN, "--placement", "2x1", "--max-steps", "3", cwd=tmp_path)
+    done = slurm.run(*srun, *TRAIN, "--placement", "2x1", "--max-steps", "3", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
