@@ -159,10 +159,13 @@ def _note_stored_sizes() -> None:
     A stream that finds no group asks nothing more, so its questions do not show whether it knows that size already.
     """
     for frame in _callers():
-        if not _runs_stream(frame) or "get_world_size" in frame.f_code.co_names:
+        if not _runs_stream(frame):
             continue
-        used_globals = {name: frame.f_globals.get(name) for name in frame.f_code.co_names}
+        used_names = frame.f_code.co_names
+        used_globals = {name: frame.f_globals.get(name) for name in used_names}
         attributes = getattr(frame.f_locals.get("self"), "__dict__", {})
+        if "get_world_size" in used_names:  # it asks for the size again, so a stored one matters only if it is used
+            attributes = {name: attributes.get(name) for name in used_names}
         for name, value in {**used_globals, **frame.f_locals, **attributes}.items():
             if type(value) is int and value > 1 and _SIZE_NAME.fullmatch(name):
                 _stored_sizes[name] = value

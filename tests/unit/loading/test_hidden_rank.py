@@ -243,6 +243,16 @@ def test_a_stored_size_gets_no_warning_if_the_stream_asks_for_it_again(capsys):
     assert capsys.readouterr().err == ""
 
 
+def test_a_stream_that_prefers_its_stored_size_to_the_groups_gets_the_warning(capsys):
+    class PrefersItsOwn(StoresItsSize):
+        def __iter__(self):
+            rank = get_rank() if is_initialized() else 0
+            return iter(ALL[rank :: self.world_size or get_world_size()])
+
+    assert validation_samples(PrefersItsOwn(None), seed=0) == [0, 4, 8]
+    assert "a stream with world_size = 4 asks for its rank" in capsys.readouterr().err
+
+
 def test_a_collective_in_a_stream_is_refused():
     with pytest.raises(UserError, match="not all ranks read it at the same time"):
         StreamReader(Sharded(lambda: dist.all_reduce(torch.ones(1))), seed=0).read(0, 0)
