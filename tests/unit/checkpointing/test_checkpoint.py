@@ -217,31 +217,43 @@ def test_unfinished_checkpoint_is_ignored_and_removed_by_the_next_save(tmp_path:
     assert not unfinished.exists()
 
 
+def has_unfinished_save(directory: Path) -> bool:
+    """Return whether the newest step's folder is hidden; an older one is hidden while it is being removed."""
+    names = [path.name for path in directory.glob("*step-*")]
+    newest = max(names, key=lambda name: name.lstrip("."))
+    return newest.startswith(".")
+
+
 @thorough(except_cases=["2"])
 @pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2])
 def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path, size: int) -> None:
     rng = random.Random(size)
-    unfinished = 0
-    for kill in range(10 if size == 1 else 4):
+    random_kills = 10 if size == 1 else 4
+    for kill in range(random_kills + 20):
+        is_aimed = kill >= random_kills  # the random ones may all fall between two saves
         directory = tmp_path / f"c{kill}"
         ranks = start(save_for_ever, tmp_path, directory, size)
         assert all(conn.poll(60) and conn.recv() == "going" for _, conn in ranks)
-        deadline = monotonic() + rng.uniform(0, 0.1)
-        while monotonic() < deadline:
+        sleep(rng.uniform(0, 0.1))
+        deadline = monotonic() + 60
+        while is_aimed and not has_unfinished_save(directory):
+            assert monotonic() < deadline, "no save has begun"
             sleep(0.001)
         for process, _ in ranks:
             os.kill(process.pid, signal.SIGKILL)
         for process, _ in ranks:
             process.join(30)
-        unfinished += any(path.name.startswith(".step-") for path in directory.iterdir())
+        was_interrupted = has_unfinished_save(directory)
         folder = dcp.latest(directory)
         step = dcp.read_values(folder)["update"]
         assert_loads(folder, {f"model.w{rank}": torch.full((20_000,), float(step)) for rank in range(size)})
         assert step >= 1 and folder.name == f"step-{step:08d}"
         save_one(directory, step + 1)
         assert_is_step(dcp.latest(directory), step + 1)
-    assert unfinished, "no kill came in the middle of a save: the test shows nothing"
+        if is_aimed and was_interrupted:
+            return
+    pytest.fail("no aimed kill came in the middle of a save")
 
 
 def load_error(folder: Path, wanted: dict[str, Tensor]) -> str:
