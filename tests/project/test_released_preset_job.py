@@ -28,7 +28,6 @@ FIXTURES = Path(__file__).parents[1] / "releases"
 JOB = FIXTURES / "3738643f/stopped_preset"
 UNRELATED_WARNINGS = ("--device cuda", "ImageNet has")
 REPEATABLE_JOBS = (FIXTURES / "b7731d82/stopped_zb_h1", FIXTURES / "b7731d82/stopped_powersgd")
-HAS_TORCH_OF_FIXTURES = torch.__version__.startswith("2.14.")
 
 each_job = pytest.mark.parametrize("job", [JOB, *REPEATABLE_JOBS], ids=lambda job: job.name)
 each_repeatable_job = pytest.mark.parametrize("job", REPEATABLE_JOBS, ids=lambda job: job.name)
@@ -57,12 +56,10 @@ def exported(folder):
 
 
 def released_ending(job, folder):
-    """Return the weights and the metrics file with which the release ends a job under the installed torch.
+    """Return the weights and the metrics file with which the release ends a job on this machine.
 
-    Another torch rounds differently, which these jobs amplify to 3e-4, so the release then runs again.
+    The stored ones will not do: another CPU or torch rounds differently, which these jobs amplify to 3e-4.
     """
-    if HAS_TORCH_OF_FIXTURES:
-        return load_file(job / "finished.safetensors"), job / "finished.jsonl"
     release = job.parent.name
     try:
         check_out(release, folder)
@@ -117,8 +114,7 @@ def test_a_journal_is_read_whole_and_continued(job, tmp_path):
     assert path.read_text().splitlines()[:-1] == lines
 
 
-@pytest.mark.integration
-@pytest.mark.forkable(enabled=HAS_TORCH_OF_FIXTURES)  # a fork server holds today's code
+@pytest.mark.integration  # not forkable: a fork server holds today's code
 @thorough(except_cases=["stopped_zb_h1"])
 @each_repeatable_job
 def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
