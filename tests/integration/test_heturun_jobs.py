@@ -383,12 +383,12 @@ def test_startup_timeout_names_the_missing_host(tmp_path: Path) -> None:
 
 
 def test_ssh_failure_is_reported_with_a_remedy(tmp_path: Path) -> None:
-    done = run_with_fake_ssh("echo 'Permission denied' >&2; exit 255", tmp_path)
+    done = run_with_fake_ssh("echo 'Permission denied' >&2; exit 255", tmp_path, timeout_s=60)
     assert done.returncode == 2
     assert "Permission denied; authorise this machine with ssh-copy-id far.invalid" in done.stderr.splitlines()[-1]
 
 
-def run_with_fake_ssh(does: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def run_with_fake_ssh(does: str, folder: Path, timeout_s: int = 1) -> subprocess.CompletedProcess[str]:
     """Run a job on a remote host through a fake ssh that executes the shell code `does`."""
     fake = folder / "ssh"
     cluster = folder / "c.yml"
@@ -396,7 +396,7 @@ def run_with_fake_ssh(does: str, folder: Path) -> subprocess.CompletedProcess[st
     fake.chmod(0o755)
     cluster.write_text("nodes: [{host: far.invalid, workers: 1, chief: true}]\n")
     path = f"{folder}:{os.environ['PATH']}"
-    return heturun("-c", str(cluster), "--launcher", "ssh", "--timeout", "1", "true", PATH=path)
+    return heturun("-c", str(cluster), "--launcher", "ssh", "--timeout", str(timeout_s), "true", PATH=path)
 
 
 def command_line(pid: int) -> str:

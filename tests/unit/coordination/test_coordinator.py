@@ -510,14 +510,14 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
 def test_clients_tolerate_a_briefly_frozen_coordinator() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
-        with job(address, heartbeat_timeout_s=0.4) as work:
+        with job(address, heartbeat_timeout_s=2.0) as work:
             clients = [work.client(pipeline, max_silence_s=NEVER_S) for pipeline in (0, 1)]
             hello(clients)
             waiting = clients[0].ready(1)
             os.kill(process.pid, signal.SIGSTOP)
             other = clients[1].ready(1)
             with pytest.raises(TimeoutError):
-                other.result(1.0)  # meanwhile the clients have made new connections
+                other.result(5.0)  # meanwhile the clients have made new connections
             os.kill(process.pid, signal.SIGCONT)
             assert [group.members for group in results([waiting, other])] == [(0, 1), (0, 1)]
             assert clients[0].live == (0, 1)

@@ -327,7 +327,8 @@ def test_unresponsive_process_is_not_polled_again() -> None:
         def send(self, message: channel.ControlMessage) -> None:
             self.asked += 1
             if self is awake:
-                threading.Thread(target=poller.record_reply, args=(0, [{"asked": self.asked}])).start()
+                self.replying = threading.Thread(target=poller.record_reply, args=(0, [{"asked": self.asked}]))
+                self.replying.start()
 
     poller = StatusPoller()
     awake = FakeChannel()
@@ -336,6 +337,7 @@ def test_unresponsive_process_is_not_polled_again() -> None:
     assert poller.poll(within_s=60.0)[0].rows == [{"asked": 1}]
     poller.connected(1, frozen)  # type: ignore[arg-type]
     poller.poll(within_s=0.01)
+    awake.replying.join()
     poller.poll(within_s=60.0)
     assert (awake.asked, frozen.asked) == (3, 1)
     poller.disconnected(0, awake)  # type: ignore[arg-type]

@@ -323,11 +323,12 @@ def test_a_restarted_pipeline_takes_part_at_its_new_address() -> None:
 
 
 def test_timeout_names_the_missing_peers() -> None:
-    with (
-        communicators(3, timeout_s=0.2) as made,
-        pytest.raises(PeerLost, match=r"pipeline 0 waited 0\.2 s for the weights of pipeline 1, pipeline 2 in round 7"),
-    ):
-        made[0].average(torch.ones(1), (0, 1, 2), 7)
+    expected = r"pipeline 0 waited 1 s for the weights of pipeline 1, pipeline 2 in round 7"
+    with communicators(3) as made:
+        averages(made, {pipeline: torch.ones(3) for pipeline in range(3)}, 6)  # connects them, which may take long
+        made[0].timeout_s = 1
+        with pytest.raises(PeerLost, match=expected):
+            made[0].average(torch.ones(3), (0, 1, 2), 7)
 
 
 def test_clean_shutdown_breaks_groups_without_a_failure_report() -> None:
