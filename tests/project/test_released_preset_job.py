@@ -140,6 +140,14 @@ def test_the_metrics_are_read(name, validated):
     assert (figures.global_batch, figures.gradient_age) == (8, 1)
 
 
+@each_repeatable_job
+def test_the_stored_validations_of_a_resumed_job_are_read(job):
+    stored = [event["loss"] for event in events(job / "finished.jsonl", "validation")]
+    validations = read_run(job / "finished.jsonl", warmup=1).validations
+    assert len(stored) >= 2
+    assert [each.metrics["loss"] for each in validations] == stored
+
+
 @pytest.mark.integration
 @pytest.mark.forkable
 def test_the_same_command_continues_the_job_as_its_release_did(tmp_path):

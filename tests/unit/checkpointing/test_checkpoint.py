@@ -234,14 +234,16 @@ def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path, size: int) -
         is_aimed = kill >= random_kills  # the random ones may all fall between two saves
         directory = tmp_path / f"c{kill}"
         ranks = start(save_for_ever, tmp_path, directory, size)
-        assert all(conn.poll(60) and conn.recv() == "going" for _, conn in ranks)
-        sleep(rng.uniform(0, 0.1))
-        deadline = monotonic() + 60
-        while is_aimed and not has_unfinished_save(directory):
-            assert monotonic() < deadline, "no save has begun"
-            sleep(0.001)
-        for process, _ in ranks:
-            os.kill(process.pid, signal.SIGKILL)
+        try:
+            assert all(conn.poll(60) and conn.recv() == "going" for _, conn in ranks)
+            sleep(rng.uniform(0, 0.1))
+            deadline = monotonic() + 60
+            while is_aimed and not has_unfinished_save(directory):
+                assert monotonic() < deadline, "no save has begun"
+                sleep(0.001)
+        finally:
+            for process, _ in ranks:
+                os.kill(process.pid, signal.SIGKILL)
         for process, _ in ranks:
             process.join(30)
         was_interrupted = has_unfinished_save(directory)
