@@ -28,7 +28,7 @@ from pipeline.hf_trainer.forward_passes import ForwardPasses
 from pipeline.hf_trainer.gradients import UpdateGradients
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.loss_mean import LossKind, Mean, MeanTest
-from pipeline.hf_trainer.loss_weights import without_loss_weights
+from pipeline.hf_trainer.loss_weights import loss_weights_of, without_loss_weights
 from pipeline.hf_trainer.model_methods import ModelMethods
 from pipeline.hf_trainer.step_report import StepReport
 from pipeline.hf_trainer.step_totals import StepTotals
@@ -103,7 +103,7 @@ class TrainerJob:
         options = resolve_options(options_of(args, world), [])
         check_no_optimizer_options(options.given)
         check_loop_options(options)
-        user_optimizer = UserOptimizer(model, optimizer)
+        user_optimizer = UserOptimizer(model, optimizer, unclipped=loss_weights_of(model))
         given = attempt_decisions(options.settings, world)
         if given.settings.init is not None and any(part in self._trained_in_stages for part in model.modules()):
             given = given.add(init=None, init_partial=False)  # it would undo that training

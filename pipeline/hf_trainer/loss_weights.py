@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 
 from pipeline.core import patches
 from pipeline.models.python_state import Reachable
-from pipeline.stage.weights import LOSS_WEIGHT
+
+LOSS_WEIGHT = "heturun_loss_"  # begins the names under which a model holds them; checkpoints store these
 
 
 def loss_weights_of(model: nn.Module) -> dict[str, nn.Parameter]:

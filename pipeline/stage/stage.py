@@ -49,7 +49,7 @@ from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, averaged_homes, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import LocalTies, Tie, borrow, run_hooks_of
 from pipeline.stage.weight_prediction import WeightPredictor
-from pipeline.stage.weights import LOSS_WEIGHT, Version, Weights, parameter_refs
+from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
@@ -165,7 +165,7 @@ class Stage:
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
         self._deferred = deferred_norms(self.modules)
-        self._unclipped = {number for number, slot in enumerate(self.weights.slots) if LOSS_WEIGHT in slot.name}
+        self._unclipped = frozenset[int]() if self.user_optimizer is None else self.user_optimizer.unclipped
         may_overflow = self.options.amp is torch.float16
         self._finite_statistics = FiniteStatistics(averaged_homes(self.modules) if may_overflow else ())
         self._statistics_lock = RLock()  # held while running statistics are written or copied

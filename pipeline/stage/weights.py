@@ -35,7 +35,6 @@ from pipeline.errors import UserError
 from pipeline.models.tensor_access import views_of_others
 from pipeline.torch_internals import preserving_versions
 
-LOSS_WEIGHT = "heturun_loss_"  # begins the names under which a model holds the weights of a Trainer's loss
 ForParameters = Callable[[Collection[int]], object]  # acts on the parameters with these slot numbers
 
 

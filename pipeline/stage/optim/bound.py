@@ -34,6 +34,7 @@ class BoundOptimizer:
         parameters: per slot of `weights`, the object by which the optimiser knows the parameter.
         scheduler: the optimiser's; the worker steps it.
         lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
+        unclipped: the slots whose gradients are not clipped, and do not count in the norm.
 
     Attributes:
         refusal: why the optimiser must not step these weights, if so; the worker raises it before it trains.
@@ -47,10 +48,12 @@ class BoundOptimizer:
         *,
         scheduler: LRScheduler | None = None,
         lr_factors: Sequence[float] | None = None,
+        unclipped: frozenset[int] = frozenset(),
     ) -> None:
         self.optimizer = optimizer
         self.scheduler = scheduler
         self.lr_factors = lr_factors
+        self.unclipped = unclipped
         self.refusal: str | None = None
         self._weights = weights
         self._parameters = tuple(parameters)

@@ -35,12 +35,20 @@ class UserOptimizer:
         model: the module on whose parameters the optimiser was built.
         optimizer: by default, the scheduler's.
         scheduler: stepped once per update, or once per validation if it is a `ReduceLROnPlateau`.
+        unclipped: the names of the parameters that gradient clipping leaves out.
 
     Raises:
         UserError: the three do not belong together, or stages cannot use the optimiser or the scheduler.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer | None, scheduler: LRScheduler | None = None) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | None,
+        scheduler: LRScheduler | None = None,
+        *,
+        unclipped: Collection[str] = (),
+    ) -> None:
         if scheduler is not None:
             _check_scheduler(scheduler)
             optimizer = scheduler.optimizer if optimizer is None else optimizer
@@ -56,6 +64,7 @@ class UserOptimizer:
         self.optimizer = optimizer
         self.scheduler = scheduler
         self._model = model
+        self._unclipped = frozenset(unclipped)
         self._known: set[nn.Parameter] = set()
         self.find_parameters()
 
@@ -114,7 +123,10 @@ class UserOptimizer:
         stage_parameters = {*trained_parameters, *(self._parameters[name] for name in weights.frozen)}
         for parameter in set(self._parameters.values()) - stage_parameters:
             self.optimizer.state.pop(parameter, None)
-        return BoundOptimizer(self.optimizer, weights, trained_parameters, scheduler=self.scheduler)
+        unclipped = frozenset(number for number, slot in enumerate(weights.slots) if slot.name in self._unclipped)
+        return BoundOptimizer(
+            self.optimizer, weights, trained_parameters, scheduler=self.scheduler, unclipped=unclipped
+        )
 
 
 def _check_scheduler(scheduler: object) -> None:
