@@ -13,6 +13,7 @@ is real, over Gloo between network namespaces. A setting is one of:
     ddp-int8                        stock DDP with heturun's hook
     ddp-shares, ddp-int8-shares     also with its sampler, whose shares suit --slow; the first compresses nothing
     'heturun FLAGS'                 heturun.fit with these flags, which must keep the replicas in step
+    'emulated FLAGS'                the same on a free network, slowed by --hetero link:between=replicas instead
 
 All settings run at the same time, each on a network of its own, since they mostly sleep. If `alone` is far below 100 %,
 give fewer of them or a larger --stretch.
@@ -72,7 +73,11 @@ def start(setting: str, options: argparse.Namespace, folder: Path, stack: ExitSt
     # TCP's windows are not scaled down, and would overflow a short queue.
     add_host = stack.enter_context(netns.network(burst="16kb", latency="2s"))
     kbit = options.gbit * 1e6 / SHRINK / options.stretch
-    hosts = [add_host(f"{kbit:.0f}kbit") for _ in range(options.hosts)]
+    rate: str | None = f"{kbit:.0f}kbit"
+    if setting.startswith("emulated"):
+        setting += f" --hetero link:between=replicas,bandwidth={rate}"
+        rate = None
+    hosts = [add_host(rate) for _ in range(options.hosts)]
     (folder / "log").touch()
     replicas = options.hosts * options.per_host
     processes = []
@@ -148,8 +153,10 @@ def main() -> None:
     parser.add_argument("--updates", type=int, default=3, help="how many are timed")
     options = parser.parse_args()
     for setting in options.settings:
-        if setting not in STOCK + HOOKED and setting.split()[:1] != ["heturun"]:
-            parser.error(f"{setting}: expected one of {', '.join(STOCK + HOOKED)}, or 'heturun FLAGS'")
+        if setting not in STOCK + HOOKED and setting.split()[:1] not in (["heturun"], ["emulated"]):
+            parser.error(f"{setting}: expected one of {', '.join(STOCK + HOOKED)}, 'heturun FLAGS' or 'emulated FLAGS'")
+        if setting.startswith("emulated") and options.per_host > 1:
+            parser.error(f"{setting}: every replica has an emulated link of its own; give --per-host 1")
     if options.hosts < 2 or min(options.per_host, options.gbit, options.slow, options.stretch, options.updates) <= 0:
         parser.error("expected at least 2 hosts, and positive numbers")
     if obstacle := netns.why_not():

@@ -500,7 +500,7 @@ def build_job(
         epochs=1,
         accumulate=settings.accumulate,
         hetero=hetero,
-        rules=_job_rules(settings, placement, servers=len(server_hosts)),
+        rules=_job_rules(settings, placement, hetero, servers=len(server_hosts)),
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
         lagged_norm=settings.lags_norm(workers),
         seed=settings.seed,
@@ -565,8 +565,11 @@ def _layout_fields(settings: Settings, placement: Placement, costs: StageCosts) 
     }
 
 
-def _job_rules(settings: Settings, placement: Placement, *, servers: int) -> dict[str, Any]:
-    hosts = tuple(zip_longest(*([device.host for device in devices] for devices in placement.pipelines), fillvalue=""))
+def _job_rules(settings: Settings, placement: Placement, hetero: Slowdowns, *, servers: int) -> dict[str, Any]:
+    rows = [[device.host for device in devices] for devices in placement.pipelines]
+    if hetero.replica_links:
+        rows = [[f"{host} {pipeline}" for host in row] for pipeline, row in enumerate(rows)]
+    hosts = tuple(zip_longest(*rows, fillvalue=""))
     job_rules = make_job_rules(settings, hosts, servers=servers, depths=placement.depths)
     rules = vars(job_rules) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:
@@ -578,7 +581,7 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     """Return the slowdowns that --hetero applies to this layout."""
     hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     places = [Place(worker.pipeline, worker.stage, worker.device.host) for worker in placement.workers()]
-    check_places(hetero, places)
+    check_places(hetero, places, has_servers=make_synchroniser(settings).uses_servers)
     if hetero.leaving and not elastic and placement.num_pipelines == 1:
         raise UserError(
             f"--hetero {settings.hetero}: the only pipeline leaves, and the job then ends; "

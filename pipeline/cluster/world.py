@@ -52,8 +52,10 @@ from pipeline.cluster.rendezvous import (
 from pipeline.cluster.slurm_env import unused_tasks
 from pipeline.cluster.stage_threads import StageThreads
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, bind_to_tunnel
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
+from pipeline.core.replica_link import ReplicaLink
 from pipeline.errors import PeerLost, UntrustedMessage, UserError, one_line
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
 
@@ -202,6 +204,7 @@ class World:
         self.mixes_vendors = False  # whether its peers have both NVIDIA and AMD GPUs; set by connect()
         self.uses_relay = False  # whether torch.distributed crosses hosts through the relay; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
+        self.replica_link: ReplicaLink | None = None  # that of --hetero; set on all ranks or on none
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
         self.earlier_runs = 0  # of this process; each run has keys of its own
@@ -275,6 +278,16 @@ class World:
         """The stages of this pipeline that are on other hosts."""
         mine = self._hosts[self.rank]
         return frozenset(stage for stage, host in enumerate(self.hosts_of_pipeline) if host != mine)
+
+    def replica_host(self, rank: int) -> str:
+        """Return a rank's host as its replicas see it: an emulated link or `PRETEND_HOSTS` parts those of one host."""
+        host = self._hosts[rank]
+        pipeline = self._workers[rank].pipeline
+        if self.replica_link is not None:
+            return f"{host} {pipeline}"
+        if pretended := os.environ.get(PRETEND_HOSTS):
+            return f"{host} {pipeline * int(pretended) // self.num_pipelines}"
+        return host
 
     def rank_of(self, pipeline: int, stage: int) -> int:
         return self.placement.ranks_of(pipeline)[stage]

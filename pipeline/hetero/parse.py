@@ -8,7 +8,8 @@ A profile is NAME:ARGUMENTS; several are joined with "+":
     window:host=w1,factor=3,start=30,stop=90    a slowdown between two times, in seconds of training
     turns:factor=5,lasts=10                     each pipeline in turn is slow for 10 s
     trace:speeds.csv                            speeds over time, from a file (`parse_trace`)
-    link:stage=0,bandwidth=100Mbit              a link's bandwidth in each direction
+    link:stage=0,bandwidth=100Mbit              the bandwidth between stages, in each direction
+    link:between=replicas,bandwidth=100Mbit     that of each worker to other pipelines and to parameter servers
     busy.yml                                    a list of the same, also written as slow: {stage: 1, factor: 2}
     neighbours:scale=60                         the preset config/hetero/neighbours.yml, with time sped up 60 times
 
@@ -74,13 +75,15 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
         UserError: the profile is invalid.
     """
     rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
+    links = [rule for rule in rules if isinstance(rule, Link)]
     return Slowdowns(
         pauses=tuple(rule for rule in rules if isinstance(rule, Pause | GcPause)),
         slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
         turns=tuple(rule for rule in rules if isinstance(rule, Turns)),
         spells=tuple(rule for rule in rules if isinstance(rule, SlowPeriods)),
         lengths=tuple(rule for rule in rules if isinstance(rule, Lengths)),
-        links=tuple(rule for rule in rules if isinstance(rule, Link)),
+        links=tuple(rule for rule in links if not rule.between_replicas),
+        replica_links=tuple(rule for rule in links if rule.between_replicas),
         leaving=tuple(rule for rule in rules if isinstance(rule, Preemption)),
     )
 
@@ -271,6 +274,12 @@ class _Arguments:
             raise self.error(f"bandwidth is {quoted(self.given['bandwidth'])}, not a rate above 0")
         return rate
 
+    def is_between_replicas(self) -> bool:
+        between = self.given.get("between", "stages")
+        if between not in ("stages", "replicas"):
+            raise self.error(f"between is {quoted(between)}, not stages or replicas")
+        return between == "replicas"
+
 
 def _pause(a: _Arguments) -> Pause:
     return Pause(a.selector(), a.number("probability", most=1.0), a.number("seconds"))
@@ -294,7 +303,7 @@ def _turns(a: _Arguments) -> Turns:
 
 
 def _link(a: _Arguments) -> Link:
-    return Link(a.selector(), a.rate())
+    return Link(a.selector(), a.rate(), between_replicas=a.is_between_replicas())
 
 
 def _collect(a: _Arguments) -> GcPause:
@@ -314,7 +323,7 @@ def _spells(a: _Arguments) -> SlowPeriods:
 
 
 def _flap(a: _Arguments) -> Link:
-    return Link(a.selector(), a.rate(), _spells(a))
+    return Link(a.selector(), a.rate(), _spells(a), between_replicas=a.is_between_replicas())
 
 
 def _away(a: _Arguments) -> Preemption:
@@ -343,12 +352,15 @@ _KINDS: Mapping[str, _RuleKind] = MappingProxyType(
         "window": _RuleKind(_window, ("factor", "start", "stop"), "window:host=w1,factor=3,start=30,stop=90"),
         "turns": _RuleKind(_turns, ("factor", "lasts"), "turns:factor=5,lasts=10"),
         "trace": _RuleKind(_no_rule, ("file",), "trace:FILE.csv"),
-        "link": _RuleKind(_link, ("bandwidth",), "link:stage=0,bandwidth=100Mbit"),
+        "link": _RuleKind(_link, ("bandwidth",), "link:stage=0,bandwidth=100Mbit", ("between",)),
         "collect": _RuleKind(_collect, ("every", "seconds"), "collect:every=75,seconds=0.15-0.3"),
         "lengths": _RuleKind(_lengths, ("spread",), "lengths:spread=0.2"),
         "spells": _RuleKind(_spells, _SPELL, "spells:every=600,probability=0.3,lasts=60-300,factor=2-5"),
         "flap": _RuleKind(
-            _flap, ("bandwidth", *_SPELL), "flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10"
+            _flap,
+            ("bandwidth", *_SPELL),
+            "flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10",
+            ("between",),
         ),
         "away": _RuleKind(_away, ("stays", "lasts"), "away:stays=9360,lasts=180-600"),
     }

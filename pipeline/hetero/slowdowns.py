@@ -31,6 +31,7 @@ _PAUSES = 0x5D31
 _SPELLS = 0x5D32
 _LENGTHS = 0x5D33
 _LIVES = 0x5D34
+_REPLICA_SPELLS = 0x5D35
 LAST = -1  # stands for the last pipeline or stage until `Slowdowns.on` resolves it
 AnyRule = TypeVar("AnyRule", bound="Rule")
 
@@ -220,11 +221,16 @@ class Lengths:
 
 @dataclass(frozen=True)
 class Link:
-    """A bandwidth limit in bytes per second, per direction, on links between stages; `spells` lowers it at times."""
+    """A bandwidth limit in bytes per second, per direction; `spells` lowers it at times.
+
+    It applies to the links between stages, or with `between_replicas` to each selected worker's own link to the other
+    pipelines and the parameter servers.
+    """
 
     selector: Selector
     bandwidth: float
     spells: SlowPeriods | None = None
+    between_replicas: bool = False
 
     def rate(self, at_s: float, pipeline: int, *key: int) -> float:
         """Return the bandwidth at `at_s`."""
@@ -290,6 +296,7 @@ class Slowdowns:
     spells: tuple[SlowPeriods, ...] = ()
     lengths: tuple[Lengths, ...] = ()
     links: tuple[Link, ...] = ()
+    replica_links: tuple[Link, ...] = ()
     leaving: tuple[Preemption, ...] = ()
     seed: int = 0
 
@@ -311,6 +318,7 @@ class Slowdowns:
             spells=known(self.spells),
             lengths=known(self.lengths),
             links=known(self.links),
+            replica_links=known(self.replica_links),
             leaving=known(self.leaving),
             seed=seed,
         )
@@ -350,6 +358,14 @@ class Slowdowns:
         stream = (self.seed, _SPELLS, source.stage)
         return min((link.rate(at_s, source.pipeline, *stream, i) for i, link in links), default=None)
 
+    def replica_bandwidth(self, where: Place, at_s: float | None = None) -> float:
+        """Return the bytes per second of a worker's link to the replicas at `at_s`, or its peak; inf if unlimited."""
+        links = [(i, link) for i, link in enumerate(self.replica_links) if link.selector.includes(where)]
+        if at_s is None:
+            return min((link.bandwidth for _, link in links), default=math.inf)
+        stream = (self.seed, _REPLICA_SPELLS, where.stage)
+        return min((link.rate(at_s, where.pipeline, *stream, i) for i, link in links), default=math.inf)
+
     def lifetime(self, where: Place, number: int) -> Lifetime | None:
         """Return the lifetime of a pipeline's incarnation `number`, or None if it is never preempted."""
         lives = [
@@ -361,7 +377,7 @@ class Slowdowns:
 
     def first_s(self, places: Sequence[Place]) -> float:
         """Return the time of training at which any rule first takes effect in this layout."""
-        if self.pauses or self.lengths or any(link.spells is None for link in self.links):
+        if self.pauses or self.lengths or any(link.spells is None for link in (*self.links, *self.replica_links)):
             return 0.0
         firsts = [slow.first_s() for slow in self.slowdowns]
         for where in places:
@@ -371,10 +387,10 @@ class Slowdowns:
             firsts += [where.pipeline * rule.lasts_s for rule in self.turns if rule.selector.includes(where)]
             spells = enumerate(self.spells)
             firsts += [rule.first_s(where.pipeline, *stream, i) for i, rule in spells if rule.selector.includes(where)]
-            links = [
-                (i, link.spells) for i, link in enumerate(self.links) if link.spells and link.selector.includes(where)
-            ]
-            firsts += [rule.first_s(where.pipeline, *stream, where.stage, i) for i, rule in links]
+            for links, key in ((self.links, _SPELLS), (self.replica_links, _REPLICA_SPELLS)):
+                for i, link in enumerate(links):
+                    if link.spells and link.selector.includes(where):
+                        firsts.append(link.spells.first_s(where.pipeline, self.seed, key, where.stage, i))
         return min(firsts, default=math.inf)
 
     def stretches(self, where: Place) -> bool:
@@ -393,7 +409,7 @@ class Slowdowns:
         return {edge: limit for edge, limit in limits.items() if limit is not None}
 
 
-def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
+def check_places(profile: Slowdowns, places: Sequence[Place], *, has_servers: bool = True) -> None:
     """Raise `UserError` if a rule selects nothing in this layout, since a typo would silently have no effect."""
     rows = defaultdict[int, list[Place]](list)
     for place in places:
@@ -401,7 +417,18 @@ def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
     pairs = [(a, b) for row in rows.values() for a, b in permutations(row, 2) if a.stage != b.stage]
     profile = profile.on(places, seed=0)
     slowing = (*profile.pauses, *profile.slowdowns, *profile.turns, *profile.spells, *profile.lengths, *profile.leaving)
-    idle = [rule.selector for rule in slowing if not any(rule.selector.includes(place) for place in places)]
+    if profile.replica_links and len(rows) == 1 and not has_servers:
+        raise UserError(
+            f"--hetero {profile.replica_links[0].selector.text}: one pipeline has no replicas to send to; "
+            "choose a layout with more pipelines, or leave out between=replicas"
+        )
+    if profile.links and not pairs:
+        raise UserError(
+            f"--hetero {profile.links[0].selector.text}: selects nothing in this layout, which has no links between "
+            "stages; add between=replicas to slow the links between pipelines"
+        )
+    of_workers = (*slowing, *profile.replica_links)
+    idle = [rule.selector for rule in of_workers if not any(rule.selector.includes(place) for place in places)]
     idle += [link.selector for link in profile.links if not any(link.selector.joins(a, b) for a, b in pairs)]
     if idle:
         raise UserError(

@@ -188,6 +188,7 @@ class ElasticCollectives:
             pin_memory=world.device.type == "cuda",
             parallel_sends=world.device.type == "cuda",
             waiter=device_waiter(world),
+            slow_link=world.replica_link,
         )
         p2p = self._make_p2p()
         self.elastic_group = ElasticGroup(
@@ -248,7 +249,7 @@ class ElasticCollectives:
 
     def _rules(self) -> JobRules:
         world = self.world
-        rows = [[world.places[rank].host for rank in world.placement.ranks_of(p)] for p in range(world.num_pipelines)]
+        rows = [[world.replica_host(rank) for rank in world.placement.ranks_of(p)] for p in range(world.num_pipelines)]
         by_stage = tuple(zip_longest(*rows, fillvalue=""))
         rules = make_job_rules(
             self.settings, by_stage, servers=len(world.identity.servers), depths=world.placement.depths
@@ -274,9 +275,11 @@ class ElasticCollectives:
         if not servers:
             return
         local = [server(number) for number, host in enumerate(servers) if host == world.host]
+        if world.replica_link is not None:  # the servers are at its other end
+            local = []
+        workers = [place.host for place in world.places]
         for endpoint in group.endpoints:
-            hosts = self._hosts_of(endpoint)
-            workers = [place.host for place in world.places]
+            hosts = [workers[rank] for rank in self._ranks_of(endpoint)]
             shares = sharding.shares(kind, servers=servers, stage=hosts, workers=workers)
             name = "section" if group.sections else "stage"
             number = endpoint.section if group.sections else world.stage
@@ -291,11 +294,15 @@ class ElasticCollectives:
                 endpoint.local_servers = LocalServers(endpoint.p2p, local, report=self._report_no_shared_memory)
 
     def _hosts_of(self, endpoint: Endpoint) -> list[str]:
-        """Return the host of an endpoint's section in each pipeline."""
+        """Return the host of an endpoint's section in each pipeline, as the replicas see it."""
+        return [self.world.replica_host(rank) for rank in self._ranks_of(endpoint)]
+
+    def _ranks_of(self, endpoint: Endpoint) -> list[int]:
+        """Return the rank that holds an endpoint's section in each pipeline."""
         world = self.world
         number = endpoint.section
         stages = [world.stage] * world.num_pipelines if number is None else self.elastic_group.sections[number].workers
-        return [world.places[world.rank_of(pipeline, stage)].host for pipeline, stage in enumerate(stages)]
+        return [world.rank_of(pipeline, stage) for pipeline, stage in enumerate(stages)]
 
     def _watch_servers(self) -> None:
         """Start a health check of each replicated server, to detect its loss and its return."""

@@ -24,11 +24,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import BUCKET_BYTES, CODEC_BUCKET_BYTES, INT8, codec_in_effect
+from pipeline.core.replica_link import ReplicaLink
 from pipeline.errors import UserError
 from pipeline.replicas.all_reduce import AllReduce, FlatMean, Mean, Timeout, TorchAllReduce, has_nccl
 from pipeline.replicas.buckets import Bucket, Traffic, flat_traffic, make_buckets, two_level_traffic
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, NcclInt8Mean, exchange_stream, largest_quantised
+from pipeline.replicas.paced_mean import PacedMean
 from pipeline.replicas.rounding_watch import Matrix, RoundingWatch
 from pipeline.stage.profiler_ranges import profiler_range
 from pipeline.stage.weights import Weights
@@ -89,6 +91,7 @@ class GradientReducer:
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
         rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
+        link: the emulated link of --hetero, also on all ranks or on none.
 
     Attributes:
         updates_without_overlap: in this many further updates, buckets leave only with the backward's last gradient.
@@ -107,6 +110,7 @@ class GradientReducer:
         timeout_s: float = 300.0,
         description: str = "the replicas of this stage",
         rendezvous: HostRendezvous | None = None,
+        link: ReplicaLink | None = None,
     ) -> None:
         everything = range(len(weights.slots))
         sections = (
@@ -118,6 +122,7 @@ class GradientReducer:
         self._group = weakref.ref(last)
         self._replicas = dist.get_world_size(last)
         self._late = late
+        self._link = link
         self._bucket_bytes = bucket_bytes
         self._codec = codec
         self._exact_limit = exact_limit
@@ -167,7 +172,9 @@ class GradientReducer:
         host_groups = None
         if section.rendezvous is not None:
             shared = section.rendezvous.connect(specs, timeout, on_cpu=device.type == "cpu")
-            if self._codec == INT8:
+            if self._link is not None:
+                host_groups = section.rendezvous.host_groups(is_wanted=bool(specs), nccl=False)
+            elif self._codec == INT8:
                 host_groups = section.rendezvous.host_groups(is_wanted=largest > 0 and not shared, nccl=self._nccl)
         if section.group is None or not specs:
             return
@@ -195,7 +202,13 @@ class GradientReducer:
             return FlatMean(group, self._replicas, timeout, nccl=self._nccl)
         if self._side_stream is not None:
             return NcclInt8Mean(host_groups, largest, self._side_stream)
-        return GlooInt8Mean(host_groups, largest, timeout)
+        if self._link is None:
+            return GlooInt8Mean(host_groups, largest, timeout)
+        assert host_groups.between is not None, "every replica counts as a host"
+        inner: Mean = FlatMean(host_groups.between, self._replicas, timeout)
+        if largest:
+            inner = GlooInt8Mean(host_groups, largest, timeout)
+        return PacedMean(inner, self._link.outgoing, self._replicas, timeout)
 
     def warm_up(self) -> None:
         """Reduce the empty buckets, so that NCCL connects and kernels load now, and not amid a step's transfers."""

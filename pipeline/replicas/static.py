@@ -18,6 +18,7 @@ from pipeline.core.all_reduce_codecs import INT8, describe_codec, describe_exact
 from pipeline.core.gpu_setup_errors import starting_nccl
 from pipeline.core.log import get_logger
 from pipeline.core.sections import Sections
+from pipeline.errors import UserError
 from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource
 from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
@@ -103,6 +104,11 @@ class StaticReplicas:
         if self._pipelines == 1:
             return NoReducer()
         world = self._collectives.world
+        if world.uses_nccl and world.replica_link is not None:
+            raise UserError(
+                "--hetero with between=replicas cannot slow NCCL, which carries this all-reduce; "
+                "give --device cpu, or try the link in heturun simulate"
+            )
         if world.uses_nccl:  # NCCL sets up now, not amid the transfers of a step
             for part in self._sections:
                 with starting_nccl():
@@ -134,7 +140,13 @@ class StaticReplicas:
                 )
             )
         reducer = GradientReducer(
-            self._stage.weights, reduced, late=late, codec=codec, exact_limit=limit, timeout_s=world.timeout_s
+            self._stage.weights,
+            reduced,
+            late=late,
+            codec=codec,
+            exact_limit=limit,
+            timeout_s=world.timeout_s,
+            link=world.replica_link,
         )
         if world.uses_nccl and codec is not None:
             with starting_nccl():

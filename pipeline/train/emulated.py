@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from numpy.typing import NDArray
 from pipeline.cluster.world import World
 from pipeline.core.actions import Op
 from pipeline.core.nccl_kernels import uses_duplex
+from pipeline.core.replica_link import ReplicaLink
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import Durations, EmulatedDevice, EmulatedHost
@@ -23,6 +25,7 @@ from pipeline.hetero.emulator.nccl import EmulatedNccl
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock, SleepClock
 from pipeline.hetero.emulator.profiled_model import profiled_model
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
+from pipeline.hetero.load import read_profile
 from pipeline.hetero.throttled_transport import ThrottledTransport
 from pipeline.loading.loader import Batch, Key
 from pipeline.models.layered import LayeredModel
@@ -165,6 +168,18 @@ def emulated_device(timing: EmulatedTiming, plan: RunPlan, *, pipeline: int, wor
     if update_s:  # a worker updates all its stages in one action
         durations[Op.UPDATE] = update_s
     return EmulatedDevice(durations, timing.clock, by_stage=by_stage, host=timing.host)
+
+
+def emulated_replica_link(settings: Settings, world: World) -> ReplicaLink | None:
+    """Return this worker's link to its replicas, or None if --hetero slows that of no worker."""
+    if not settings.hetero:
+        return None
+    slowdowns = read_profile(settings.hetero).on(world.places, seed=settings.seed)
+    if not slowdowns.replica_links:
+        return None
+    if settings.replica_transport == "nccl":
+        raise UserError("--hetero with between=replicas cannot slow NCCL; leave out --replica-transport nccl")
+    return ReplicaLink(partial(slowdowns.replica_bandwidth, world.places[world.rank]))
 
 
 def with_emulated_links(transport: Transport, settings: Settings, world: World) -> Transport:

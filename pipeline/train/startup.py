@@ -69,7 +69,7 @@ from pipeline.train.choices.schedule import choose_schedule
 from pipeline.train.choices.speed_advice import log_speed_advice
 from pipeline.train.choices.sync_differences import describe_differences
 from pipeline.train.decisions import Decisions
-from pipeline.train.emulated import emulates_nccl, with_emulated_links, with_emulated_nccl
+from pipeline.train.emulated import emulated_replica_link, emulates_nccl, with_emulated_links, with_emulated_nccl
 from pipeline.train.legacy_arguments import defaults_of_ignored_options, with_log_lines
 from pipeline.train.loop.worker import Worker
 from pipeline.train.lr.large_batch import describe_large_batch
@@ -126,6 +126,7 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
 def join_replicas(decisions: Decisions, world: World) -> tuple[Decisions, Collectives]:
     """Decide the least number of replicas, and make the collectives of this rank's process."""
     settings = decisions.settings
+    world.replica_link = emulated_replica_link(settings, world)
     if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
         decisions = decisions.add(min_replicas=world.num_pipelines)
     if settings.is_elastic_on(world.num_pipelines):
@@ -155,7 +156,7 @@ def open_worker(
         slowdowns = read_profile(settings.hetero)
     this_attempt = current_attempt(os.environ)
     if this_attempt is None or not this_attempt.is_relaunch:  # rules name the first layout
-        check_places(slowdowns, world.places)
+        check_places(slowdowns, world.places, has_servers=make_synchroniser(settings).uses_servers)
     slowdowns = slowdowns.on(world.places, seed=settings.seed)
     machine = _preemptible_machine(slowdowns, world)
     machine.come_back()

@@ -20,6 +20,7 @@ from pipeline.errors import Fenced, GroupBroken, TooFewReplicas, UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.settings import Settings
+from pipeline.train.emulated import emulated_replica_link
 from pipeline.train.plan import Task
 from pipeline.transport.local import local_transports
 from pipeline.transport.protocol import Transport
@@ -45,6 +46,7 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
     stage_threads = [StageThreads(depth, timeout_s=world.timeout_s) for depth in placement.depths]
     for worker in worlds:
         worker.stage_threads = stage_threads[worker.pipeline]
+        worker.replica_link = emulated_replica_link(settings, worker)
     # A schedule that is still to be chosen may be a V, with two stages per worker.
     stages_per_worker = 2 if task.chooses_schedule else settings.num_stages_per_worker
     transports: list[Transport] = []

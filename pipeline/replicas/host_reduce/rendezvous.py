@@ -13,18 +13,19 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.cluster.world import World
-from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.replicas.all_reduce import BucketSpec, FlatMean, Mean, Timeout
 from pipeline.replicas.host_reduce.all_reduce import HostAllReduce, bucket_offsets
 from pipeline.replicas.host_reduce.signals import Member, create_pipe, open_pipe
 from pipeline.replicas.int8_mean import GlooInt8Mean, HostGroups, largest_quantised
 from pipeline.transport.shared_memory import Handle, SharedMemoryUnavailable, attach, create, log_fallback
+
+if TYPE_CHECKING:  # it imports `cryptography`, which the hook for DDP does not need
+    from pipeline.cluster.world import World
 
 Hosts = list[list[int]]  # the ranks of a stage's replicas, host by host
 
@@ -80,9 +81,8 @@ class HostRendezvous:
             with world.waiting("setting up shared memory", range(world.size)):
                 return gather_values(value, world.job_group)
 
-        host = f"{world.host} {socket.gethostname()}"  # hosts of a cluster file stay apart, even on one machine
-        if pretended := os.environ.get(PRETEND_HOSTS):
-            host += f" {world.pipeline * int(pretended) // world.num_pipelines}"
+        # The hosts of a cluster file stay apart, even on one machine.
+        host = f"{world.replica_host(world.rank)} {socket.gethostname()}"
         return HostRendezvous(world.rank, stage, host, gather, world.group, enabled)
 
     def connect(self, specs: Sequence[BucketSpec], timeout: Timeout, *, on_cpu: bool = True) -> HostAllReduce | None:
@@ -145,7 +145,7 @@ class HostRendezvous:
         return {rank: reason for rank, reason in enumerate(self.gather(problem)) if reason}
 
     def host_groups(self, *, is_wanted: bool, nccl: bool) -> HostGroups | None:
-        """Return the groups of an int8 exchange without shared memory, if this rank wants them. All ranks call it."""
+        """Return the groups of an exchange on a thread or a side stream, if this rank wants them. All ranks call it."""
         stages: dict[tuple[int, bool], dict[str, list[int]]] = {}
         offers = self.gather([self.stage, self.host, is_wanted, nccl])
         for rank, (stage, host, wants_groups, has_nccl) in enumerate(offers):

@@ -12,9 +12,10 @@ import json
 import socket
 import struct
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
-from math import inf, prod
+from math import ceil, inf, prod
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -31,6 +32,7 @@ from pipeline.transport.protocol import DTYPES
 
 LOOPBACK_BUFFER_BYTES = 4 << 20  # holds a small model, so that the sender need not wait for the receiver
 MAX_BYTES = 1 << 40  # of one payload
+MAX_DELAY_S = 1e6  # fits a header
 ALIGNED = 64  # bytes; alignment of the tensors in a payload
 DTYPES_BY_NAME = {dtype_name(dtype): dtype for dtype in DTYPES}
 _NUMPY_DTYPES = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
@@ -49,6 +51,8 @@ class FrameKind(IntEnum):
     STATE = 4
     REPLY = 5
     REFUSED = 6  # the payload is the reason
+    # ----
+    DELAY = 7  # an emulated link delivers the next frame at the wall-clock time `round` (ns), `part` ms from now
 
 
 class Header(NamedTuple):
@@ -100,8 +104,19 @@ def send_frame(wire: Wire, header: Header, *payload: View | bytes) -> SentBytes:
         TimeoutError: the peer accepted no data before the socket's timeout.
         OSError: the connection is broken.
     """
-    head = _HEADER.pack(*header._replace(nbytes=sum(map(len, payload))))
+    nbytes = sum(map(len, payload))
+    if wire.slow_link is not None:
+        _announce_delay(wire, wire.slow_link.enqueue(nbytes))
+    head = _HEADER.pack(*header._replace(nbytes=nbytes))
     return SentBytes(wire.send(head, payload), tensor_bytes(payload))
+
+
+def _announce_delay(wire: Wire, delay_s: float) -> None:
+    """Make the receiver wait for the next frame. As on a real link, the sender waits only when the socket is full."""
+    if delay_s > 0:
+        delay_s = min(delay_s, MAX_DELAY_S)
+        due_ns = time.time_ns() + round(delay_s * 1e9)
+        wire.send(_HEADER.pack(*Header(FrameKind.DELAY, 0, 0, round=due_ns, part=ceil(delay_s * 1e3))), ())
 
 
 def receive_header(wire: Wire) -> Header:
@@ -118,6 +133,10 @@ def receive_header(wire: Wire) -> Header:
         raise ConnectionError(
             f"invalid frame (kind {header.kind}, {header.nbytes} bytes): the peer uses another protocol"
         )
+    if header.kind == FrameKind.DELAY:
+        left_s = (header.round - time.time_ns()) / 1e9
+        time.sleep(max(0.0, min(left_s, header.part / 1e3)))  # clock skew cannot make the wait longer than the delay
+        return receive_header(wire)
     return header
 
 

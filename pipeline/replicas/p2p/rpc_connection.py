@@ -7,6 +7,7 @@ reader thread    reply 1, 2, 3, 4, 5        only while the caller reads from oth
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -17,6 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from pipeline.core.device_thread import DeviceThread
+from pipeline.core.replica_link import LinkQueue
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Pieces
 from pipeline.replicas.p2p.frames import Header, SentBytes
@@ -80,6 +82,7 @@ class SocketRpcConnection:
     Args:
         blaming: returns a context that turns socket errors into errors that name the peer.
         count: called with the bytes sent.
+        reply_link: the emulated link that delays the replies, if their sender does not.
     """
 
     def __init__(
@@ -87,7 +90,9 @@ class SocketRpcConnection:
         wire: Wire,
         blaming: Callable[[], AbstractContextManager[None]],
         count: Callable[[SentBytes], None],
+        reply_link: LinkQueue | None = None,
     ) -> None:
+        self._reply_link = reply_link
         self._wire = wire
         self._blaming = blaming
         self._count = count
@@ -145,6 +150,8 @@ class SocketRpcConnection:
             if self._failure is not None:
                 raise self._failure from None
             raise
+        if self._reply_link is not None:
+            time.sleep(self._reply_link.enqueue(head.nbytes))
         self._credit.answered()
         return head.kind, memory
 

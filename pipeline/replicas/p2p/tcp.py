@@ -20,7 +20,8 @@ from pipeline.cluster.relay import client as relay
 from pipeline.cluster.secure.channel import join_address
 from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.core.device_thread import DeviceThread
-from pipeline.core.peers import Peer, peer_name
+from pipeline.core.peers import Peer, is_server, peer_name
+from pipeline.core.replica_link import ReplicaLink
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
@@ -51,6 +52,7 @@ class TcpCommunicator(Communicator):
         pin_memory: receive into pinned buffers, for a replica on a GPU.
         parallel_sends: `send_all` uses a thread per peer. That needs idle cores, which a replica on CPUs lacks.
         waiter: waits for copies from and to a GPU.
+        slow_link: the emulated link that all its frames take, and the servers' replies.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class TcpCommunicator(Communicator):
         pin_memory: bool = False,
         parallel_sends: bool = False,
         waiter: DeviceWaiter = DEFAULT_WAITER,
+        slow_link: ReplicaLink | None = None,
     ) -> None:
         super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s, waiter=waiter)
         if pin_memory:
@@ -74,6 +77,8 @@ class TcpCommunicator(Communicator):
         self.on_broken = on_broken
         self._key = frames.p2p_key(key)
         self._encrypt = encrypt
+        self._outgoing = None if slow_link is None else slow_link.outgoing
+        self._from_servers = None if slow_link is None else slow_link.incoming
         self._lock = threading.Lock()
         self._peers: dict[int, str] = {}
         self._links: dict[tuple[int, str], OutgoingConnection] = {}
@@ -156,7 +161,10 @@ class TcpCommunicator(Communicator):
             with contextlib.ExitStack() as using:
                 with blaming():
                     wire = using.enter_context(link.use())
-                yield using.enter_context(contextlib.closing(SocketRpcConnection(wire, blaming, self._count)))
+                wire.slow_link = self._outgoing
+                reply_link = self._from_servers if is_server(peer) else None
+                connection = SocketRpcConnection(wire, blaming, self._count, reply_link)
+                yield using.enter_context(contextlib.closing(connection))
         except Exception:  # the rest of an unread reply would be taken for the next one
             self._drop(peer, purpose, link)
             raise
@@ -183,6 +191,7 @@ class TcpCommunicator(Communicator):
             return
         try:
             with link.use() as wire:
+                wire.slow_link = self._outgoing
                 self._count(frames.send_frame(wire, header, *payload))
         except TimeoutError as error:
             self._drop(peer, "parts", link)
@@ -289,6 +298,7 @@ class TcpCommunicator(Communicator):
             if (keys := self._pending.admit(sock, self._key)) is not None:
                 frames.set_deadline(sock, self.timeout_s, receiving=False)  # an idle connection must not time out
                 wire, hello = server_wire(sock, keys)
+                wire.slow_link = self._outgoing
                 with ReplySender(wire, self._count) as replies:
                     while (header := frames.receive_header(wire)).kind != FrameKind.BYE:
                         caller.record_header(header)

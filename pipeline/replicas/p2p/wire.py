@@ -23,6 +23,7 @@ from pipeline.cluster.secure.channel import plain_address
 from pipeline.cluster.secure.cipher import TAG_BYTES, Cipher
 from pipeline.cluster.secure.noise import SessionKeys
 from pipeline.core.log import get_logger
+from pipeline.core.replica_link import LinkQueue
 
 MAX_PIECES = 512  # per sendmsg call; Linux allows 1024
 RECORD_BYTES = 1 << 20  # smaller records cost more in system calls and thread switches than they gain in the cache
@@ -52,10 +53,14 @@ class Wire:
 
     Sockets block with kernel timeouts, so that a frame costs one or two system calls, which release the GIL. A call
     raises `TimeoutError` if the peer makes no progress in that time, and `OSError` if the connection is broken.
+
+    Attributes:
+        slow_link: the emulated link that its frames take, if any.
     """
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
+        self.slow_link: LinkQueue | None = None
 
     def send(self, head: bytes, payload: Sequence[View | bytes]) -> int:
         """Send two messages, `head` and the concatenated pieces of `payload`; return the bytes on the wire."""

@@ -44,10 +44,10 @@ class TimedAllReduce:
     def __init__(self, job: TimedJob, section: int, engine: Engine, network: HostLinks) -> None:
         self._engine = engine
         self._network = network
-        self._hosts = job.hosts[section]
+        self._hosts = job.replica_hosts[section]
         self._cost = job.all_reduce(section)
         self._byte_s = self._cost.byte_s(job.link_time)
-        self._latency_s = ring_latency_s(self._hosts, lambda *link: job.speed_between(*link).latency_s)
+        self._latency_s = ring_latency_s(self._hosts, lambda *link: job.peak_speed(*link).latency_s)
         nbytes = job.weight_bytes[section]
         blocks = job.gradients[section] if job.gradients else [BlockGradients(nbytes)]
         self._buckets = [Bucket(nbytes, 0.0)] if job.early else buckets_of(blocks, self._cost.bucket_bytes)
@@ -231,7 +231,7 @@ class AllReduceWorker(TimedWorker):
         """Under int8, NCCL starts kernels in launch order, so the last gradient leaves after the stage's exchange."""
         handlers = super()._messages()
         job = self.job
-        crosses_hosts = any(len(set(job.hosts[section])) > 1 for section in self.sections)
+        crosses_hosts = any(len(set(job.replica_hosts[section])) > 1 for section in self.sections)
         is_in_launch_order = job.codec == INT8 and job.backend == "nccl" and crosses_hosts
         # In unequal pipelines, a worker's sections end at different times, which `TimedReducer` does not know.
         if not is_in_launch_order or job.partitions or Op.SEND_GRADIENT not in handlers:

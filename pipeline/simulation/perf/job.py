@@ -125,15 +125,51 @@ class TimedJob(VirtualJob):
     def _own_jobs(self) -> list[TimedJob]:
         return [replace(self, by_pipeline=(), **costs._asdict()) for costs in self.by_pipeline]
 
+    @cached_property
+    def replica_hosts(self) -> tuple[tuple[str, ...], ...]:
+        """`hosts` as the replicas see them: behind the links of --hetero, every worker is a host of its own."""
+        if not self.hetero.replica_links:
+            return self.hosts
+        return tuple(tuple(map(_own_host, places)) for places in self._holders)
+
+    @cached_property
+    def linked_workers(self) -> Mapping[str, Place]:
+        """The workers behind the links of --hetero, by their names in `replica_hosts`."""
+        if not self.hetero.replica_links:
+            return {}
+        return {_own_host(place): place for places in self._holders for place in places}
+
+    @cached_property
+    def _holders(self) -> list[list[Place]]:
+        """The worker that holds each section in each pipeline."""
+        holders = []
+        for number, hosts in enumerate(self.hosts):
+            stages = self.sections[number].workers if self.sections else [number] * len(hosts)
+            holders.append([Place(pipeline, stages[pipeline], host) for pipeline, host in enumerate(hosts)])
+        return holders
+
+    def real_host(self, name: str) -> str:
+        """Return the host that a name in `hosts` or `replica_hosts` stands for."""
+        place = self.linked_workers.get(name)
+        return name if place is None else place.host
+
+    def peak_speed(self, source: str, to: str) -> LinkSpeed:
+        """Return `speed_between`, also for the names in `replica_hosts`."""
+        latency_s, bytes_per_s = self.speed_between(self.real_host(source), self.real_host(to))
+        worker = self.linked_workers.get(source, self.linked_workers.get(to))
+        if worker is not None and source != to:
+            bytes_per_s = min(bytes_per_s, self.hetero.replica_bandwidth(worker))
+        return LinkSpeed(latency_s, bytes_per_s)
+
     def link_time(self, source: str, to: str) -> tuple[float, float]:
         """Return a link's seconds for the first byte, and per byte."""
-        latency_s, bytes_per_s = self.speed_between(source, to)
+        latency_s, bytes_per_s = self.peak_speed(source, to)
         return latency_s, 1 / bytes_per_s
 
     def all_reduce(self, section: int) -> AllReduceCost:
         """Return the cost of a section's static all-reduce."""
         exact_share = exact_share_of([block for blocks in self.gradients for block in blocks])
-        hosts = self.hosts[section]
+        hosts = self.replica_hosts[section]
         return all_reduce_cost(hosts, self.link_time, backend=self.backend, codec=self.codec, exact_share=exact_share)
 
     def row(self, pipeline: int) -> list[Place]:
@@ -141,3 +177,7 @@ class TimedJob(VirtualJob):
         stages = [section.workers[pipeline] for section in self.sections] or range(self.stages)
         hosts = {stage: hosts[pipeline] for stage, hosts in zip(stages, self.hosts, strict=True)}
         return [Place(pipeline, stage, host) for stage, host in hosts.items()]
+
+
+def _own_host(place: Place) -> str:
+    return f"{place.host}/{place.stage}/{place.pipeline}"

@@ -112,13 +112,13 @@ class Exchanges:
         for peer, size in nbytes.items():
             to[hosts[peer]] += size  # type: ignore[assignment]  # a share of some bytes
         exchange.memo[mine] = payloads
-        exchange.due[mine] = {host: self._due(me.host, host, size) for host, size in to.items()}
+        exchange.due[mine] = {host: self._due(hosts[mine], host, size) for host, size in to.items()}
         exchange.missing[mine] = sum(peer not in exchange.memo for peer in payloads)
         self._notify(exchange, payloads)
         if exchange.missing[mine]:
             exchange.waiting[mine] = self._engine.future()
             exchange.waiting[mine].result()
-        due = max(exchange.due[peer][me.host] for peer in payloads)
+        due = max(exchange.due[peer][hosts[mine]] for peer in payloads)
         if due > self._engine.now:
             self._engine.sleep(due - self._engine.now)
         exchange.over += 1
@@ -177,7 +177,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         self._run = run
         self._place = place
         self._bytes_scale = run.bytes_scale(place.stage)
-        self.set_hosts(run.job.hosts[place.stage], team=run.job.team)
+        self.set_hosts(run.job.replica_hosts[place.stage], team=run.job.team)
 
     @override
     def lost(self, pipeline: int, generation: int | None = None) -> None:

@@ -44,6 +44,7 @@ from pipeline.simulation.perf.memoized_sync import CollectiveKey
 from pipeline.simulation.perf.network import HostLinks
 from pipeline.simulation.perf.p2p import Collectives, Exchanges, TimedAveragingCommunicator, TimedCommunicator
 from pipeline.simulation.perf.program_cache import CachedProgram
+from pipeline.simulation.perf.replica_links import ReplicaLinks
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.simulation.perf.worker import ConstantWeights, TimedWorker
 
@@ -159,8 +160,10 @@ class TimedRun(JobRun):
     def _make_links(self) -> VirtualNetwork:
         job = self.job
         self.network = HostLinks(self.engine, job.speed_between)
-        self.meetings = Collectives(self.engine, job.hosts)
-        self.exchanges = Exchanges(self.engine, job.hosts, self.network.message_due)
+        if job.hetero.replica_links:
+            self.network = ReplicaLinks(self.engine, job)
+        self.meetings = Collectives(self.engine, job.replica_hosts)
+        self.exchanges = Exchanges(self.engine, job.replica_hosts, self.network.message_due)
         sections = range(len(job.hosts) if job.fixed else 0)
         self.sums = [TimedAllReduce(job, section, self.engine, self.network) for section in sections]
         self._at = {machine_of(number): (host, 0.0) for number, host in enumerate(job.server_hosts)}
@@ -210,7 +213,7 @@ class TimedRun(JobRun):
 
     @override
     def make_communicator(self, machine: Machine, place: Place, address: str) -> VirtualCommunicator:
-        self._at[address] = (place.host, self.bytes_scale(place.stage))
+        self._at[address] = (self.job.replica_hosts[place.stage][place.pipeline], self.bytes_scale(place.stage))
         return (TimedAveragingCommunicator if self.job.hetero.leaving else TimedCommunicator)(
             self, machine, place, address
         )
