@@ -50,11 +50,16 @@ class StackedModel(algorithms.Model):
 
     For speed, a stage has two parameters: all its matrices and kernels, which decay, and all its vectors.
 
+    Args:
+        joins: whether only the sum of an update's gradients matters. A trial step takes some of them, and must not
+            learn anything of the others.
+
     Attributes:
         shapes: by stage and name, in the order of the stage's flat vector.
     """
 
-    def __init__(self, task: Task, stages: int, train: Samples, batches: Tensor) -> None:
+    def __init__(self, task: Task, stages: int, train: Samples, batches: Tensor, *, joins: bool = True) -> None:
+        self._joins = joins
         self._task = task
         self._train = train
         self._batches = batches
@@ -82,6 +87,9 @@ class StackedModel(algorithms.Model):
 
     def differentiate(self, passes: Sequence[Pass]) -> None:
         """Join an update's passes that have the same weights. Each gets their mean gradient, which keeps the sum."""
+        if not self._joins:
+            self._differentiate_stacked([[each] for each in passes])
+            return
         joined = defaultdict(list)
         for each in passes:
             versions = frozenset(map(id, each.weights.values()))
@@ -233,14 +241,16 @@ def final_loss(
     """Train on `updates` global batches, and return the validation loss; infinity if the run has diverged."""
     train, val = data
     replicas = setting.replicas
-    if setting.sync in ("allreduce", "powersgd"):  # the same arithmetic as one replica with all their samples
+    # These have the arithmetic of one replica with all their samples, but a trial step sees only its own pipeline's.
+    if setting.sync in ("allreduce", "powersgd") and not setting.predict_weights:
         replicas = 1
     batches = updates * replicas * setting.accumulate
     samples = updates * task.global_batch
     generator = torch.Generator().manual_seed(seed)
     epochs = [torch.randperm(len(train.labels), generator=generator) for _ in range(0, samples, len(train.labels))]
     torch.manual_seed(seed)
-    model = StackedModel(task, setting.stages, train, torch.cat(epochs)[:samples].view(batches, -1))
+    rows = torch.cat(epochs)[:samples].view(batches, -1)
+    model = StackedModel(task, setting.stages, train, rows, joins=not setting.predict_weights)
 
     def learning_rate(batch: int) -> float:
         update = batch // (replicas * setting.accumulate)

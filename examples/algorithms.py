@@ -16,7 +16,8 @@ can come from `Cluster`, or from the event log of a real job, which then ends wi
 It differs from the papers in these ways:
 
     PipeDream        an update may accumulate batches, and clipping takes the other stages' norms from earlier updates
-    prediction       always looks one step ahead, where the paper looks as far as the gradient is delayed
+    prediction       always looks one step ahead, by a trial step with the gradients that are back (as in SAPipe, Chen
+                     et al., 2022), or else by the last step, where Kosson et al. look as far as the delay
     HetPipe          the server averages the pipelines' updates, where the paper sums them
     partial reduce   members count equally, however stale, and a round may overlap training. Groups are a shuffle of the
                      ready pipelines, without the controller's queue or its rule that keeps all pipelines connected
@@ -37,6 +38,7 @@ from typing import NamedTuple, TypeVar
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 T = TypeVar("T")
 Waiting = Generator[Callable[[], bool], None, T]  # yields the conditions that it waits for, and returns a T
@@ -91,7 +93,7 @@ class Recipe:
             one batch per update, (1, 1, 1, 1) has the arithmetic of GPipe and 1F1B, and (2, 2, 2, 2) that of 2BW.
     """
 
-    optimizer: Callable[[Sequence[Tensor]], torch.optim.Optimizer]
+    optimizer: Callable[[Sequence[Tensor]], Optimizer]
     learning_rate: Callable[[int], float]
     in_flight: Sequence[int]
     predicts_weights: bool = False
@@ -122,6 +124,10 @@ class Worker:
         self.optimizer = job.recipe.optimizer(self.parameters)
         self.stashed: dict[bool, Tensor] = {}  # what forwards use until the weights change: a copy, or a prediction
         self.last_step = torch.zeros_like(self.weights)
+        self.trial_weights = self.weights.clone()
+        self.trial_parameters = self.by_parameter(self.trial_weights)
+        self.trial_optimizer = job.recipe.optimizer(self.trial_parameters)
+        self.clip_factor = 1.0  # of the last update
         self.forwards = 0
         self.updates = 0
         self.squared_norms = [0.0]  # of the gradient of update 1, 2 and so on
@@ -139,36 +145,62 @@ class Worker:
             unstarted.extend((update, batch) for batch in batches)
         in_flight = deque[Pass]()
         for batches in updates:
-            accumulated = []
+            accumulated: list[Pass] = []
             for _ in batches:
                 while unstarted and len(in_flight) < self.job.recipe.in_flight[self.stage]:
                     yield from self.job.sync.before_forward(self)
-                    in_flight.append(self.forward(*unstarted.popleft()))
+                    in_flight.append((yield from self.forward(*unstarted.popleft(), accumulated)))
                 accumulated.append(in_flight.popleft())  # the backward
             yield from self.update(accumulated)
             yield from self.job.sync.after_update(self)
         yield from self.job.sync.finish(self)
 
-    def forward(self, update: int, batch: int) -> Pass:
-        """Stash the weights for a batch. If it starts before the previous update, predict it (Kosson et al., 2021)."""
-        predicts = self.job.recipe.predicts_weights and update > self.updates
+    def forward(self, update: int, batch: int, accumulated: Sequence[Pass]) -> Waiting[Pass]:
+        """Stash the weights for a batch. If it starts before the previous update, predict that one's result."""
+        predicts = self.job.recipe.predicts_weights and update > self.updates > 0
         if predicts not in self.stashed:
-            self.stashed[predicts] = self.weights + self.last_step if predicts else self.weights.clone()
+            self.stashed[predicts] = (yield from self.predict(accumulated)) if predicts else self.weights.clone()
         started = self.job.passes.setdefault(batch, Pass(self.pipeline, update, batch))
         started.weights[self.stage] = self.stashed[predicts]
         self.forwards += 1
         return started
 
-    def update(self, passes: Sequence[Pass]) -> Waiting[None]:
-        """Step with the mean gradient of these batches, unless that has overflowed."""
+    def predict(self, accumulated: Sequence[Pass]) -> Waiting[Tensor]:
+        """Return the weights that the pending update would give if it had only the batches that are back."""
+        recipe = self.job.recipe
+        updates = self.job.updates[self.pipeline]
+        if recipe.in_flight[self.stage] > len(updates[0]) or self.job.sync.changes_gradients:
+            return self.weights + self.last_step  # no gradient is ever back in time, or it says little about the step
+        if not accumulated:  # an update with fewer batches than usual
+            return self.weights.clone()
+        gradient = yield from self.mean_gradient(accumulated)
+        norm = float(gradient.norm())
+        if not math.isfinite(norm):
+            return self.weights.clone()
+        if recipe.max_norm is not None:
+            gradient *= min(self.clip_factor, recipe.max_norm / (norm + 1e-6))
+
+        self.trial_weights.copy_(self.weights)
+        for parameter, copy in zip(self.parameters, self.trial_parameters, strict=True):
+            self.trial_optimizer.state[copy] = {k: v.clone() for k, v in self.optimizer.state[parameter].items()}
+        self.step(self.trial_optimizer, self.trial_parameters, gradient, updates[self.updates][-1])
+        return self.trial_weights.clone()
+
+    def mean_gradient(self, passes: Sequence[Pass]) -> Waiting[Tensor]:
         yield lambda: bool(passes[-1].gradients)
         gradient = passes[0].gradients[self.stage] / len(passes)
         for later in passes[1:]:
             gradient.add_(later.gradients[self.stage], alpha=1 / len(passes))
+        return gradient
+
+    def update(self, passes: Sequence[Pass]) -> Waiting[None]:
+        """Step with the mean gradient of these batches, unless that has overflowed."""
+        gradient = yield from self.mean_gradient(passes)
         gradient = yield from self.job.sync.combine(self, gradient)
 
         self.updates += 1
         self.stashed.clear()
+        self.clip_factor = 1.0
         squared_norm = float(gradient.dot(gradient))
         if not math.isfinite(squared_norm):
             self.squared_norms.append(self.squared_norms[-1])
@@ -177,15 +209,19 @@ class Worker:
         self.squared_norms.append(squared_norm)
         if self.job.recipe.max_norm is not None:
             norm = yield from self.lagged_norm()
-            gradient = gradient * min(1.0, self.job.recipe.max_norm / (norm + 1e-6))
+            self.clip_factor = min(1.0, self.job.recipe.max_norm / (norm + 1e-6))
+            gradient = gradient * self.clip_factor
 
-        for parameter, piece in zip(self.parameters, self.by_parameter(gradient), strict=True):
-            parameter.grad = piece
-        for group in self.optimizer.param_groups:
-            group["lr"] = self.job.recipe.learning_rate(passes[-1].batch)
         self.last_step.copy_(self.weights)
-        self.optimizer.step()
+        self.step(self.optimizer, self.parameters, gradient, passes[-1].batch)
         torch.sub(self.weights, self.last_step, out=self.last_step)
+
+    def step(self, optimizer: Optimizer, parameters: Sequence[Tensor], gradient: Tensor, last_batch: int) -> None:
+        for parameter, piece in zip(parameters, self.by_parameter(gradient), strict=True):
+            parameter.grad = piece
+        for group in optimizer.param_groups:
+            group["lr"] = self.job.recipe.learning_rate(last_batch)
+        optimizer.step()
 
     def lagged_norm(self) -> Waiting[float]:
         """Return the norm of all stages' gradients. Those of the others are a few updates old, so that none waits."""
@@ -261,6 +297,8 @@ class Mean:
 class Synchroniser:
     """What the workers call. This base class lets every pipeline train alone."""
 
+    changes_gradients = False  # other than by averaging and rounding them
+
     def __init__(self) -> None:
         self.open_means = defaultdict[Hashable, Mean](Mean)
 
@@ -327,6 +365,8 @@ class Int8BetweenHosts(AllReduce):
 
 class Int8(AllReduce):
     """Gradients travel as bytes, and what the rounding loses is added to the next (Karimireddy et al., 2019)."""
+
+    changes_gradients = True
 
     def __init__(self) -> None:
         super().__init__()
