@@ -26,6 +26,7 @@ class Box(NamedTuple):
 
 OTHER = Box("wait, send, receive", "#d8d8d8")
 _BACKWARD_BOX = Box("backward", "#e69f00")
+_UPDATE_BOX = Box("update", "#000000")
 _REDUCE_BOX = Box("reduce over replicas", "#cc79a7")
 
 
@@ -95,7 +96,7 @@ class Op(str, Enum):
     BACKWARD = "B", Traits(computes=True, slowed=True, makes_input_gradients=True, ends_graph=True, box=_BACKWARD_BOX)
     BACKWARD_INPUTS = "BI", Traits(computes=True, slowed=True, makes_input_gradients=True, box=_BACKWARD_BOX)
     BACKWARD_WEIGHTS = "BW", Traits(computes=True, slowed=True, ends_graph=True, box=Box("weight gradients", "#d55e00"))
-    UPDATE = "U", Traits(computes=True, box=Box("update", "#000000"))
+    UPDATE = "U", Traits(computes=True, box=_UPDATE_BOX)
     # from here on, each gradient bucket is all-reduced as soon as it is complete
     OPEN_REDUCE = "RO"
     # wait for the mean of the gradients over the replicas
@@ -106,6 +107,8 @@ class Op(str, Enum):
     SEND_NORM = "SN"
     RECV_NORM = "RN", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
     KEEP_WEIGHTS = "K"  # forwards use the weights of this moment from here on, even after an update
+    # forwards use an estimate of the pending update's result from here on
+    PREDICT_WEIGHTS = "P", Traits(computes=True, box=_UPDATE_BOX)
     DROP_WEIGHTS = "D"  # forwards use the newest weights again
     # wait until the staleness bound lets this micro-batch start, and load the weights that it needs
     PACE = "C", Traits(waits=True, box=Box("wait for the clock", "#f0e442"))

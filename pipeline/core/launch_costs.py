@@ -21,6 +21,11 @@ class LaunchCosts(NamedTuple):
     message_s: float = 4e-4
     update_s: float = 8e-4
 
+    @property
+    def trial_step_s(self) -> float:
+        """The time of a trial step, which makes an optimiser's step and its copies for each of a few buckets."""
+        return 4 * self.update_s
+
     def microbatch_s(self, neighbours: int) -> float:
         """Return the time for both passes of a micro-batch, and for its messages to and from this many stages."""
         return 2 * self.pass_s + 2 * neighbours * self.message_s

@@ -136,7 +136,8 @@ class LayoutCosts:
         stage_costs = []
         averaging = tables.averaging(self._replicas)
         for stage, (i, j) in enumerate(stage_ranges(counts)):
-            parts = np.stack([tables.passes(stage, len(counts)), tables.updates, averaging], axis=-1)[:, i, j]
+            updates = tables.updates(stage, len(counts))
+            parts = np.stack([tables.passes(stage, len(counts)), updates, averaging], axis=-1)[:, i, j]
             kinds = {tables.problem.devices[number][1] for number in self._assignment[stage]}
             compute_s, update_s, averaging_s = max((parts[kind].tolist() for kind in kinds), key=sum)
             transfer_s = max(0.0, float(self._times[stage, i, j]) - compute_s - update_s - averaging_s)

@@ -42,6 +42,7 @@ from pipeline.planning.all_reduce_time import (
 from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
+from pipeline.schedules.pipedream import has_gradients_to_predict, prediction_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recomputed_stages, updates_of
 
@@ -73,7 +74,6 @@ class CostTables:
 
     Attributes:
         seconds: (kind, i, j) per micro-batch; ∞ unless i < j.
-        updates: (kind, i, j) seconds of the optimiser step, per batch.
         forwards, backwards: (kind, i, j) the two parts of `seconds`.
         weights, kept: (i, j) bytes of the parameters, and of the activations kept for the backward.
         trained: (i, j) bytes that replicas exchange; a tied parameter counts only for its owner.
@@ -107,7 +107,7 @@ class CostTables:
         self.forwards = np.stack([_spans([b.forward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         self.backwards = np.stack([_spans([b.backward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         updates = np.stack([_spans([b.update_s for b in kind.costs[parts]]) for kind in problem.kinds])
-        self.updates: Floats = updates / problem.accumulate
+        self._updates: Floats = updates / problem.accumulate
         self._launches = np.stack([_spans([b.launch_s or 0.0 for b in kind.costs[parts]]) for kind in problem.kinds])
         self._launch_times = cache(self._launch_times_of)
         self.trained = self._gradients - self._borrowed
@@ -183,16 +183,27 @@ class CostTables:
         seconds: Floats = np.maximum(device_s, self.launches(stage, stages)) * self.steps(stages)
         return seconds
 
+    def updates(self, stage: int, stages: int) -> Floats:
+        """Return (kind, i, j) seconds per batch of a stage's optimiser step, and of predicting its weights."""
+        if not self.strategy.predicts_weights:
+            return self._updates
+        return self._updates * (1 + prediction_cost(stage, self._update_spec(stages)))
+
+    def _update_spec(self, stages: int) -> PipelineSpec:
+        return replace(self.strategy.spec(stages), accumulate=self.problem.accumulate)
+
     def launches(self, stage: int, stages: int) -> Floats:
         """Return (kind, i, j) seconds per micro-batch in which a GPU's host launches a stage's work."""
         neighbours = (stage > 0) + (stage < stages - 1)
-        return self._launch_times(neighbours, self.repeats(stage, stages))
+        tries_step = self.strategy.predicts_weights and has_gradients_to_predict(stage, self._update_spec(stages))
+        return self._launch_times(neighbours, self.repeats(stage, stages), tries_step)
 
-    def _launch_times_of(self, neighbours: int, repeats: int) -> Floats:
+    def _launch_times_of(self, neighbours: int, repeats: int, tries_step: bool) -> Floats:
         if not self.problem.ordered:
             return np.zeros_like(self._launches)
         costs = MEASURED_LAUNCH_COSTS
-        update_s = costs.update_s / (self.problem.accumulate * self.strategy.microbatches)
+        steps_s = costs.update_s + tries_step * costs.trial_step_s
+        update_s = steps_s / (self.problem.accumulate * self.strategy.microbatches)
         return self._launches * (1 + repeats / 2) + costs.microbatch_s(neighbours) + update_s
 
     def repeats(self, stage: int, stages: int) -> int:
@@ -245,7 +256,7 @@ class CostTables:
 
     def busy(self, stage: int, stages: int, *, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch of all that a stage does on its device."""
-        return self.passes(stage, stages) + self.updates + self.averaging(replicas)
+        return self.passes(stage, stages) + self.updates(stage, stages) + self.averaging(replicas)
 
     def _recomputed_of(self, stages: int) -> set[int]:
         if stages not in self._recomputed:
@@ -290,7 +301,8 @@ class CostTables:
         kinds = np.array(slowest)[:, None]
         busy = np.stack([self.busy(stage, stages, replicas=replicas)[row] for stage, row in enumerate(kinds)])
         waits = self.exchange_waits(busy, self.hosts_of(assignment), kinds)[:, 0]
-        return (self.updates + self.averaging(replicas))[slowest], waits
+        updates = np.stack([self.updates(stage, stages)[kind] for stage, kind in enumerate(slowest)])
+        return updates + self.averaging(replicas)[slowest], waits
 
     def _stage_times(self, assignment: Assignment, *, distinct: bool, replicas: int = 0) -> Floats:
         """Return `stage_times`; with `distinct`, only for one of the pipelines that have equal devices and links."""

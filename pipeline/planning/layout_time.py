@@ -88,7 +88,7 @@ class LayoutTimes:
         for stage, (worker, kind, i, j) in enumerate(self._stages(devices, counts)):
             again = costs.repeats(stage, len(counts))
             passes[worker] += float(costs.seconds[kind, i, j] + again * costs.forwards[kind, i, j])
-            updates[worker] += float(costs.updates[kind, i, j])
+            updates[worker] += float(costs.updates(stage, len(counts))[kind, i, j])
         return list(map(PipelineTime, passes, updates))
 
     def _signature(self, devices: tuple[int, ...]) -> object:

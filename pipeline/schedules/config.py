@@ -126,8 +126,9 @@ class ScheduleConfig(TrainingConfig):
     )
     predict_weights: bool = flag(
         False,
-        "under pipedream, a batch that starts before the previous update computes with the weights plus the last "
-        "step; offsets much of a delay of one update, for two more copies of the weights",
+        "under pipedream, a batch that starts before the previous update computes with a prediction of that update, "
+        "made by a trial step with the gradients that are back; offsets most of a delay of one update, for up to two "
+        "more copies of the weights",
         needs=(_PIPEDREAM,),
     )
     batchnorm: str = flag(

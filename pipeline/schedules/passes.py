@@ -271,9 +271,9 @@ def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], b
 def with_predicted_weights(order: Iterable[Action], ends_update: Callable[[int], bool]) -> Program:
     """Give predicted weights to the forwards that run before the previous update (`stage/weight_prediction.py`).
 
-        U1 F3 B2 F4 B3 U3  ->  D1 U1 F3 B2 K4 F4 B3 D3 U3        two batches per update
+        U1 F3 B2 F4 B3 U3  ->  D1 U1 F3 B2 P4 F4 B3 D3 U3        two batches per update
 
-    Nothing is predicted before a program's first update, so a resumed run needs no earlier step.
+    Nothing is predicted before a program's first update, so a resumed run needs no earlier step or clipping factor.
     """
     updates = 0
     serves = 0  # the update that the next forward belongs to
@@ -285,7 +285,7 @@ def with_predicted_weights(order: Iterable[Action], ends_update: Callable[[int],
             is_predicted = False
         elif action.op.traits.begins_graph:
             if serves > updates > 0 and not is_predicted:
-                yield Action(Op.KEEP_WEIGHTS, action.microbatch)
+                yield Action(Op.PREDICT_WEIGHTS, action.microbatch)
                 is_predicted = True
             serves += ends_update(action.microbatch)
         yield action

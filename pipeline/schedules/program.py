@@ -190,7 +190,7 @@ def recomputed_stages(schedule: Schedule, spec: PipelineSpec, worker: int) -> se
 def peak_versions(order: Iterable[Action], *, predicts: bool = False) -> int:
     """Return the peak number of weight versions on a worker: those in flight, a kept one, and the newest.
 
-    If it `predicts`, a kept version is a copy, and the last step counts as one more.
+    If it `predicts`, the last step or the copies of a trial step count as one more.
     """
     current = 0
     peak = 1
@@ -200,13 +200,15 @@ def peak_versions(order: Iterable[Action], *, predicts: bool = False) -> int:
         if op.traits.begins_graph:
             version_of[microbatch, stage] = kept_versions[0] if kept_versions else current
         elif op is Op.KEEP_WEIGHTS:
-            kept_versions = [current + 0.5 if predicts else current]
+            kept_versions = [current]
+        elif op is Op.PREDICT_WEIGHTS:
+            kept_versions = [current + 0.5]
         elif op is Op.DROP_WEIGHTS:
             kept_versions = []
         elif op.traits.ends_graph:
             del version_of[microbatch, stage]
         elif op is Op.UPDATE:
             current += 1
-        if op in (Op.UPDATE, Op.KEEP_WEIGHTS):
+        if op in (Op.UPDATE, Op.KEEP_WEIGHTS, Op.PREDICT_WEIGHTS):
             peak = max(peak, len({*version_of.values(), *kept_versions, current}))
     return peak + 1 if predicts else peak

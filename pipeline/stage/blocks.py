@@ -30,7 +30,9 @@ class StageOptions:
         deferred_batchnorm: compute running statistics over whole batches.
         decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
         max_norm: the gradient norm to clip to.
-        predicts_weights: kept weights are moved on by the last step (`weight_prediction.py`).
+        predicts_weights: whether the stage's program asks for predicted weights (`weight_prediction.py`).
+        tries_step: whether it predicts them by a trial step, if its optimiser allows that.
+        batch_share: this pipeline's batch over the mean one, if the loss is normalised by the mean one's counts.
     """
 
     seed: int = 0
@@ -46,6 +48,8 @@ class StageOptions:
     decay_norm_and_bias: bool = True
     max_norm: float | None = None
     predicts_weights: bool = False
+    tries_step: bool = False
+    batch_share: float = 1.0
 
 
 @dataclass(frozen=True)

@@ -266,6 +266,7 @@ class Executor:
             Op.SEND_NORM: self._send_norm,
             Op.RECV_NORM: lambda action: self.lagged_norm.receive(action.microbatch),
             Op.KEEP_WEIGHTS: lambda action: self.stage.keep_weights(),
+            Op.PREDICT_WEIGHTS: self._predict_weights,
             Op.DROP_WEIGHTS: lambda action: self.stage.drop_weights(),
             Op.UPDATE: self._update,
             Op.PACE: lambda action: self.mixer.wait_for_staleness(action.microbatch),
@@ -514,6 +515,10 @@ class Executor:
                 self.stage.update(self._learning_rate(action.microbatch))
             self.mixer.updated()
         self._apply_update = True
+
+    def _predict_weights(self, action: Action) -> None:
+        """The action has the number of the first batch after the pending update."""
+        self.stage.predict_weights(lambda: self._learning_rate(action.microbatch - 1))
 
     def _learning_rate(self, microbatch: int) -> float:
         """Return the learning rate of the next update, which follows this micro-batch."""

@@ -43,12 +43,13 @@ from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
+from pipeline.stage.optim.trial_step import can_try
 from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, averaged_homes, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import LocalTies, Tie, borrow, run_hooks_of
-from pipeline.stage.weight_prediction import WeightPredictor
+from pipeline.stage.weight_prediction import LastStep, TrialStep
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
@@ -147,7 +148,6 @@ class Stage:
         self._undo.callback(self.weights.close)
         lent = (tie.owner_name for tie in ties if not tie.frozen and tie.owner_name in self.weights.slot_of)
         self._borrowers = Counter(lent)  # the gradients expected, by name
-        self._predictor = WeightPredictor(self.weights, lent=self._borrowers)
         self._tied_gradients = Counter[str]()  # those received so far
         self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
         self._tied += [loan.leaf for loan in self.borrowed]
@@ -160,6 +160,9 @@ class Stage:
             self.optimizer = self.user_optimizer.optimizer
         else:
             self._build_optimizer(optimizer)
+        self._predictor = self._choose_predictor()
+        self._backwards = 0  # since the last update
+        self._clip_factor = 1.0  # of the last update
         self.held_memory = HeldMemory(device)
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
@@ -195,6 +198,30 @@ class Stage:
         self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
         self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
         self._register_version(self.weights.newest)
+
+    def _choose_predictor(self) -> LastStep | TrialStep | None:
+        options = self.options
+        if not options.predicts_weights:
+            return None
+        lent = {self.weights.slot_of[name] for name in self._borrowers}
+        if not options.tries_step or (self.user_optimizer is not None and not can_try(self.optimizer)):
+            return LastStep(self.weights, lent=lent)
+        return TrialStep(
+            self.weights,
+            self.optimizer,
+            states=lambda: self.optimizer_states,
+            groups_at=self._groups_at if self.user_optimizer is None else self.user_optimizer.groups_at,
+            lent=lent,
+            max_norm=options.max_norm,
+            may_overflow=options.amp is torch.float16,
+        )
+
+    def _groups_at(self, learning_rate: float) -> dict[int, dict[str, Any]]:
+        """Return, by slot, the options of its group in the built-in optimiser's step at this rate."""
+        by_slot: dict[int, dict[str, Any]] = {}
+        for members, group in zip(self._groups, self.optimizer.param_groups, strict=True):
+            by_slot |= dict.fromkeys(members["slots"], group | {"lr": learning_rate})
+        return by_slot
 
     def _prepare(self, chunk: Chunk) -> None:
         """Apply the options to the chunk's blocks, and build their callables."""
@@ -272,6 +299,7 @@ class Stage:
                 with self._repeating_units(local, entry):
                     torch.autograd.backward(outputs, output_gradients)
         self.weights.release(entry.version)
+        self._backwards += 1
         return _input_gradients(local, entry)
 
     def backward_inputs(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
@@ -436,13 +464,28 @@ class Stage:
     # --- updates
 
     def keep_weights(self) -> None:
-        """Make forwards use the present weights, or their prediction, from now on, even after an update."""
-        self.weights.keep(self._predictor.last_step)
+        """Make forwards use the present weights from now on, even after an update."""
+        self.weights.keep()
+
+    def predict_weights(self, learning_rate: Callable[[], float]) -> None:
+        """Make forwards use a prediction of the pending update's result, until `drop_weights`.
+
+        If any gradient is back, the batches in flight must be the rest of that update. Only then is its rate asked for.
+        """
+        predictor = self._predictor
+        if isinstance(predictor, LastStep):
+            predictor.predict()
+        elif predictor is not None and self._backwards:
+            share_back = self._backwards / (self._backwards + len(self.in_flight))
+            to_mean = 1 / (share_back * self.options.batch_share * self.scaler.scale)
+            predictor.predict(learning_rate(), to_mean=to_mean, clip_factor=self._clip_factor)
 
     def drop_weights(self) -> None:
-        """Make forwards use the newest weights again."""
+        """Make forwards use the newest weights again; under prediction, this precedes every update."""
         self.weights.drop()
-        self._predictor.last_step = None
+        self._backwards = 0
+        if isinstance(self._predictor, LastStep):
+            self._predictor.forget()
 
     def gradient_squares(self) -> Tensor:
         """Return the squared norm of each owned parameter's accumulated gradient, unscaled: (slots,) float64.
@@ -475,9 +518,10 @@ class Stage:
         """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
         finite = math.isfinite(squared)
         self.grad_norm = math.sqrt(squared)
-        factor = 1.0 / self.scaler.scale
+        self._clip_factor = 1.0
         if finite and self.options.max_norm is not None:
-            factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
+            self._clip_factor = min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
+        factor = 1.0 / self.scaler.scale * self._clip_factor
         by_factor: dict[float, list[Tensor]] = {}
         for slot, gradient in enumerate(self.weights.gradients):
             if gradient is not None:
@@ -502,7 +546,7 @@ class Stage:
         self._check_still_frozen()
         self.complete_gradients()
         self.make_writable()
-        with self._predictor.recording() if self.options.predicts_weights else nullcontext():
+        with self._predictor.recording() if isinstance(self._predictor, LastStep) else nullcontext():
             if self.user_optimizer is None:
                 self._step_built_in(learning_rate)
             else:  # it may draw random numbers, which must be the same on all replicas

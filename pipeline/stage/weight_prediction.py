@@ -1,38 +1,43 @@
-"""Linear weight prediction for a delay of one update (Kosson et al., "Pipelined Backpropagation at Scale", MLSys 2021).
+"""Weight prediction for a delay of one update, under PipeDream.
 
-A batch that starts before the previous update has been made computes with an estimate of that update's result:
+A batch that starts before the previous update has been made computes with an estimate of that update's result. A stage
+has one of two rules:
 
-    predicted = w(t) + (w(t) - w(t - 1))
+    trial step    predicted = step(w(t), mean of the pending update's gradients that are back)
+    last step     predicted = w(t) + (w(t) - w(t - 1))
 
-The difference is the optimiser's last step alone, without what a synchroniser has added since.
-Weights that two workers share are not predicted.
+The first is like SAPipe's (Chen et al., NeurIPS 2022). It takes the pipeline's own gradients, and sends nothing. The
+second is from Kosson et al. (MLSys 2021); its difference is the optimiser's step alone, without what a synchroniser has
+added since. It serves where no gradient is back in time, or where the optimiser's step cannot be tried.
+
+Weights that two workers share are not predicted, so that they equal their copies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
+from pipeline.stage.optim.trial_step import TrialParameter, trial_step
 from pipeline.stage.weights import Weights
 
 
-class WeightPredictor:
-    """Records the optimiser's last step, by which `Weights.keep` moves the weights on.
+class LastStep:
+    """Records the optimiser's last step, and repeats it.
 
     Args:
-        lent: the names of tied parameters. They are not predicted, so that they equal their copies on other workers.
-
-    Attributes:
-        last_step: a flat buffer per dtype, or None if there is no step to go by.
+        lent: the slots of tied parameters.
     """
 
-    def __init__(self, weights: Weights, *, lent: Collection[str]) -> None:
+    def __init__(self, weights: Weights, *, lent: Collection[int]) -> None:
         self._weights = weights
-        self._lent = [weights.slots[weights.slot_of[name]] for name in lent]
-        self.last_step: dict[torch.dtype, Tensor] | None = None
+        self._lent = [weights.slots[slot] for slot in lent]
+        self._step: dict[torch.dtype, Tensor] | None = None
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -43,4 +48,85 @@ class WeightPredictor:
             step[dtype].add_(flat)
         for slot in self._lent:
             slot.view(step).zero_()
-        self.last_step = step
+        self._step = step
+
+    def forget(self) -> None:
+        """Free the step before an update, which may be skipped."""
+        self._step = None
+
+    def predict(self) -> None:
+        """Make forwards use the predicted weights, if there is a step to go by."""
+        if self._step is None:
+            self._weights.keep()
+            return
+        newest = self._weights.newest
+        for dtype, flat in self._weights.keep_blank().flats.items():
+            torch.add(newest.flats[dtype], self._step[dtype], out=flat)
+
+
+class TrialStep:
+    """Tries the optimiser's step on a copy of the weights, with the gradients so far.
+
+    Args:
+        states: returns the optimiser's live state, by slot.
+        groups_at: learning rate -> by slot, its group's options in a step at that rate.
+        lent: the slots of tied parameters.
+        max_norm: the trial's gradient is clipped to it, by this stage's norm alone.
+        may_overflow: whether a gradient that is not finite is to be expected, as under float16.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        optimizer: Optimizer,
+        *,
+        states: Callable[[], list[dict[str, Any]]],
+        groups_at: Callable[[float], Mapping[int, dict[str, Any]]],
+        lent: Collection[int],
+        max_norm: float | None,
+        may_overflow: bool,
+    ) -> None:
+        self._weights = weights
+        self._optimizer = optimizer
+        self._states = states
+        self._groups_at = groups_at
+        self._lent = lent
+        self._max_norm = max_norm
+        self._may_overflow = may_overflow
+
+    @torch.no_grad()
+    def predict(self, learning_rate: float, *, to_mean: float, clip_factor: float) -> None:
+        """Make forwards use the predicted weights. After an overflow, those are the newest.
+
+        Args:
+            to_mean: the factor that makes the gradients so far an estimate of the whole update's, unscaled.
+            clip_factor: by which the last update was clipped. The norm of a few batches would overstate this one's.
+        """
+        weights = self._weights
+        newest = weights.newest
+        predicted = weights.keep_blank()
+        for dtype, flat in predicted.flats.items():
+            flat.copy_(newest.flats[dtype])
+        states = self._states()
+        parameters = []
+        for slot, group in sorted(self._groups_at(learning_rate).items()):
+            gradient = weights.gradients[slot]
+            if gradient is not None and slot not in self._lent:
+                name = weights.slots[slot].name
+                parameters.append(TrialParameter(group, name, predicted.leaves[slot], gradient, states[slot]))
+        if not parameters:
+            return
+        if self._max_norm is None and not self._may_overflow:
+            trial_step(self._optimizer, parameters, to_mean)
+            return
+
+        norms = torch._foreach_norm([parameter.gradient for parameter in parameters], 2, dtype=torch.float64)
+        norm = torch.linalg.vector_norm(torch.stack(norms)) * to_mean
+        factor: float | Tensor = to_mean
+        if self._max_norm is not None:
+            factor = (self._max_norm / (norm + 1e-6)).clamp(max=clip_factor) * to_mean
+        trial_step(self._optimizer, parameters, factor)
+        if self._may_overflow:
+            is_finite = norm.isfinite()
+            for dtype, flat in predicted.flats.items():
+                torch.where(is_finite, flat, newest.flats[dtype], out=flat)

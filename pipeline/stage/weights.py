@@ -252,17 +252,16 @@ class Weights:
         version.holders += 1
         return version
 
-    def keep(self, step: Mapping[torch.dtype, Tensor] | None = None) -> None:
-        """Give forwards the present newest version, whatever updates follow, until the next `keep` or `drop`.
-
-        With `step`, they get a copy to which these flat buffers have been added.
-        """
+    def keep(self) -> None:
+        """Give forwards the present newest version, whatever updates follow, until the next `keep` or `drop`."""
         self.drop()
-        if step is not None:
-            self._kept = self._spare()
-            for dtype, flat in self.newest.flats.items():
-                torch.add(flat, step[dtype], out=self._kept.flats[dtype])
         self._kept = self.hold()
+
+    def keep_blank(self) -> Version:
+        """Like `keep`, but give forwards a version of their own, and return it for the caller to fill."""
+        self.drop()
+        self._kept = self._spare()
+        return self.hold()
 
     def drop(self) -> None:
         """Release the kept version, if there is one, and give forwards the newest again."""

@@ -42,6 +42,23 @@ class OverflowingAdditive(Deep):
         return {"loss": (hidden * labels).mean() + (hidden.half().double() * spike).mean()}
 
 
+class PlainLamb(torch.optim.Optimizer):
+    """Algorithm 2 of You et al. (2020). Vectors, which do not decay here, have no trust ratio."""
+
+    def __init__(self, groups):
+        super().__init__(groups, {})
+
+    def step(self):
+        for group in self.param_groups:
+            for w in group["params"]:
+                state = self.state[w]
+                t = state["t"] = state.get("t", torch.zeros((), dtype=w.dtype)) + 1
+                m = state["m"] = 0.9 * state.get("m", 0) + 0.1 * w.grad
+                v = state["v"] = 0.999 * state.get("v", 0) + 0.001 * w.grad**2
+                r = m / (1 - 0.9**t) / ((v / (1 - 0.999**t)).sqrt() + 1e-6) + group["weight_decay"] * w
+                w -= group["lr"] * r * (w.norm() / r.norm() if w.dim() > 1 else 1)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Job:
     """A job on four ranks. `overflows` are indices of batches, and select --amp fp16."""
@@ -141,6 +158,8 @@ class Job:
     def _optimizer_of(self, parameters):
         matrices = {"params": parameters[0::2], "weight_decay": self.weight_decay}
         biases = {"params": parameters[1::2], "weight_decay": 0.0}
+        if self.optimizer == "lamb":
+            return PlainLamb([matrices, biases])
         if self.optimizer == "adamw":
             return torch.optim.AdamW([matrices, biases])
         return torch.optim.SGD([matrices, biases], momentum=self.momentum)

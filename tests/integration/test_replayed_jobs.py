@@ -89,10 +89,34 @@ def test_a_float16_recipe_skips_only_the_update_that_overflows(sync, recipe):
     assert_averages_as_recorded(job, AVERAGING[sync])
 
 
+def predicting(optimizer):
+    """Return a job whose overflow is among the gradients of a trial step."""
+    job = RECIPES["sgd"] if optimizer == "sgd" else replace(RECIPES["adamw"], optimizer=optimizer)
+    return replace(job, in_flight=(3, 1), predict_weights=True)
+
+
 @scenario("2x2")
-def test_the_presets_schedule_predicts_weights_between_background_rounds():
-    job = replace(RECIPES["adamw"], in_flight=(3, 1), predict_weights=True)
-    assert_averages_as_recorded(job, AVERAGING["overlapped_preduce"])
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lamb"])
+def test_the_presets_schedule_predicts_weights_between_background_rounds(optimizer):
+    assert_averages_as_recorded(predicting(optimizer), AVERAGING["overlapped_preduce"])
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lamb"])
+def test_under_all_reduce_a_trial_step_takes_its_own_pipelines_gradients(optimizer):
+    job = predicting(optimizer)
+    result = job.train("")
+    if result.is_main:
+        updates = [[range(first + pipeline, first + 16, 2) for first in range(0, 96, 16)] for pipeline in range(2)]
+        assert_follows(result, job, algorithms.AllReduce, updates)
+
+
+@scenario("2x2")
+def test_a_stage_repeats_its_last_step_if_the_synchroniser_changes_the_gradients():
+    job = predicting("sgd")
+    result = job.train("--sync ef_sgd --compressor int8")
+    if result.is_main:
+        assert_follows(result, job, algorithms.Int8)
 
 
 @scenario("2x2")

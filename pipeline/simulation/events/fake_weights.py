@@ -131,6 +131,9 @@ class FakeWeights:
     def keep_weights(self) -> None:
         return None
 
+    def predict_weights(self, learning_rate: object) -> None:
+        return None
+
     def drop_weights(self) -> None:
         return None
 

@@ -20,6 +20,7 @@ from pipeline.core.actions import Action, Op
 from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program
+from pipeline.schedules.pipedream import has_gradients_to_predict
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 from pipeline.simulation.perf.communicator import SharedSms, TransferKernel
 from pipeline.simulation.perf.job import TimedJob
@@ -134,6 +135,8 @@ class GpuHost:
     def _launch_s(self, action: Action) -> float:
         if action.op is Op.UPDATE:
             return self._costs.update_s
+        if action.op is Op.PREDICT_WEIGHTS:
+            return self._costs.trial_step_s if has_gradients_to_predict(self._place.stage, self._spec) else 0.0
         if action.op is Op.REDUCE:
             return self._codec_s
         share = LAUNCH_SHARES.get(action.op)

@@ -30,6 +30,7 @@ from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program, schedule_of
+from pipeline.schedules.pipedream import prediction_cost
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import recomputed_stages
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -333,6 +334,8 @@ class TimedWorker(VirtualWorker):
             update = handlers[Op.UPDATE]
             lasting = self._lasting(seconds[Op.UPDATE][0])
             timed[Op.UPDATE] = lambda action: (update(action), lasting(action))
+        if Op.PREDICT_WEIGHTS in seconds:
+            timed[Op.PREDICT_WEIGHTS] = self._lasting(seconds[Op.PREDICT_WEIGHTS][0])
         return timed
 
     def _lasting(self, seconds: Iterator[float]) -> Act:
@@ -365,6 +368,9 @@ class TimedWorker(VirtualWorker):
                 op: [(share * duration for duration in stage) for stage in seconds] for op, seconds in by_op.items()
             }
         updates = [stages[index].get(Op.UPDATE, 0.0) for index in self.spec.stages_of(worker).values()]
+        if any(updates) and (cost := prediction_cost(worker, self.spec)):
+            predictions = (cost * update_s for update_s in _together(tuple(updates)))
+            by_op[Op.PREDICT_WEIGHTS] = [predictions]
         if job.compression_s:
             updates += [job.compression_s[section] for section in self.sections]
         cores = job.cores.get(self.place.host)

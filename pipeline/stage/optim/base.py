@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -16,6 +17,12 @@ OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 def state_dtype(weight: Tensor) -> torch.dtype:
     """Return the dtype of a built-in optimiser's momenta: the weight's, but squared gradients underflow in float16."""
     return torch.float32 if weight.dtype is torch.float16 else weight.dtype
+
+
+def step_without_hooks(optimizer: torch.optim.Optimizer) -> None:
+    """Run the `step` of an optimiser's class, without the hooks and the scheduler's counter that torch wraps it in."""
+    with torch.no_grad():
+        inspect.unwrap(type(optimizer).step)(optimizer)
 
 
 class ForeachOptimizer(torch.optim.Optimizer):

@@ -67,6 +67,17 @@ class BoundOptimizer:
         pairs = ((id(parameter), group) for group in self.optimizer.param_groups for parameter in group["params"])
         return {self._slot_of[key]: group for key, group in pairs if key in self._slot_of}
 
+    def groups_at(self, learning_rate: float) -> dict[int, dict[str, Any]]:
+        """Return `groups` with the rates that `step` would give them, without changing the optimiser's."""
+        groups = self.groups()
+        if self.lr_factors is None:
+            return groups
+        copies = {}
+        for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):
+            copies[id(group)] = dict(group)
+            set_rate(copies[id(group)], learning_rate * factor)
+        return {slot: copies[id(group)] for slot, group in groups.items()}
+
     def states(self) -> list[dict[str, Any]]:
         """Return the live state of each slot; that of a parameter in no group is empty."""
         groups = self.groups()

@@ -9,7 +9,7 @@ however many slices it has, and the results do not depend on which slices share 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -68,8 +68,14 @@ def step_in_float32(optimizer: Optimizer, updates: Iterable[ParameterUpdate], se
         _step_bucket(optimizer, bucket, seed)
 
 
-def _slice_size(weight: Tensor) -> int:
+def slice_size(weight: Tensor) -> int:
     return CPU_SLICE if weight.is_cpu else GPU_SLICE
+
+
+def needs_whole(optimizer: Optimizer, state: Mapping[str, Any], tensors: Iterable[Tensor]) -> bool:
+    """Whether the step needs a parameter's norm or shape, or one of its `tensors` has no flat view."""
+    may_be_muon = isinstance(optimizer, MuonWithAdamW) and (MATRIX_MOMENTA[0] in state or not state)
+    return may_be_muon or isinstance(optimizer, Lars | Lamb) or not all(tensor.is_contiguous() for tensor in tensors)
 
 
 def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
@@ -82,20 +88,18 @@ def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
     tensors = {"weight": weight, "gradient": update.gradient, **state}
     tensors.pop(STEP, None)
 
-    is_muon = isinstance(optimizer, MuonWithAdamW) and MATRIX_MOMENTA[0] in state
-    is_contiguous = all(tensor.is_contiguous() for tensor in tensors.values())
-    if is_muon or isinstance(optimizer, Lars | Lamb) or not is_contiguous:
+    if needs_whole(optimizer, state, tensors.values()):
         yield _Slice(update, tensors)
         return
 
     count = weight.numel()
-    size = _slice_size(weight)
+    size = slice_size(weight)
     for start in range(0, count, size):
-        parts = {key: _part_of(tensor, start, size, count) for key, tensor in tensors.items()}
+        parts = {key: part_of(tensor, start, size, count) for key, tensor in tensors.items()}
         yield _Slice(update, parts, start, is_last=start + size >= count)
 
 
-def _part_of(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
+def part_of(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
     """Return what belongs to `size` of `count` weights from `start` on, of one value per weight or one per block."""
     flat = tensor.flatten()
     if count <= size:
@@ -112,7 +116,7 @@ def _buckets(slices: Iterable[_Slice]) -> Iterator[list[_Slice]]:
     for part in slices:
         weight = part.update.weight
         size = part.tensors["weight"].numel()
-        is_full = elements + size > SLICES_PER_BUCKET * _slice_size(weight)
+        is_full = elements + size > SLICES_PER_BUCKET * slice_size(weight)
         # Two parameters may share their memory, as peft's tied adapters do. The second must see the first's update.
         is_alias = weight_at.get(weight.data_ptr(), weight) is not weight
         if bucket and (is_full or is_alias or weight.dtype != bucket[0].update.weight.dtype):

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from pipeline.stage.optim.base import state_dtype
+from pipeline.stage.optim.base import state_dtype, step_without_hooks
 
 MATRIX_MOMENTA = ("momentum_buffer",)
 OTHER_MOMENTA = ("exp_avg", "exp_avg_sq")
@@ -59,7 +59,7 @@ class MuonWithAdamW(Optimizer):
             for inner, parameters in ((self._muon, matrices), (self._adamw, others)):
                 inner.state = self.state
                 inner.param_groups = [{**inner.defaults, **options, "params": parameters}]
-                inner.step()
+                step_without_hooks(inner)
 
     def _split(self, group: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
         """Return a group's parameters for Muon, and those for AdamW."""

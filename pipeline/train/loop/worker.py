@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from statistics import fmean
 from threading import RLock, get_ident
 from time import perf_counter, time
 from typing import Any
@@ -52,6 +53,7 @@ from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
+from pipeline.schedules.pipedream import has_gradients_to_predict
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
@@ -60,7 +62,8 @@ from pipeline.stage.gpu_progress import GpuProgress
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.sync.registry import SERVED
+from pipeline.sync import make_synchroniser
+from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
 from pipeline.train.emulated import emulated_device
@@ -457,6 +460,7 @@ class Worker(ABC):
     def _make_stage(self) -> Stage:
         settings = self.settings
         spec = self.plan.spec
+        sizes = self.plan.batch.sizes
         options = StageOptions(
             seed=settings.seed,
             pipeline=self.world.pipeline,
@@ -468,6 +472,8 @@ class Worker(ABC):
             decay_norm_and_bias=not settings.no_decay_norm_bias,
             max_norm=settings.clip_grad_norm,
             predicts_weights=spec.predicts_weights_on(self.world.stage),
+            tries_step=has_gradients_to_predict(self.world.stage, spec) and not _changes_gradients(settings),
+            batch_share=sizes[self.world.pipeline] / fmean(sizes) if settings.synchroniser == ALLREDUCE else 1.0,
         )
         stage = make_stage(
             self.task.model,
@@ -622,3 +628,10 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World) -
         microbatches=plan.steps.batches_per_epoch * plan.microbatches,
         busy_cores=busy_cores,
     )
+
+
+def _changes_gradients(settings: Settings) -> bool:
+    """Return whether the optimiser gets something else than a mean of gradients, which is all that a team takes."""
+    if settings.synchroniser == ALLREDUCE:
+        return False
+    return "gradients" in make_synchroniser(replace(settings, team=1)).acts_on

@@ -1,0 +1,190 @@
+"""A stage's trial step: it gives what the real step would, and leaves no trace."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from pipeline.models.criterion import Classification
+from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.memory_tracker import LiveBytes
+from pipeline.stage.build import make_stage
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.optim.trial_step import ELEMENTWISE
+from pipeline.stage.optim.user import UserOptimizer
+from pipeline.stage.stage import StageOptions
+
+RATE = 0.01
+BUILT_IN = ["sgd", "adamw", "lamb", "lars", "rmsprop", "adagrad", "signum", "muon", "adamw8bit"]
+
+
+def layers(dtype=torch.float32):
+    """Return a model whose first matrix is most of it, and is cut into slices."""
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Sequential(nn.Linear(300, 130), nn.Tanh(), nn.Linear(130, 5)), nn.Linear(5, 5)).to(dtype)
+
+
+def first_stage(model, optimizer, *, tries_step=True, **options):
+    blocks = tuple(Block(str(n), f"{n}.", lambda n=n: model[n]) for n in range(2))
+    layered = LayeredModel("two", blocks, 0, 0, lambda batch: (torch.zeros(batch, 300),))
+    if isinstance(optimizer, str):
+        optimizer = make_optimizer(optimizer, learning_rate=1.0, weight_decay=0.1)
+    options = StageOptions(predicts_weights=True, tries_step=tries_step, decay_norm_and_bias=False, **options)
+    return make_stage(layered, (1, 1), 0, optimizer, seed=0, criterion=Classification(), options=options)
+
+
+def forward(stage, number):
+    """Start a batch; all are the same, so that any part of an update has the mean gradient of the whole."""
+    inputs = torch.randn(2, 300, generator=torch.Generator().manual_seed(stage.updates))
+    stage.forward(number, (inputs.to(stage.weights.slots[0].dtype),))
+
+
+def backward(stage, number, value=1 / 4):
+    stage.backward(number, (torch.full((2, 5), value * stage.scaler.scale, dtype=stage.weights.slots[0].dtype),))
+
+
+def update(stage, *, back=0):
+    """Complete an update of four batches."""
+    for number in range(back, 4):
+        if number not in stage.in_flight:
+            forward(stage, number)
+        backward(stage, number)
+    stage.drop_weights()
+    stage.unscale_and_clip(float(stage.gradient_squares().sum()))
+    stage.update(RATE)
+
+
+def begin_update(stage, value=1 / 4):
+    """Start four batches, and get the gradient of one."""
+    for number in range(4):
+        forward(stage, number)
+    backward(stage, 0, value)
+
+
+def seen_by_forwards(stage):
+    version = stage.weights.hold()
+    stage.weights.release(version)
+    return torch.cat([leaf.detach().flatten() for leaf in version.leaves])
+
+
+def prediction_and_result(stage):
+    """Return the change of the weights that the stage predicts for its second update, and the real one."""
+    update(stage)
+    before = seen_by_forwards(stage)
+    begin_update(stage)
+    untouched = (stage.weights.newest.flats, stage.weights.gradients, stage.optimizer_states)
+    copies = copy.deepcopy(untouched)
+    stage.predict_weights(lambda: RATE)
+    predicted = seen_by_forwards(stage)
+    torch.testing.assert_close(untouched, copies, rtol=0, atol=0)
+    update(stage, back=1)
+    return predicted - before, seen_by_forwards(stage) - before
+
+
+def assert_predicts(stage, tolerance=1e-3):
+    predicted, result = prediction_and_result(stage)
+    assert (predicted - result).norm() < tolerance * result.norm()
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_a_built_in_optimiser_predicts_its_step_and_calls_no_hook(name):
+    if name == "adamw8bit":
+        pytest.importorskip("bitsandbytes")
+    stage = first_stage(layers(), name)
+    assert_predicts(stage)
+
+    begin_update(stage)
+    with register_optimizer_step_post_hook(lambda *_: pytest.fail("a hook saw the trial")):
+        stage.predict_weights(lambda: RATE)
+
+
+def test_16_bit_weights_are_predicted_within_their_rounding():
+    assert_predicts(first_stage(layers(torch.bfloat16), "adamw"), tolerance=0.05)
+
+
+@pytest.mark.parametrize("name", ELEMENTWISE)
+def test_a_users_optimiser_predicts_with_its_groups_rates_and_its_hooks_see_only_real_steps(name):
+    model = layers()
+    groups = [{"params": model[0][0].parameters(), "lr": 0.02}, {"params": [model[0][2].weight]}]
+    optimizer = getattr(torch.optim, name)(groups, lr=0.005)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    steps = []
+    optimizer.register_step_pre_hook(lambda *_: steps.append(1))
+    assert_predicts(first_stage(model, UserOptimizer(model, optimizer, scheduler)))
+    assert len(steps) == 2
+
+
+def test_an_unknown_optimiser_is_never_tried_and_its_last_step_is_repeated():
+    class Counting(torch.optim.SGD):
+        steps = 0
+
+        def step(self):
+            Counting.steps += 1
+            super().step()
+
+    model = layers()
+    stage = first_stage(model, UserOptimizer(model, Counting(model.parameters(), lr=0.1)))
+    initial = seen_by_forwards(stage)
+    update(stage)
+    updated = seen_by_forwards(stage)
+    begin_update(stage)
+    stage.predict_weights(partial(pytest.fail, "no rate is needed"))
+    torch.testing.assert_close(seen_by_forwards(stage), 2 * updated - initial)
+    assert Counting.steps == 1
+
+
+def test_the_loss_scale_is_taken_out():
+    assert_predicts(first_stage(layers(), "sgd", amp=torch.float16, loss_scale=64.0))
+
+
+@pytest.mark.parametrize("name", ["sgd", "adamw", "lamb", "muon", "adamw8bit"])
+def test_an_overflow_gives_no_prediction(name):
+    if name == "adamw8bit":
+        pytest.importorskip("bitsandbytes")
+    stage = first_stage(layers(), name, amp=torch.float16, loss_scale=64.0)
+    update(stage)
+    before = seen_by_forwards(stage)
+    begin_update(stage, 1e9)
+    stage.predict_weights(lambda: RATE)
+    assert torch.equal(seen_by_forwards(stage), before)
+
+
+def test_an_update_without_a_gradient_back_is_not_predicted():
+    stage = first_stage(layers(), "sgd")
+    update(stage)
+    before = seen_by_forwards(stage)
+    forward(stage, 0)
+    stage.predict_weights(partial(pytest.fail, "the batches in flight may be of a later update"))
+    assert torch.equal(seen_by_forwards(stage), before)
+
+
+@pytest.mark.parametrize("last_factor", [0.001, 1.0])
+def test_a_trial_is_clipped_by_the_last_factor_and_to_the_norm(last_factor):
+    max_norm = 5.0
+    stage = first_stage(layers(), make_optimizer("sgd", learning_rate=1.0, momentum=0.0), max_norm=max_norm)
+    stage.unscale_and_clip((max_norm / last_factor) ** 2)
+    before = seen_by_forwards(stage)
+    begin_update(stage)
+    norm = 4 * float(stage.gradient_squares().sum().sqrt())
+    assert 0.001 * norm < max_norm < norm
+    stage.predict_weights(lambda: 1.0)
+    assert float((seen_by_forwards(stage) - before).norm()) == pytest.approx(min(last_factor * norm, max_norm), 1e-3)
+
+
+@pytest.mark.parametrize("name", ["sgd", "adamw"])
+def test_the_copies_take_less_memory_than_a_last_step_even_if_one_matrix_is_most_of_the_stage(name):
+    model = layers()
+    model[0][0] = nn.Sequential(nn.Linear(300, 1000), nn.AdaptiveAvgPool1d(130))
+    stage = first_stage(model, name)
+    update(stage)
+    begin_update(stage)
+    stage.predict_weights(lambda: RATE)
+    kept = stage.weights.hold()
+    stage.weights.release(kept)
+    states = [tensor for state in stage.optimizer_states for tensor in state.values()]
+    with LiveBytes(*stage.weights.newest.leaves, *kept.leaves, *stage.weights.gradients, *states) as live:
+        stage.predict_weights(lambda: RATE)
+    assert 0 < live.most < seen_by_forwards(stage).nbytes
