@@ -11,9 +11,11 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.frontend.sampling import stored_order, with_sampler
 from pipeline.loading.batch_assignment import SegmentBatches
+from pipeline.loading.stream_passes import EpochStart
 from pipeline.loading.user_data import Loaded
 from pipeline.models.replay.rows import Rows
 from pipeline.stepped.calls import JobCall
+from pipeline.stepped.checkpoints import stored_epoch_start
 from pipeline.stepped.data_passes import PassPlan
 from pipeline.stepped.job import SteppedJob
 
@@ -75,6 +77,8 @@ class Passes:
         self._has_epochs = has_epochs
         self._pass: _Pass | None = None
         self._stored_order: tuple[int, str | None] = (0, None)  # of the epoch that a loaded checkpoint is in
+        self._stream_start: EpochStart | None = None  # of that epoch
+        self._is_just_loaded = False
         self._has_passes = False
 
     def over(self, data: LoopData, loaded: Loaded) -> Batches:
@@ -83,8 +87,10 @@ class Passes:
         return Batches(lambda: self._iterate(ordered), lambda: self._plan_of(ordered).steps)
 
     def follow_checkpoint(self, resume: ResumeState) -> None:
-        """Continue a checkpoint's epoch in the order that its sampler had drawn."""
+        """Continue a checkpoint's epoch in the order that its sampler had drawn, or that its stream had."""
         self._stored_order = resume.position.epoch, stored_order(resume)
+        self._stream_start = stored_epoch_start(resume)
+        self._is_just_loaded = True
 
     def _in_order_of(self, loaded: Loaded, data: LoopData) -> LoopData:
         if loaded.sampler is None:
@@ -113,6 +119,9 @@ class Passes:
             order = data.split.order
             if order is not None:
                 order.restore(*self._stored_order)
+            if self._is_just_loaded and data.split.reader is not None:
+                data.split.reader.follow(self._stream_start)
+            self._is_just_loaded = False
             assignment: SegmentBatches | None = passes.begin(plan, order)
             self._has_passes = True
         current = _Pass(plan, self._job.steps)

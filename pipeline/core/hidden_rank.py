@@ -3,52 +3,43 @@
 A stream that was written for DDP asks for its rank, and yields only that rank's samples. But every pipeline takes its
 rows of one and the same stream, so the other samples would never be trained. While its code runs, it therefore sees:
 
-    torch.distributed    no default group; `get_rank` is 0 and `get_world_size` 1, however they were imported
+    torch.distributed    a default group of one rank (`single_group.py`), however the functions were imported
     os.environ           0 for each launcher's ranks, and 1 for its sizes
 
-So do the threads that it starts and the processes that it forks. The rest of the program, and heturun, see the truth.
-A rank that the stream was given earlier cannot be hidden; the ranks then find that their data differ.
-Nor can a number of ranks that it has stored, so one that seems to have done that gets a warning.
+So do the processes that it forks, and the threads that start meanwhile, for as long as they live: whose work a thread
+of a pool is doing cannot be told. All other threads, and heturun's own code, see the truth.
+
+What a stream has learnt earlier cannot be hidden:
+
+    its rank                              the ranks find that their data differ
+    the size, and it asks for its rank    a warning, since it does not ask for the size
+    the size, and that it is rank 0       a warning, by the notes of `rank_reads.py`
 """
 
 from __future__ import annotations
 
 import os
-import re
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cache, wraps
 from types import FrameType, ModuleType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from pipeline.core import patches
+from pipeline.core import patches, rank_reads, single_group
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.log import get_logger
+from pipeline.core.rank_reads import RANK_VARIABLES, SIZE_VARIABLES, is_data, is_in, true_value
 from pipeline.errors import UserError
 
-logger = get_logger(__name__)
-rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+logger = get_logger(__name__, rank_zero_only=True)
 
-RANK_VARIABLES = frozenset({
-    "RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "ROLE_RANK", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID",
-    "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "PMI_RANK", "PMIX_RANK", "MPI_LOCALRANKID",
-    "MV2_COMM_WORLD_RANK",
-})  # fmt: skip
-SIZE_VARIABLES = frozenset({
-    "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "SLURM_NTASKS", "SLURM_NPROCS",
-    "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS_PER_NODE", "SLURM_NNODES", "SLURM_JOB_NUM_NODES", "OMPI_COMM_WORLD_SIZE",
-    "OMPI_COMM_WORLD_LOCAL_SIZE", "PMI_SIZE", "MPI_LOCALNRANKS", "MV2_COMM_WORLD_SIZE",
-})  # fmt: skip
 _ALONE = dict.fromkeys(RANK_VARIABLES, "0") | dict.fromkeys(SIZE_VARIABLES, "1")
 _GROUP = "torch.distributed"
-_OUR_PACKAGES = ("pipeline", "heturun")
-# Modules that only pass a question on.
-_MESSENGERS = ("os", "collections.abc", "_collections_abc", _GROUP, __name__, "pipeline.unchanged.hidden_group")
-_STREAM_METHODS = ("__iter__", "__next__", "__len__", "set_epoch")
-_SIZE_NAME = re.compile(r"(?i)(.*_)?(world(_?size)?|(n|num)_?(replicas|ranks)|dp_size)")
+_GROUP_QUESTIONS = {"rank": "get_rank", "size": "get_world_size"}
 
 
 class _Reading(NamedTuple):
@@ -61,31 +52,29 @@ class _Reading(NamedTuple):
         return thread is self.thread or thread not in self.earlier_threads
 
 
-class _OnlyProcess:
-    """The default process group as a stream finds it."""
+@dataclass
+class _Streams:
+    """What is known of this process's streams.
 
-    def rank(self) -> int:
-        _asked_of_group.add("rank")
-        return 0
+    Attributes:
+        exist: whether `hide_rank_from` has been given one.
+        own_the_process: whether this is a loader process for one.
+        asked: for "rank" and "size", the variable or module that they have asked first.
+        earlier_size: the result of `rank_reads.size_read_without_rank`.
+        said: the kinds of line that have been printed.
+    """
 
-    def size(self) -> int:
-        _asked_of_group.add("size")
-        return 1
-
-    def __getattr__(self, name: str) -> NoReturn:
-        raise UserError(
-            "a stream uses torch.distributed's default group, but not all ranks read it at the same time; ask "
-            "torch.distributed.is_initialized() first, which is False there"
-        )
+    exist: bool = False
+    own_the_process: bool = False
+    asked: dict[str, str] = field(default_factory=dict)
+    earlier_size: str | None = None
+    said: set[str] = field(default_factory=set)
 
 
+_streams = _Streams()
 _readings: list[_Reading] = []
 _threads_of_streams: WeakSet[threading.Thread] = WeakSet()
 _searches: list[None] = []  # one for each `streams_as_one_process` that is open
-_asked: dict[str, str] = {}  # what streams have asked for, with the true answer
-_asked_of_group: set[str] = set()  # of "existence", "rank" and "size"
-_stored_sizes: dict[str, int] = {}  # what looks like a number of ranks, in a stream that has asked for the group
-_explained: set[str] = set()
 
 
 @contextmanager
@@ -105,8 +94,7 @@ def as_one_process() -> Iterator[None]:
 
 @contextmanager
 def streams_as_one_process() -> Iterator[None]:
-    """Treat likewise every `IterableDataset` that other code reads in the body, as a Trainer's loaders do."""
-    _adapt_libraries()
+    """Treat likewise every `IterableDataset` that other code reads in the body, once `hide_rank_from` has got one."""
     _searches.append(None)
     try:
         yield
@@ -115,74 +103,107 @@ def streams_as_one_process() -> Iterator[None]:
         explain_answers()
 
 
+def hide_rank_from(*sources: Any) -> None:
+    """Admit the `IterableDataset`s among these data sets, dicts of them and DataLoaders; ignore all else."""
+    for source in sources:
+        if isinstance(source, dict):
+            hide_rank_from(*source.values())
+        elif is_data(source, "IterableDataset"):
+            admit_stream(source)
+        elif isinstance(source, sys.modules["torch.utils.data"].DataLoader):  # Accelerate's loaders pass for these
+            hide_rank_from(source.dataset)
+
+
+def admit_stream(stream: Any) -> None:
+    """Say that the job is going to read a stream."""
+    _adapt_libraries()
+    _streams.exist = True
+    _streams.earlier_size = _streams.earlier_size or rank_reads.size_read_without_rank(stream)
+
+
+@dataclass(frozen=True)
+class RankHidingInit:
+    """A `worker_init_fn` for the loader of a stream, whose processes need not be forks. It then calls the user's."""
+
+    users_init: Callable[[int], None] | None = None
+
+    def __call__(self, worker_id: int) -> None:
+        _adapt_libraries()
+        _streams.own_the_process = True
+        if self.users_init is not None:
+            self.users_init(worker_id)
+
+
+# --- what the user is told
+
+
 def explain_answers() -> None:
     """Say once what a stream has been told, if it has asked. Call this after it has yielded a sample."""
-    if not (_asked or _asked_of_group):
-        return
-    sizes = [name for name, true in _asked.items() if name not in RANK_VARIABLES and true != "1"]
-    if sizes and "size" not in _explained:
-        _explained.add("size")
-        rank_zero_logger.info(
-            f"a stream asks {sizes[0]} for the number of processes, and is told that it is alone; heturun divides its "
-            "samples among the pipelines"
+    name = _streams.earlier_size
+    if name is not None and _is_first_time("warning"):
+        logger.warning(
+            f"warning: {name} was read before training, by a stream's constructor or by the script, but not the "
+            "rank; if the stream yields only a share by that number, the rest is never trained, since heturun divides "
+            f'the samples itself; build the stream under `with unittest.mock.patch.dict(os.environ, {name}="1"):`'
         )
     _warn_of_a_stored_size()
+    if "size" in _streams.asked and _is_first_time("size") and "warning" not in _streams.said and _has_other_ranks():
+        logger.info(
+            f"a stream asks {_streams.asked['size']} for the number of processes, and is told that it is alone; "
+            "heturun divides its samples among the pipelines"
+        )
 
 
 def _warn_of_a_stored_size() -> None:
     """Warn, once in a process, if a stream seems to yield only the share of rank 0."""
-    if "rank" in _explained or "size" in _asked_of_group or _asked.keys() & SIZE_VARIABLES:
+    if _streams.asked.keys() != {"rank"} or not _is_first_time("rank"):
         return
-    ranks = [name for name, true in _asked.items() if name in RANK_VARIABLES and true == "1"]
-    warn = rank_zero_logger.warning
-    if _stored_sizes:
-        name, size = min(_stored_sizes.items())
-        question = f"with {name} = {size} asks for its rank"
-    elif "rank" in _asked_of_group:
-        question = "calls get_rank"
-    elif ranks and _GROUP not in _asked:
-        question = f"reads {ranks[0]}"
-        warn = logger.warning  # on rank 1: rank 0 was told the truth, and cannot know whether there are others
-    else:
+    if _has_other_ranks() and _is_first_time("warning"):
+        logger.warning(
+            f"warning: a stream asks {_streams.asked['rank']} for its rank, and is told 0, since heturun divides its "
+            "samples itself; if it yields only a share by a number of ranks that it already knows, the rest is never "
+            "trained; let it ask for that number where it asks for its rank"
+        )
+
+
+def _is_first_time(kind: str) -> bool:
+    is_new = kind not in _streams.said
+    _streams.said.add(kind)
+    return is_new
+
+
+def _has_other_ranks() -> bool:
+    return any(true_value(name) not in (None, "1") for name in SIZE_VARIABLES)
+
+
+def _note_question(subject: str, source: str) -> None:
+    if subject in _streams.asked:
         return
-    _explained.add("rank")
-    warn(
-        f"warning: a stream {question}, and is told 0, since heturun divides its samples itself; if it yields only a "
-        "share by a number of ranks that it already knows, the rest is never trained; let it ask for that number "
-        "where it asks for its rank"
-    )
+    frame = rank_reads.asker()
+    if frame is not None and not is_in(frame, rank_reads.FRAMEWORKS):
+        _streams.asked[subject] = source
 
 
-def _note_stored_sizes() -> None:
-    """Look for a number of ranks among the values of the stream that is asking for the group.
+def _note_question_to_group(subject: str) -> None:
+    if rank_reads.called_function() in (None, _GROUP_QUESTIONS[subject]):  # else a collective asks
+        _note_question(subject, _GROUP)
 
-    A stream that finds no group asks nothing more, so its questions do not show whether it knows that size already.
-    """
-    for frame in _callers():
-        if not _runs_stream(frame):
-            continue
-        used_names = frame.f_code.co_names
-        used_globals = {name: frame.f_globals.get(name) for name in used_names}
-        attributes = getattr(frame.f_locals.get("self"), "__dict__", {})
-        if "get_world_size" in used_names:  # it asks for the size again, so a stored one matters only if it is used
-            attributes = {name: attributes.get(name) for name in used_names}
-        for name, value in {**used_globals, **frame.f_locals, **attributes}.items():
-            if type(value) is int and value > 1 and _SIZE_NAME.fullmatch(name):
-                _stored_sizes[name] = value
+
+# --- the patches
 
 
 @cache
 def _adapt_libraries() -> None:
+    rank_reads.note_reads()  # first, so that it gets none of the questions that are answered here
     environ_class = type(os.environ)
     stock_getitem = patches.HIDDEN_RANK.original(environ_class, "__getitem__")
 
     @wraps(stock_getitem)
     def getitem(environment: Any, name: Any) -> Any:
-        value = stock_getitem(environment, name)
-        if name in _ALONE and _is_asked_by_stream():
-            _asked[name] = value
+        if name in _ALONE and true_value(name) is not None and is_asked_by_stream():
+            _note_question("rank" if name in RANK_VARIABLES else "size", name)
             return _ALONE[name]
-        return value
+        return stock_getitem(environment, name)
 
     patches.HIDDEN_RANK.set(environ_class, __getitem__=getitem)
     when_imported("torch.distributed.distributed_c10d", _adapt_group)
@@ -206,67 +227,64 @@ def _adapt_fetcher(module: ModuleType) -> None:
 
 
 def _adapt_group(c10d: ModuleType) -> None:
-    """Hide the default group where all of torch's queries look it up."""
+    """Replace the default group, and the tables of all groups, where torch's functions look them up."""
+    group = single_group.make_group(sys.modules["torch"], on_question=_note_question_to_group)
     world_class = type(patches.HIDDEN_RANK.original(c10d, "_world"))
-    stock_property = patches.HIDDEN_RANK.original(world_class, "default_pg")
-    stock_get_default_group = patches.HIDDEN_RANK.original(c10d, "_get_default_group")
+    stock_new_group = patches.HIDDEN_RANK.original(c10d, "_new_group_with_tag")
+    stock_is_outside = patches.HIDDEN_RANK.original(c10d, "_rank_not_in_group")
 
-    def default_pg(world: Any) -> Any:
-        group = stock_property.fget(world)
-        if not _is_asked_by_stream():
-            return group
-        if "existence" not in _asked_of_group:
-            _asked_of_group.add("existence")
-            _note_stored_sizes()
-        if group is not None:
-            _asked[_GROUP] = str(group.size())
-        return None
+    def for_streams(name: str, value: Any) -> property:
+        stock: property = patches.HIDDEN_RANK.original(world_class, name)
+        return stock.getter(lambda world: value if is_asked_by_stream() else stock.__get__(world))
 
-    @wraps(stock_get_default_group)
-    def get_default_group() -> Any:
-        if _is_asked_by_stream():
-            return _OnlyProcess()
-        return stock_get_default_group()
+    @wraps(stock_new_group)
+    def new_group(*arguments: Any, **keywords: Any) -> Any:
+        return group if is_asked_by_stream() else stock_new_group(*arguments, **keywords)
 
-    patches.HIDDEN_RANK.set(world_class, default_pg=stock_property.getter(default_pg))
-    patches.HIDDEN_RANK.set(c10d, _get_default_group=get_default_group)
+    @wraps(stock_is_outside)
+    def is_outside(given: Any) -> Any:
+        """Every query and collective calls this with the group that it was given."""
+        if isinstance(given, c10d.ProcessGroup) and given is not group and is_asked_by_stream():
+            raise UserError(
+                "a stream uses a process group that it was given earlier, but every pipeline reads the whole stream, "
+                "each at its own time; give it group=None"
+            )
+        return stock_is_outside(given)
+
+    patches.HIDDEN_RANK.set(
+        world_class,
+        default_pg=for_streams("default_pg", group),
+        pg_map=for_streams("pg_map", {group: (single_group.BACKEND, None)}),
+        pg_names=for_streams("pg_names", {group: single_group.NAME}),
+        pg_group_ranks=for_streams("pg_group_ranks", {group: {0: 0}}),
+    )
+    patches.HIDDEN_RANK.set(c10d, _new_group_with_tag=new_group, _rank_not_in_group=is_outside)
 
 
-def _is_asked_by_stream() -> bool:
-    if not (_readings or _searches or _threads_of_streams):
+def is_asked_by_stream() -> bool:
+    """Whether the question that is being answered comes from a stream's code."""
+    if not _may_run_stream():
         return False
-    asker = next((frame for frame in _callers() if not _is_in(frame, _MESSENGERS)), None)
-    if asker is None or _is_in(asker, _OUR_PACKAGES):
+    frame = rank_reads.asker()
+    return frame is not None and not is_in(frame, rank_reads.OUR_PACKAGES) and is_in_stream()
+
+
+def is_in_stream() -> bool:
+    """Whether this thread is running a stream's code, or something that such code has called."""
+    if not _may_run_stream():
         return False
     thread = threading.current_thread()
-    if thread in _threads_of_streams or any(reading.covers(thread) for reading in tuple(_readings)):
+    if _streams.own_the_process or thread in _threads_of_streams:
         return True
-    return bool(_searches) and any(map(_runs_stream, _callers()))
+    if any(reading.covers(thread) for reading in tuple(_readings)):
+        return True
+    return bool(_searches) and any(map(_reads_stream, rank_reads.callers()))
 
 
-def _callers() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+def _may_run_stream() -> bool:
+    return bool(_readings or _threads_of_streams or _streams.own_the_process or (_searches and _streams.exist))
 
 
-def _is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:
-    return _is_among(str(frame.f_globals.get("__name__")), modules)
-
-
-@cache
-def _is_among(name: str, modules: tuple[str, ...]) -> bool:
-    return any(name == module or name.startswith(f"{module}.") for module in modules)
-
-
-def _runs_stream(frame: FrameType) -> bool:
+def _reads_stream(frame: FrameType) -> bool:
     """Whether a frame is that of an `IterableDataset`'s method, or of a DataLoader that takes samples from one."""
-    function = frame.f_code.co_name
-    if function in _STREAM_METHODS:
-        data = frame.f_locals.get("self")
-    elif function == "fetch" and _is_in(frame, ("torch.utils.data",)):
-        data = frame.f_locals["self"].dataset
-    else:
-        return False
-    return isinstance(data, sys.modules["torch.utils.data"].IterableDataset)
+    return frame.f_code.co_name not in rank_reads.CONSTRUCTORS and is_data(rank_reads.data_of(frame), "IterableDataset")

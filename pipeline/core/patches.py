@@ -28,11 +28,16 @@ VARIABLES_READ = Patch(
     "A worker is forked only if it agrees with the standby in the variables that the libraries have read at import.",
     assigned_in="cluster/standby/preloading.py",
 )
+RANK_READS = Patch(
+    "torch",
+    "_Environ.__getitem__ distributed_c10d._world _World.default_pg",
+    "Data that a program has divided by the number of ranks would lose samples unnoticed. It changes no answer.",
+)
 SINGLE_PROCESS_STATE = Patch(
     "accelerate",
     "PartialState.__init__ PartialState.distributed_type PartialState.backend PartialState.num_processes "
-    "PartialState.process_index PartialState.local_process_index",
-    "Accelerate takes RANK for a request to start data parallelism over all workers.",
+    "PartialState.process_index PartialState.local_process_index DataLoaderAdapter.__init__",
+    "Accelerate takes RANK for a request to start data parallelism over all workers, and divides its loaders by it.",
 )
 SCRIPT_BARRIERS = Patch(
     "accelerate",
@@ -206,7 +211,8 @@ WORKER_INFO = Patch(
 )
 HIDDEN_RANK = Patch(
     "torch",
-    "distributed_c10d._world _World.default_pg distributed_c10d._get_default_group _Environ.__getitem__ "
+    "distributed_c10d._world _World.default_pg _World.pg_map _World.pg_names _World.pg_group_ranks "
+    "distributed_c10d._new_group_with_tag distributed_c10d._rank_not_in_group _Environ.__getitem__ "
     "fetch._IterableDatasetFetcher _IterableDatasetFetcher.fetch",
     "A stream that was written for DDP would yield only its rank's share, of which a pipeline takes only its rows. "
     "A loader process must itself warn of one that still does.",
@@ -234,7 +240,8 @@ EVERY_TRAINER = Patch(
 SCRIPT_PROCESS_GROUP = Patch(
     "torch",
     "distributed_c10d.rendezvous distributed.barrier distributed.destroy_process_group",
-    "A program for torchrun may start a process group or count on that of Accelerate, and destroy it at its end.",
+    "A program for torchrun may start a process group or count on that of Accelerate, and destroy it at its end. "
+    "A rank that generates or saves alone needs an answer from those that wait for it at a barrier.",
 )
 HIDDEN_GROUP = Patch(
     "torch",
@@ -410,11 +417,6 @@ SAVING_RANK = Patch(
     "transformers",
     "PreTrainedModel.should_save_on_this_rank",
     "Only rank 0 of the process group would write, which need not be the main rank or share its disk.",
-)
-SCRIPT_BARRIER = Patch(
-    "torch",
-    "distributed.barrier",
-    "A rank that generates or saves alone needs an answer from those that wait for it at a barrier.",
 )
 MODEL_METHODS = Patch(
     "transformers",

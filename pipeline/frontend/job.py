@@ -28,7 +28,7 @@ from pipeline.placement import DEFAULT_FILE, load_placement
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SYNC_FIELDS, chosen
 from pipeline.train.run import deadline, use_threads
-from pipeline.unchanged.accelerate_state import has_own_group, has_prepared_loader, take_over
+from pipeline.unchanged.accelerate_state import has_own_group, has_prepared_loader, may_have_prepared_loader, take_over
 
 logger = get_logger(__name__)
 
@@ -89,7 +89,7 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
         world.earlier_runs = len(_worlds)
         _worlds.append(world)
     check_may_run_again(settings, world)
-    if amp_source != "trainer" and _has_script_group(wrapper):
+    if amp_source != "trainer" and _has_script_group(world, wrapper):
         join_script_group(world, wrapper)
     elif identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
         take_over(keeps_group=_has_group_of_a_job())
@@ -104,12 +104,15 @@ def _has_group_of_a_job() -> bool:
     return dist.is_initialized() and any(world.job_group is dist.group.WORLD for world in _worlds)
 
 
-def _has_script_group(wrapper: DistributedDataParallel | None) -> bool:
+def _has_script_group(world: World, wrapper: DistributedDataParallel | None) -> bool:
     """Return whether the script has made torch's default process group for data parallelism of its own."""
     if not dist.is_initialized() or _has_group_of_a_job():
         return False
     if has_own_group():  # under torchrun, TrainingArguments start Accelerate's group unasked
-        return wrapper is not None or has_prepared_loader()
+        if wrapper is not None or has_prepared_loader():
+            return True
+        # With one stage the group does no harm. With several, `OwnBatchCheck` finds out whether a loader has used it.
+        return may_have_prepared_loader() and max(world.placement.depths) == 1
     return True
 
 

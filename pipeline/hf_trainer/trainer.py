@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.core import patches
+from pipeline.core.hidden_rank import hide_rank_from
 from pipeline.core.log import logging_rank
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
@@ -65,6 +66,7 @@ class Trainer(transformers.Trainer):
         if args is None:
             args = transformers.TrainingArguments(output_dir="tmp_trainer")
         before = set(vars(self))
+        hide_rank_from(*more, *named.values())
         with group_hidden():
             self.__make_parts(args)
             self.current_gradient_accumulation_steps = 1
@@ -104,7 +106,16 @@ class Trainer(transformers.Trainer):
             return type(self).train(self, *more, **named)
 
         calls: dict[str, Callable[..., Any]] = {"train": train, "evaluate": self.evaluate, "predict": self.predict}
-        patches.HIDDEN_GROUP.set(self, **{name: group_hidden()(call) for name, call in calls.items()})
+        patches.HIDDEN_GROUP.set(self, **{name: self.__as_one_process(call) for name, call in calls.items()})
+
+    def __as_one_process(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(call)
+        def hidden(*more: Any, **named: Any) -> Any:
+            hide_rank_from(self.train_dataset, self.eval_dataset, *more, *named.values())
+            with group_hidden():
+                return call(*more, **named)
+
+        return hidden
 
     # --- training
 
@@ -156,6 +167,7 @@ class Trainer(transformers.Trainer):
         ignore_keys: list[str] | None = None,
         metric_key_prefix: str = "eval",
     ) -> Any:
+        hide_rank_from(dataloader)
         return self.__evaluations.evaluation_loop(
             dataloader, description, prediction_loss_only, ignore_keys, metric_key_prefix
         )
@@ -258,6 +270,7 @@ def _adapted(kind: type) -> type:
         args: Any = arguments.get("args")
         if isinstance(arguments.get("model"), str) and hasattr(args, "model_init_kwargs"):
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
+        hide_rank_from(*more, *named.values())  # TRL's constructors read a sample
         with group_hidden():
             super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
         if not has_joined(self):

@@ -5,13 +5,15 @@
     pipeline 1    . . 2 3 . . 6 7 . .
 
 Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position. A stream
-with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier.
+with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier. One
+that counts its passes is first brought to the same count (`stream_passes.py`).
 
 A stream never learns its rank (`core/hidden_rank.py`), since it would yield only a part of the samples.
 """
 
 from __future__ import annotations
 
+import inspect
 import sys
 import zlib
 from collections import deque
@@ -28,11 +30,12 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 from typing_extensions import override
 
-from pipeline.core.hidden_rank import as_one_process, explain_answers
+from pipeline.core.hidden_rank import admit_stream, as_one_process, explain_answers
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seed_for_sample, seeded_for_sample
+from pipeline.loading.stream_passes import CHECKED_SAMPLES, EpochStart, PassCounter
 from pipeline.models.global_rng import forked_generators
 from pipeline.models.sample_walker import SampleWalker
 
@@ -47,7 +50,6 @@ BOOKMARK_EVERY = 8  # samples, at least
 BOOKMARK_SHARE = 0.02  # of the time, at most
 BOOKMARKS = 4  # that are kept, since a reader may be ahead of the job
 MOST_BOOKMARKS = 64  # with those among the samples that are read in advance
-CHECKED_SAMPLES = 4
 
 
 class Bookmark(NamedTuple):
@@ -79,6 +81,9 @@ class StreamReader:
     def __init__(self, stream: Iterable[Any], seed: int) -> None:
         self._stream = stream
         self._seed = seed
+        admit_stream(stream)
+        _warn_of_batches(stream)
+        self._counter = PassCounter(stream)
         try:
             with as_one_process():
                 self._size = len(stream)  # type: ignore[arg-type]
@@ -95,7 +100,7 @@ class StreamReader:
         self._returns_copies = False
         self._is_reading = False
         self._most_bytes = WINDOW_BYTES
-        self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
+        self._stateful: Any = stream if _has_state(stream) else None
         self._first_state = self._state()
         self._bookmarks: deque[Bookmark] = deque(maxlen=0)
         self._bookmark_due = 0.0
@@ -187,17 +192,37 @@ class StreamReader:
     def _bytes_ahead(self) -> int:
         return 0 if self._held is None else self._bytes - self._bytes_before_held
 
+    def follow(self, start: EpochStart | None) -> None:
+        """Before `restore` and `skip`, say how a checkpoint's run had begun its epoch; None if that is not known.
+
+        From now on, the stream begins a pass for each epoch that is left out.
+        """
+        with generator_lock():
+            if self._counter.follow(start):
+                self._iterator = None
+                self._recent.clear()
+                self._next = 0
+
+    def start_of(self, epoch: int) -> EpochStart:
+        with generator_lock():
+            return self._counter.start_of(epoch)
+
     def skip(self, epoch: int, index: int, *, seconds: float) -> int:
         """Read towards a sample for about `seconds`; return how many samples are left before it."""
         end = perf_counter() + seconds
         while True:
             with generator_lock():
                 at = self._next if self._epoch == epoch else 0
-                if at >= index or self._epoch > epoch:
+                if self._counter.missed(epoch):
+                    self._begin_missed_pass()
+                    left = index + 1
+                elif at >= index or self._epoch > epoch:
                     return 0
-                self.read(epoch, at)
+                else:
+                    self.read(epoch, at)
+                    left = index - at - 1
             if perf_counter() >= end:
-                return index - at - 1
+                return left
 
     def keep_bookmarks(self) -> None:
         """Take the stream's state now and then, if it has one."""
@@ -241,6 +266,7 @@ class StreamReader:
         """Undo `restore`, after which the stream may begin a pass at the bookmark."""
         if self._loaded is not None and self._stateful is not None:
             self._stateful.load_state_dict(deepcopy(self._first_state))
+            self._counter.note_first_state()
         self._loaded = None
 
     def _state(self) -> Any:
@@ -296,6 +322,9 @@ class StreamReader:
                 "the training data are an iterator, which cannot start again for another pass; give an IterableDataset "
                 "whose __iter__ makes a new one, or train for fewer steps"
             )
+        while self._counter.missed(number):
+            self._begin_missed_pass()
+        self._counter.note_pass(number, from_state=mark is not None)
         self._passes = number
         with seeded_for_sample(self._seed, TRAIN, (number, ENDLESS)):
             if hasattr(self._stream, "set_epoch"):  # Hugging Face's streams then shuffle differently
@@ -303,6 +332,13 @@ class StreamReader:
             if mark is not None:
                 self._stateful.load_state_dict(deepcopy(mark.state))
             self._iterator = iter(self._stream)
+
+    def _begin_missed_pass(self) -> None:
+        """Let the stream count a pass. A generator does so only when its first sample is taken."""
+        self._iterator = None
+        self._counter.note_empty_pass()
+        with self.reading():
+            next(iter(self._stream), None)
 
     def _advance(self) -> None:
         sample = self._take_and_mark()
@@ -320,6 +356,8 @@ class StreamReader:
         if sample is _END:
             expected = "give one that has samples" if self._size == ENDLESS else f"its length says {self._size}"
             raise UserError(f"the training stream ends after {self._next} samples; {expected}")
+        if self._next < CHECKED_SAMPLES:
+            self._counter.note_sample(self._epoch, self._next, _checksum(sample))
         self._next += 1
         self._recent.append((sample, self._bytes))
         self._bytes += _size_bytes(sample)
@@ -342,6 +380,8 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     """
     samples = list[Any]()
     total = 0
+    admit_stream(stream)
+    _warn_of_batches(stream)
     with seeded_for_sample(seed, VALIDATION, 0), as_one_process():
         for sample in stream:
             samples.append(_copy_of(sample))
@@ -353,6 +393,41 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
                 )
     explain_answers()
     return samples
+
+
+def _has_state(stream: Any) -> bool:
+    """Whether a stream can store its position by itself. Those of litdata and MosaicML need their loader's counts."""
+    if not (hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")):
+        return False
+    try:
+        inspect.signature(stream.state_dict).bind()
+    except TypeError:
+        return False
+    except ValueError:  # a method of an extension has no signature
+        pass
+    return True
+
+
+def _warn_of_batches(stream: Any) -> None:
+    if _yields_batches(stream):
+        logger.warning(
+            "warning: the stream yields batches, each of which counts as one sample; leave out WebDataset's batched "
+            "and WebLoader, and give batch_size="
+        )
+
+
+def _yields_batches(source: Any) -> bool:
+    """Whether a DataLoader or a pipeline of WebDataset's batches its samples, and does not undo that."""
+    if isinstance(source, DataLoader):
+        return source.batch_sampler is not None or _yields_batches(source.dataset)
+    if not isinstance(source, getattr(sys.modules.get("webdataset"), "DataPipeline", ())):
+        return False
+    first, *later = source.pipeline
+    for stage in reversed(later):
+        name = getattr(getattr(stage, "f", None), "__name__", None)
+        if name in ("_batched", "_unbatched", "_unlisted"):
+            return name == "_batched"
+    return _yields_batches(first)
 
 
 def _copy_of(sample: Any) -> Any:

@@ -138,7 +138,10 @@ def _wrong_shape(labels: Tensor, scores: Tensor, expected: tuple[int, ...]) -> s
     if labels.shape == scores.shape:
         remedy = "convert one-hot labels with .float()"
     elif labels.shape == scores.shape[:-1]:
-        remedy = "classes belong in dimension 1 of the scores: end the model with .movedim(-1, 1)"
+        remedy = (
+            "classes belong in dimension 1 of the scores: end the model with .movedim(-1, 1); or, if the data set or "
+            "stream yields whole batches, let it yield single samples"
+        )
     return (
         f"labels of shape {tuple(labels.shape)} ({dtype_name(labels.dtype)}) do not fit scores of "
         f"shape {tuple(scores.shape)}; expected class numbers of shape {expected}, or floating probabilities of the "

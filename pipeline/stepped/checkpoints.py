@@ -27,6 +27,8 @@ from pipeline.checkpointing.resume import (
 )
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
+from pipeline.loading.stream_passes import EpochStart
+from pipeline.loading.streams import StreamReader
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
@@ -36,6 +38,7 @@ from pipeline.train.loop.session import LOOP_STATE
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
 from pipeline.train.plan import Split
+from pipeline.train.saving.stream_state import STREAM_START, epoch_start
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_optimizer
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -63,6 +66,7 @@ class LoopCheckpoints:
         self._settings = settings
         self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
         self._data: StoredFingerprint | None = None  # of the current training data; only first stages have it
+        self._stream: StreamReader | None = None  # of those data
         self._loaded: tuple[str, StoredFingerprint | None] = "", None  # a checkpoint and its data, until compared
         self._loaded_batch: _LoadedBatch | None = None  # until the next step
         self._global_batch = 0  # the largest since the start or the last load, since an epoch's last may be short
@@ -89,6 +93,7 @@ class LoopCheckpoints:
     def note_data(self, worker: SteppedWorker, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
         self._data = stored_fingerprint(train) if worker.world.stage == 0 else None
+        self._stream = train.reader
         directory, stored = self._loaded
         self._loaded = "", None
         if directory and worker.world.rank == 0:
@@ -101,10 +106,12 @@ class LoopCheckpoints:
             UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
         """
         worker.session.raise_on_all(attempt(lambda: self._check_writable(directory)))
-        scheduler_values: dict[str, Any] = {}
+        values: dict[str, Any] = {}
         if scheduler is not None:
-            scheduler_values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
-        worker.session.save_to(directory, worker.steps, scheduler_values, fingerprint=self._data)
+            values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
+        if self._stream is not None:
+            values[STREAM_START] = epoch_start(self._stream, worker.data_position(worker.steps))
+        worker.session.save_to(directory, worker.steps, values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
         if directory.name != TRAINER_STATE_DIRECTORY:  # a Trainer reports the end of its loop
@@ -174,6 +181,14 @@ class LoopCheckpoints:
         from pipeline.checkpointing import dcp
 
         return dcp.read_weights(resume.folder, init=self._settings.init)
+
+
+def stored_epoch_start(resume: ResumeState) -> EpochStart | None:
+    """Return how the loop's stream had begun a checkpoint's epoch, if that is stored."""
+    from pipeline.checkpointing import dcp  # slow to import
+
+    stored = dcp.read_values(resume.folder).get("states", {}).get(LOOP_STATE, {}).get(STREAM_START)
+    return None if stored is None else EpochStart(*stored)
 
 
 def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:

@@ -7,16 +7,18 @@ itself. So in a worker, and nowhere else, the state is made that of a single pro
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from functools import cache, wraps
 from types import ModuleType
 from typing import Any
+from weakref import WeakSet
 
 from pipeline.cluster.rank_info import identify_quietly
 from pipeline.core import patches
+from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.import_hooks import when_imported
 from pipeline.unchanged.hidden_group import adapt_queries
 from pipeline.unchanged.script_barriers import adapt_torch_distributed, connect_to_store, main_first, wait_for_everyone
@@ -24,6 +26,21 @@ from pipeline.unchanged.trainer_program import is_trainer_program
 
 STATE_MODULE = "accelerate.state"
 _RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
+
+
+@dataclass
+class _PreparedLoaders:
+    """The loaders that Accelerate has prepared for a group of its own; it keeps no list that outlives an `Accelerator`.
+
+    Attributes:
+        may_have_existed: whether there has been one, or an `Accelerator` before heturun was imported.
+    """
+
+    alive: WeakSet[Any] = field(default_factory=WeakSet)
+    may_have_existed: bool = False
+
+
+_prepared = _PreparedLoaders()
 
 
 def prepare_worker() -> None:
@@ -46,14 +63,37 @@ def has_own_group() -> bool:
     return module is not None and module.PartialState._shared_state.get("num_processes", 1) > 1
 
 
+@cache
+def note_prepared_loaders() -> None:
+    """Begin to note them, if Accelerate may start a group of its own."""
+    if "MASTER_PORT" in os.environ or STARTED_FOR not in os.environ:
+        when_imported("accelerate.data_loader", _note_loaders)
+
+
+def _note_loaders(module: ModuleType) -> None:
+    _prepared.may_have_existed = has_own_group() and bool(module.GradientState._shared_state)
+    kind = module.DataLoaderAdapter
+    build = patches.SINGLE_PROCESS_STATE.original(kind, "__init__")
+
+    @wraps(build)
+    def build_and_note(loader: Any, *more: Any, **named: Any) -> None:
+        build(loader, *more, **named)
+        if has_own_group():
+            _prepared.alive.add(loader)
+            _prepared.may_have_existed = True
+
+    patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_and_note)
+
+
+def may_have_prepared_loader() -> bool:
+    """Return whether the script's batches may come from such a loader, even if `has_prepared_loader` knows of none."""
+    return _prepared.may_have_existed
+
+
 def has_prepared_loader() -> bool:
     """Return whether an `Accelerator` has prepared a loader, which then counts on its group for shards and order."""
-    module = sys.modules.get("accelerate.accelerator")
-    if module is None:
-        return False
-    classes = (module.Accelerator, *module.Accelerator.__subclasses__())
-    referrers = gc.get_referrers(*classes)  # Accelerate keeps no list of the instances
-    return any(type(referrer) in classes and referrer._dataloaders for referrer in referrers)
+    note_prepared_loaders()
+    return bool(_prepared.alive)
 
 
 def take_over(*, keeps_group: bool = False) -> None:

@@ -7,8 +7,8 @@ reduce over it. The group's ranks are stages, though, and it exists only from th
     in such a call    False             true, for a callback that counts on torchrun
     loader and loss   False             raise as in one process, as they do before the first step
 
-At other times the group is torch's default one, so that the script's barriers work. Streams also find no rank in the
-environment (`core/hidden_rank.py`).
+At other times the group is torch's default one, so that the script's barriers work. A stream finds a group of one rank
+instead (`core/hidden_rank.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from functools import wraps
 from typing import Any
 
 from pipeline.core import patches
-from pipeline.core.hidden_rank import streams_as_one_process
+from pipeline.core.hidden_rank import is_asked_by_stream, streams_as_one_process
 
 _USERS_OF_THE_GROUP = ("pipeline.", "heturun.", "torch.distributed.")
 _hidings: list[bool] = []  # for each, whether it covers the ranks too; a loader's threads and forks see them as well
@@ -28,7 +28,7 @@ _hidings: list[bool] = []  # for each, whether it covers the ranks too; a loader
 
 @contextmanager
 def group_hidden(*, with_ranks: bool = False) -> Iterator[None]:
-    """Let the program find no default process group in the body; without `adapt_queries`, only its streams."""
+    """Hide the rank from streams in the body, and after `adapt_queries` the default group from all the program."""
     _hidings.append(with_ranks)
     try:
         with streams_as_one_process():
@@ -43,10 +43,9 @@ def adapt_queries(dist: Any) -> None:
 
     @wraps(stock_is_initialized)
     def is_initialized() -> bool:
-        exists = bool(stock_is_initialized())  # in any case, so that a stream's question is noted
         if _hidings and _is_asked_by_program():
             return False
-        return exists
+        return bool(stock_is_initialized())
 
     def hiding(stock: Callable[..., int]) -> Callable[..., int]:
         @wraps(stock)
@@ -70,4 +69,4 @@ def adapt_queries(dist: Any) -> None:
 
 def _is_asked_by_program() -> bool:
     asking_module = str(sys._getframe(2).f_globals.get("__name__"))
-    return not asking_module.startswith(_USERS_OF_THE_GROUP)
+    return not asking_module.startswith(_USERS_OF_THE_GROUP) and not is_asked_by_stream()

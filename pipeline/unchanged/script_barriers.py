@@ -23,6 +23,7 @@ from pipeline.cluster.progress import SharedValues
 from pipeline.cluster.rank_info import RankInfo, identify_quietly
 from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR, started_for
+from pipeline.core.hidden_rank import is_in_stream
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError
 from pipeline.unchanged.trainer_program import is_trainer_program
@@ -58,6 +59,9 @@ def connect_to_store(me: RankInfo) -> None:
 @contextmanager
 def main_first(state: Any, *, local: bool) -> Iterator[None]:
     """Run the body on the main process of the job or host, then on the others."""
+    if is_in_stream():
+        yield
+        return
     key = _next_key()
     is_main = state.process_index == 0
     if local:
@@ -87,20 +91,22 @@ def before_each_group_barrier(listener: Callable[[], None]) -> Iterator[None]:
     """In the body, call `listener` whenever this rank is about to wait at a barrier of the default process group."""
     import torch.distributed as dist
 
-    stock = patches.SCRIPT_BARRIER.original(dist, "barrier")
+    stock = patches.SCRIPT_PROCESS_GROUP.original(dist, "barrier")
 
     @wraps(stock)
     def barrier(group: Any = None, *more: Any, **named: Any) -> Any:
-        if group in (None, dist.group.WORLD):
+        if group in (None, dist.group.WORLD) and not is_in_stream():
             listener()
         return stock(group, *more, **named)
 
-    with patches.SCRIPT_BARRIER.applied(dist, barrier=barrier):
+    with patches.SCRIPT_PROCESS_GROUP.applied(dist, barrier=barrier):
         yield
 
 
 def wait_for_everyone() -> None:
-    """Return when all ranks have called this."""
+    """Return when all ranks have called this; at once in a stream, which runs as the only process."""
+    if is_in_stream():
+        return
     for listener in _listeners:
         listener()
     meet_at(_next_key())
@@ -139,7 +145,7 @@ def _adapt_destruction(dist: Any) -> None:
 
     @wraps(stock_destroy)
     def destroy_process_group(group: Any = None) -> None:
-        if group in (None, dist.group.WORLD):
+        if group in (None, dist.group.WORLD) and not is_in_stream():
             for close in list(_closers):
                 close()
         if dist.is_initialized():

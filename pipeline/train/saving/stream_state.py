@@ -16,6 +16,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError, attempt
 from pipeline.loading.epochs import START_OF_DATA, DataPosition
+from pipeline.loading.stream_passes import EpochStart
 from pipeline.loading.streams import Bookmark, StreamReader
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode
@@ -25,13 +26,27 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 SLICE_S = 1.0
 LOG_EVERY_S = 30.0
+STREAM_START = "stream_start"  # the key of an `epoch_start` among the values of a caller's loop
 
 
 def stream_bookmark(train: Split | None, position: DataPosition) -> Any:
-    """Return the stream's last bookmark before `position` as JSON; None if it has none that can be stored."""
+    """Return, as JSON, what leads a stream back to `position`; None without a stream."""
     reader: StreamReader | None = getattr(train, "reader", None)
     if not isinstance(reader, StreamReader):
         return None
+    return {"start": epoch_start(reader, position), "bookmark": _encoded_bookmark(reader, position)}
+
+
+def epoch_start(reader: StreamReader, position: DataPosition) -> list[Any]:
+    """Return the `EpochStart` of a position as JSON."""
+    epoch, extra_passes, checksums = reader.start_of(position.epoch)
+    if not position.samples:  # any order of a whole epoch misses nothing
+        checksums = ()
+    return [epoch, extra_passes, list(checksums)]
+
+
+def _encoded_bookmark(reader: StreamReader, position: DataPosition) -> Any:
+    """Return the stream's last bookmark before `position`; None if it has none that can be stored."""
     bookmark = reader.bookmark(position.epoch, position.samples)
     if bookmark is None:
         return None
@@ -57,13 +72,19 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         return
     if plan.settings.saves_state and world.stage == 0:
         reader.keep_bookmarks()
+    reader.follow(None)  # where batches are dispatched, a pipeline may get none of an epoch
     resumes_training = plan.resume is not None and plan.steps.start < plan.steps.total_batches
     if not (resumes_training or collectives.joined_late):
         return
     position = START_OF_DATA
     bookmark = None
     if world.stage == 0:  # no other stage reads the stream
-        position, bookmark = _stored_position(plan, newest=collectives.joined_late)
+        position, stored = _stored_position(plan, newest=collectives.joined_late)
+        if isinstance(stored, dict) and "start" in stored:
+            reader.follow(EpochStart(*stored["start"]))
+            bookmark = stored["bookmark"]
+        else:  # 0.8.0 and earlier stored only that
+            bookmark = stored
     if bookmark is not None:
         is_restored = reader.restore(Bookmark(*decode(bookmark)))
         if not is_restored:
@@ -85,7 +106,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
 
 
 def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]:
-    """Return the position and the bookmark of the resumed checkpoint, or of the job's `newest` one."""
+    """Return the position and the `stream_bookmark` of the resumed checkpoint, or of the job's `newest` one."""
     from pipeline.checkpointing import dcp  # slow to import
 
     directory: str | Path | None = None

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
+import unittest.mock
+from contextlib import contextmanager, nullcontext
 from queue import SimpleQueue
+from weakref import WeakSet
 
 import pytest
 import torch
@@ -13,12 +16,15 @@ from torch.distributed import get_rank, get_world_size, is_initialized
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from pipeline.core import hidden_rank
+from pipeline.core import hidden_rank, rank_reads
+from pipeline.core.hidden_rank import hide_rank_from
 from pipeline.datasets.base import Options
 from pipeline.datasets.user_dataset import load_user_dataset
 from pipeline.errors import UserError
 from pipeline.loading.streams import StreamReader, validation_samples
-from pipeline.unchanged.hidden_group import group_hidden
+from pipeline.unchanged import script_barriers
+from pipeline.unchanged.hidden_group import adapt_queries, group_hidden
+from tests.conftest import thorough
 
 SIZE = 12
 ALL = list(range(SIZE))
@@ -34,13 +40,29 @@ def as_rank_1_of_4(monkeypatch):
     ]:
         monkeypatch.setenv(rank, "1")
         monkeypatch.setenv(size, "4")
-    monkeypatch.setattr(hidden_rank, "_asked", {})
-    monkeypatch.setattr(hidden_rank, "_asked_of_group", set())
-    monkeypatch.setattr(hidden_rank, "_stored_sizes", {})
-    monkeypatch.setattr(hidden_rank, "_explained", set())
-    dist.init_process_group("fake", rank=1, world_size=4, store=FakeStore())
+    monkeypatch.setattr(hidden_rank, "_streams", hidden_rank._Streams())
+    monkeypatch.setattr(hidden_rank, "_threads_of_streams", WeakSet())
+    monkeypatch.setattr(rank_reads, "_reads", set())
+    monkeypatch.setattr(rank_reads, "_shared_files", [])
+    rank_reads.note_reads()
+    start_group()
+    rank_reads._reads.clear()
     yield
+    hidden_rank._streams.own_the_process = False
     dist.destroy_process_group()
+
+
+def start_group():
+    dist.init_process_group("fake", rank=1, world_size=4, store=FakeStore())
+
+
+@contextmanager
+def without_group():
+    dist.destroy_process_group()
+    try:
+        yield
+    finally:
+        start_group()
 
 
 def of_group():
@@ -129,6 +151,7 @@ def test_every_pass_and_a_validation_have_all_samples_and_the_script_keeps_its_r
 @every_way
 def test_a_trainers_loader_has_all_samples_and_its_callbacks_keep_their_rank(ask):
     loader = DataLoader(SizedSharded(ask), batch_size=4)
+    hide_rank_from(loader)
     with group_hidden():
         assert len(loader) == 3
         assert torch.cat(list(loader)).tolist() == ALL
@@ -194,37 +217,59 @@ def test_what_a_stream_is_told_is_printed_once(capsys):
 
 def test_a_stream_that_asks_only_for_its_rank_gets_a_warning(capsys):
     StreamReader(Sharded(lambda: (int(os.environ["RANK"]), 4)), seed=0).read(0, 0)
-    assert "warning: a stream reads RANK, and is told 0" in capsys.readouterr().err
+    assert "warning: a stream asks RANK for its rank, and is told 0" in capsys.readouterr().err
 
 
 class StoresItsSize(IterableDataset):
+    """Is given its size under no usual name, and asks for its rank later."""
+
     def __init__(self, ask):
         self.ask = ask
-        self.world_size = int(os.environ["WORLD_SIZE"])
+        self.options = {"gpus": 4}
 
     def __iter__(self):
-        return iter(ALL[self.ask() :: self.world_size])
+        return iter(ALL[self.ask() :: self.options["gpus"]])
 
 
-@pytest.mark.parametrize("ask", [get_rank, lambda: of_group()[0], lambda: of_group_object()[0]])
+def guarded_rank():
+    return get_rank() if is_initialized() else 0
+
+
+def rank_after_collectives():
+    """These ask the group for its size themselves."""
+    dist.all_gather_object([None], "seed")
+    return guarded_rank()
+
+
+@pytest.mark.parametrize("ask", [get_rank, guarded_rank, lambda: dist.group.WORLD.rank(), rank_after_collectives])
 def test_a_stream_that_has_stored_its_size_and_asks_the_group_gets_one_warning(ask, capsys):
     reader = StreamReader(StoresItsSize(ask), seed=0)
     assert [reader.read(0, index) for index in range(4)] == [0, 4, 8, 0]
-    assert capsys.readouterr().err.count("the rest is never trained") == 1
+    printed = capsys.readouterr()
+    assert printed.err.count("the rest is never trained") == 1
+    assert "told that it is alone" not in printed.out
 
 
 def test_it_gets_that_warning_before_the_group_exists(capsys):
-    dist.destroy_process_group()
-    StreamReader(StoresItsSize(lambda: of_group()[0]), seed=0).read(0, 0)
-    dist.init_process_group("fake", rank=1, world_size=4, store=FakeStore())
-    assert "a stream with world_size = 4 asks for its rank" in capsys.readouterr().err
+    with without_group():
+        StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
+    assert "a stream asks torch.distributed for its rank" in capsys.readouterr().err
+
+
+def test_it_gets_no_warning_in_a_job_of_one_process(capsys, monkeypatch):
+    for name in rank_reads.SIZE_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    StreamReader(StoresItsSize(guarded_rank), seed=0).read(0, 0)
+    assert capsys.readouterr().err == ""
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("ask", [get_rank, lambda: of_group()[0], lambda: int(os.environ["RANK"])])
+@pytest.mark.parametrize("ask", [guarded_rank, lambda: int(os.environ["RANK"])])
 def test_it_gets_that_warning_in_a_trainers_loader_process_too(ask, capfd):
+    loader = DataLoader(StoresItsSize(ask), num_workers=1, multiprocessing_context="fork")
+    hide_rank_from(loader)
     with group_hidden():
-        list(DataLoader(StoresItsSize(ask), num_workers=1, multiprocessing_context="fork"))
+        list(loader)
     assert capfd.readouterr().err.count("the rest is never trained") == 1
 
 
@@ -234,25 +279,180 @@ def test_a_stream_that_asks_for_both_gets_no_warning(ask, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_stored_size_gets_no_warning_if_the_stream_asks_for_it_again(capsys):
-    class AsksAgain(StoresItsSize):
-        def __iter__(self):
-            return iter(ALL[get_rank() :: get_world_size()] if is_initialized() else ALL)
+# --- a size that was read earlier
 
-    assert validation_samples(AsksAgain(None), seed=0) == ALL
+
+class Divided(IterableDataset):
+    """Fixes its share in its constructor."""
+
+    def __init__(self, ask):
+        rank, size = ask()
+        self.share = ALL[rank::size]
+
+    def __iter__(self):
+        of_variables()  # as litdata does for its cache
+        return iter(self.share)
+
+
+def as_litdata():
+    return guarded_rank(), int(os.environ["WORLD_SIZE"])
+
+
+def test_a_constructor_that_reads_the_size_but_finds_no_rank_gets_a_warning(capsys):
+    with without_group():
+        assert validation_samples(Divided(as_litdata), seed=0) == [0, 4, 8]
+    printed = capsys.readouterr()
+    assert printed.err.count("WORLD_SIZE was read before training") == 1
+    assert 'unittest.mock.patch.dict(os.environ, WORLD_SIZE="1")' in printed.err
+    assert "told that it is alone" not in printed.out
+
+
+def test_so_does_a_script_that_does_that_for_its_stream(capsys):
+    with without_group():
+        world = as_litdata()
+        validation_samples(Divided(lambda: world), seed=0)
+    assert "WORLD_SIZE was read before training" in capsys.readouterr().err
+
+
+def test_the_remedy_of_that_warning_works(capsys):
+    with without_group():
+        with unittest.mock.patch.dict(os.environ, WORLD_SIZE="1"):
+            stream = Divided(as_litdata)
+        assert validation_samples(stream, seed=0) == ALL
     assert capsys.readouterr().err == ""
 
 
-def test_a_stream_that_prefers_its_stored_size_to_the_groups_gets_the_warning(capsys):
-    class PrefersItsOwn(StoresItsSize):
-        def __iter__(self):
-            rank = get_rank() if is_initialized() else 0
-            return iter(ALL[rank :: self.world_size or get_world_size()])
+def test_a_stream_that_is_built_while_another_runs_has_all_samples(capsys):
+    def later():
+        yield from Divided(as_litdata)
 
-    assert validation_samples(PrefersItsOwn(None), seed=0) == [0, 4, 8]
-    assert "a stream with world_size = 4 asks for its rank" in capsys.readouterr().err
+    assert validation_samples(later(), seed=0) == ALL
+    assert validation_samples(Sharded(of_group), seed=0) == ALL
+    assert capsys.readouterr().err == ""
 
 
-def test_a_collective_in_a_stream_is_refused():
-    with pytest.raises(UserError, match="not all ranks read it at the same time"):
-        StreamReader(Sharded(lambda: dist.all_reduce(torch.ones(1))), seed=0).read(0, 0)
+def test_a_constructor_that_knows_its_rank_too_gets_no_warning_as_under_mosaics_replication(capsys):
+    assert validation_samples(Divided(lambda: (of_variables()[0] // 4, 1)), seed=0) == ALL
+    assert capsys.readouterr().err == ""
+
+
+def test_a_script_that_only_scales_its_rate_by_the_size_gets_no_warning(capsys):
+    assert int(os.environ["WORLD_SIZE"]) == 4
+    validation_samples(Sharded(of_group), seed=0)
+    assert capsys.readouterr().err == ""
+
+
+# --- the group of one rank
+
+
+def use_collectives():
+    """Return what each has left in its output, given the input 7."""
+    seven = torch.tensor([7.0])
+    outputs = [torch.zeros(1) for _ in range(7)]
+    dist.all_gather([outputs[0]], seven)
+    dist.all_gather_into_tensor(outputs[1], seven)
+    dist.gather(seven, [outputs[2]], dst=0)
+    dist.scatter(outputs[3], [seven], src=0)
+    dist.reduce_scatter(outputs[4], [seven])
+    dist.all_to_all_single(outputs[5], seven)
+    dist.all_to_all([outputs[6]], [seven], group=dist.new_group(backend="gloo"))
+    dist.all_reduce(seven, async_op=True).wait()
+    dist.broadcast(seven, src=0)
+    dist.barrier()
+    dist.monitored_barrier()
+    gathered = [None]
+    dist.all_gather_object(gathered, 7)
+    sent = [7]
+    dist.broadcast_object_list(sent, src=0)
+    assert (dist.get_backend(), dist.get_process_group_ranks(dist.group.WORLD)) == ("gloo", [0])
+    return [*map(float, [*outputs, seven]), *gathered, *sent]
+
+
+class Calling(IterableDataset):
+    def __init__(self, function):
+        self.function = function
+
+    def __iter__(self):
+        yield self.function()
+
+
+@pytest.fixture
+def real_collectives(monkeypatch):
+    """The names of the methods that are called on any other group."""
+    calls = []
+    for name in ("allgather", "allreduce", "alltoall", "barrier", "broadcast", "gather", "scatter", "shutdown"):
+        monkeypatch.setattr(dist.ProcessGroup, name, lambda *_, name=name, **__: calls.append(name))
+    return calls
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_a_streams_collectives_act_as_in_one_process(real_collectives, capsys):
+    assert validation_samples(Calling(use_collectives), seed=0) == [[7] * 10]
+    assert real_collectives == []
+    assert capsys.readouterr().err == ""
+    assert of_group() == (1, 4)
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.parametrize("has_group", [True, False])
+def test_so_they_do_under_the_trainer_option(has_group, real_collectives, monkeypatch):
+    for name in ("is_initialized", "get_rank", "get_world_size", "barrier", "destroy_process_group"):
+        monkeypatch.setattr(dist, name, getattr(dist, name))  # to be put back
+    monkeypatch.setattr(dist.distributed_c10d, "rendezvous", dist.distributed_c10d.rendezvous)
+    monkeypatch.setattr(script_barriers, "_adapt_destruction", script_barriers._adapt_destruction.__wrapped__)
+    monkeypatch.setattr(script_barriers, "meet_at", real_collectives.append)
+    adapt_queries(dist)
+    script_barriers.adapt_torch_distributed(dist)
+
+    def use_all():
+        script_barriers.wait_for_everyone()
+        return of_group_without_asking(), dist.is_initialized(), use_collectives()
+
+    stream = Calling(use_all)
+    hide_rank_from(stream)
+    with nullcontext() if has_group else without_group():
+        real_collectives.clear()
+        with group_hidden(with_ranks=True), script_barriers.before_each_group_barrier(pytest.fail):
+            assert list(stream) == [((0, 1), True, [7] * 10)]
+            assert not dist.is_initialized()
+        assert real_collectives == []
+
+
+def test_a_stream_cannot_reach_the_real_group(real_collectives):
+    real = dist.group.WORLD
+    for function, problem in [
+        (lambda: dist.all_reduce(torch.ones(1), group=real), "a process group that it was given earlier"),
+        (lambda: dist.get_world_size(real), "a process group that it was given earlier"),
+        (lambda: dist.send(torch.ones(1), dst=1), "runs as the only rank"),
+        (dist.destroy_process_group, "runs as the only rank"),
+    ]:
+        with pytest.raises(UserError, match=problem):
+            validation_samples(Calling(function), seed=0)
+    assert real_collectives == []
+    assert dist.group.WORLD is real
+
+
+# --- a Trainer
+
+
+def test_without_a_stream_no_question_walks_the_stack(monkeypatch):
+    with hidden_rank.as_one_process():  # an earlier job of this process has had one
+        pass
+    hide_rank_from([1, 2], {"test": DataLoader(ALL)}, None)
+    monkeypatch.setattr(rank_reads, "callers", pytest.fail)
+    with group_hidden():
+        assert (get_rank(), get_world_size(), os.environ["LOCAL_RANK"]) == (1, 4, "1")
+
+
+@pytest.mark.integration
+@thorough
+def test_a_loader_process_that_is_no_fork_has_all_samples():
+    init = hidden_rank.RankHidingInit()
+    loader = DataLoader(Sharded(of_variables), 12, num_workers=1, multiprocessing_context="spawn", worker_init_fn=init)
+    assert next(iter(loader)).tolist() == ALL
+
+
+def test_the_users_worker_init_fn_finds_no_rank_either():
+    answers = []
+    hidden_rank.RankHidingInit(lambda worker: answers.append((worker, of_variables(), of_group())))(3)
+    assert answers == [(3, (0, 1), (0, 1))]

@@ -450,7 +450,7 @@ def test_a_hugging_face_stream_resumes_bit_for_bit(shuffled, monkeypatch, capsys
 
     monkeypatch.setattr(streams, "BOOKMARK_SHARE", math.inf)
     fit(data=stream(), loss=loss, max_steps=12, checkpoint="ck")
-    assert dcp.read_values(dcp.latest("ck"))["stream"] is not None
+    assert dcp.read_values(dcp.latest("ck"))["stream"]["bookmark"] is not None
     resumed = fit(data=stream(), loss=loss, max_steps=25, checkpoint="ck", resume="")
     assert ("so it is read again" in printed(capsys)) == shuffled
     assert_equal(resumed, fit(data=stream(), loss=loss, max_steps=25))

@@ -1,0 +1,121 @@
+"""Count the passes that a stream has begun, since some seed each shuffle with that number.
+
+MosaicML's `StreamingDataset` and WebDataset's `detshuffle` have no `set_epoch`, and count the calls of `__iter__`. A
+run that resumes in the third epoch must thus begin two passes first, or it would train the rest of another order. The
+checks at the start may have begun further passes, so a checkpoint stores how many there were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from torch.utils.data import IterableDataset
+
+from pipeline.core.log import get_logger
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+CHECKED_SAMPLES = 4
+KEPT_EPOCHS = 4  # a reader may be ahead of the job
+
+
+class EpochStart(NamedTuple):
+    """How a stream has begun an epoch.
+
+    Attributes:
+        extra_passes: those that it had begun before, beyond one for each earlier epoch.
+        checksums: of its first samples.
+    """
+
+    epoch: int
+    extra_passes: int
+    checksums: Sequence[int] = ()
+
+
+@dataclass
+class _Count:
+    begun: int = 0
+
+
+_counts: WeakKeyDictionary[Any, _Count] = WeakKeyDictionary()  # a stream may have several readers, one after another
+
+
+class PassCounter:
+    """The passes of one reader's stream."""
+
+    def __init__(self, stream: Any) -> None:
+        self._count = _Count()
+        with suppress(TypeError):  # it has no hash, or allows no weak reference
+            self._count = _counts.setdefault(stream, self._count)
+        self._begun_at_first = self._count.begun
+        self._extra = self._count.begun
+        is_read_once = isinstance(stream, Iterator) and not isinstance(stream, IterableDataset)
+        self._may_count = not is_read_once and not hasattr(stream, "set_epoch")
+        self._catches_up = False
+        self._checksums: dict[int, list[int]] = {}  # of the first samples, by epoch
+        self._expected: EpochStart | None = None
+
+    def follow(self, stored: EpochStart | None) -> bool:
+        """Make up for the passes that the reader leaves out from now on, as far as those of a checkpoint's run.
+
+        Returns:
+            Whether the pass at hand is of no use, since that run had begun more before it.
+        """
+        self._catches_up = self._may_count
+        if stored is None:
+            return False
+        is_behind = self._may_count and stored.extra_passes > self._extra
+        self._extra = stored.extra_passes
+        self._expected = stored
+        if is_behind:
+            self._checksums.clear()
+        self._compare()
+        return is_behind
+
+    def missed(self, number: int) -> int:
+        """Return how many passes the stream has to begin before the one with this number."""
+        return max(0, number + self._extra - self._count.begun) if self._catches_up else 0
+
+    def note_empty_pass(self) -> None:
+        self._count.begun += 1
+
+    def note_pass(self, number: int, *, from_state: bool) -> None:
+        if from_state:  # that includes the count
+            self._count.begun = number + self._extra
+        self._extra = self._count.begun - number
+        self._count.begun += 1
+
+    def note_first_state(self) -> None:
+        """Say that the stream has loaded the state that it had at first."""
+        self._count.begun = self._begun_at_first
+
+    def note_sample(self, epoch: int, index: int, checksum: int) -> None:
+        """Note one of an epoch's first `CHECKED_SAMPLES` samples."""
+        if index == 0:
+            self._checksums[epoch] = []
+            self._checksums.pop(epoch - KEPT_EPOCHS, None)
+        checksums = self._checksums.get(epoch, [])
+        if index == len(checksums):
+            checksums.append(checksum)
+            self._compare()
+
+    def start_of(self, epoch: int) -> EpochStart:
+        """Return what a checkpoint in this epoch stores."""
+        return EpochStart(epoch, self._extra, tuple(self._checksums.get(epoch, ())))
+
+    def _compare(self) -> None:
+        if self._expected is None:
+            return
+        expected = list(self._expected.checksums)
+        found = self._checksums.get(self._expected.epoch, [])
+        if len(found) >= len(expected) and found[: len(expected)] != expected:
+            self._expected = None
+            logger.warning(
+                "warning: the stream begins the resumed epoch with other samples than before; unless it only augments "
+                "them at random, that epoch misses some and repeats others; give the stream a set_epoch, and seed its "
+                "shuffle with that number"
+            )
