@@ -23,6 +23,7 @@ _EVERYWHERE = [
     "this torch has no TorchScript",
     "* is out of reach: *",  # the Hugging Face Hub
     "no model to be had: *",  # likewise
+    "no library of streams: *",  # for `make search`; MosaicML's pins other releases of NumPy and transformers
     "needs the whole suite to be collected",
 ]
 if (Path(__file__).resolve().parents[3] / ".git/shallow").exists():

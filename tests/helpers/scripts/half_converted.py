@@ -1,6 +1,7 @@
 """A DDP script whose step has become heturun's, and which keeps its process group, wrapper and sampler. Two ranks."""
 
 import copy
+import gc
 from pathlib import Path
 
 import pytest
@@ -102,6 +103,19 @@ def train_on_a_prepared_loader():
     assert sorted(trained) == sorted(DATA.tensors[0][:, 0].tolist())
 
 
+def prepared_loader():
+    return Accelerator(cpu=True).prepare(DataLoader(DATA, batch_size=4))
+
+
+def refuse_a_loader_that_outlives_its_accelerator():
+    loader = prepared_loader()
+    gc.collect()
+    model = nn.Linear(4, 3)
+    assert len(loader) == 2
+    with pytest.raises(UserError, match="data would be lost"):
+        heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.5), placement="2x1")
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     refuse_two_stages()
@@ -113,6 +127,7 @@ if __name__ == "__main__":
     dist.destroy_process_group()
 
     dist.init_process_group("gloo", init_method=Path("store").absolute().as_uri(), rank=pipe.rank, world_size=2)
+    refuse_a_loader_that_outlives_its_accelerator()
     train_on_a_prepared_loader()
     train_in_a_loop()
     destroy_process_group()  # this name does not close the job first
