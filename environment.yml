@@ -59,5 +59,5 @@ dependencies:
       - "diffusers>=0.37"
       - "lightning>=2.6"
       - "sentence-transformers>=6.3; python_version >= '3.11'"
-      - "trl>=1.20; python_version >= '3.11'"
+      - "trl>=1.21; python_version >= '3.11'"
       - "accelerate>=1.4"

@@ -1,5 +1,6 @@
 """Every change that heturun makes to the modules, classes and objects of other libraries, with its reason.
 
+A patch is applied only when its feature is used; docs/reference/patches.md counts them for each kind of program.
 Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
 The methods that `heturun.Trainer` overrides are no patches; `hf_trainer/checks.py` checks their signatures.
 
@@ -8,6 +9,12 @@ a change without effect.
 """
 
 from pipeline.core.patching import Patch
+
+
+def used() -> list[str]:
+    """Return the names of the patches that this process has applied so far, for good or for a while."""
+    return [name for name, value in globals().items() if isinstance(value, Patch) and value.has_been_used]
+
 
 # --- a worker's process, from its start
 

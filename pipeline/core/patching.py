@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -11,10 +10,12 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from pipeline.errors import UserError
+from pipeline.core.tested_versions import missing_name
+
+_used: set[Patch] = set()
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Patch:
     """A change to the modules, classes or objects of another library.
 
@@ -24,6 +25,7 @@ class Patch:
         reason: why heturun cannot do without the change.
         assigned_in: the files under `pipeline/` that assign the attributes themselves, instead of calling `set` or
             `applied`. That is for frequent calls, names that are computed (`Owner.*`) and objects of C++ classes.
+            They call `check` or `note` instead.
     """
 
     library: str
@@ -35,20 +37,25 @@ class Patch:
     def attributes(self) -> list[str]:
         return [target.rpartition(".")[2] for target in self.targets.split()]
 
+    @property
+    def has_been_used(self) -> bool:
+        """Whether this process has applied it, for good or for a while."""
+        return self in _used
+
+    def note(self) -> None:
+        """Record that it is being applied."""
+        _used.add(self)
+
     def check(self, owner: object, *names: str) -> None:
         """Raise `UserError` if `owner` lacks one of these attributes; setting it would have no effect."""
+        self.note()
         declared = self.attributes
         for name in names:
             assert name in declared, f"{name} is not among {self.targets}"
             # The class comes first, so that no property is evaluated.
             if hasattr(type(owner), name) or hasattr(owner, name):
                 continue
-            target = self.targets.split()[declared.index(name)]
-            version = getattr(sys.modules.get(self.library), "__version__", "as installed")
-            raise UserError(
-                f"{self.library} {version} has no {target}, which heturun relies on; install an earlier version of it, "
-                "or a later one of heturun"
-            )
+            raise missing_name(self.library, self.targets.split()[declared.index(name)])
 
     def original(self, owner: object, name: str) -> Any:
         """Return an attribute that its replacement is going to call."""
@@ -66,6 +73,7 @@ class Patch:
         assert name in self.attributes, f"{name} is not among {self.targets}"
         code = inspect.unwrap(reader).__code__
         if name in (*code.co_names, *code.co_consts):
+            self.note()
             vars(owner)[name] = True
 
     @contextmanager

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import re
+import sys
 from functools import cache
+from typing import Any
 
 from pipeline.core.log import get_logger
+from pipeline.errors import UserError
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 TESTED_VERSIONS = {  # the first and the last; `make test-floor` and `make test-latest` run them
     "torch": ("2.9", "2.16"),
     "transformers": ("5.15", "5.27"),  # for Trainer
-    "trl": ("1.20", "1.21"),
+    "trl": ("1.21", "1.21"),  # the Python of `make test-floor` is too old for it
+    "accelerate": ("1.4", "1.16"),
+    "peft": ("0.18", "0.22"),
 }
 
 
@@ -31,12 +36,33 @@ def warn_if_untested(library: str, version: str) -> None:
     if library == "torch":
         subject = "heturun"
         check = "run heturun doctor --train"
+    elif library == "peft":
+        subject = "heturun"
+        check = "compare a short run with plain PyTorch"
     else:
         subject = "heturun's Trainer"
         check = "compare a short run with the stock class"
     logger.warning(
         f"warning: {subject} is tested with {library} {tested_range(library)}, not {version}; {check}, or install a "
         "tested version"
+    )
+
+
+def warn_if_untested_for(model: Any) -> None:
+    """Likewise for the libraries that a model runs on: torch, and peft if the model has adapters."""
+    warn_if_untested("torch", str(sys.modules["torch"].__version__))
+    peft = sys.modules.get("peft")  # transformers may import it unasked
+    if peft is not None and any(type(module).__module__.startswith("peft.") for module in model.modules()):
+        warn_if_untested("peft", peft.__version__)
+
+
+def missing_name(library: str, name: str) -> UserError:
+    """Return the error for a name that heturun relies on, and that the installed release of a library lacks."""
+    version = getattr(sys.modules.get(library), "__version__", "as installed")
+    release = f"a tested version ({tested_range(library)})" if library in TESTED_VERSIONS else "an earlier version"
+    return UserError(
+        f"{library} {version} has no {name}, which heturun relies on; install {release} of it, or a later one of "
+        "heturun"
     )
 
 

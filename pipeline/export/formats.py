@@ -319,6 +319,7 @@ def tolerate_bad_configs(model: nn.Module) -> None:
         if hasattr(vars(model).get(name), "to_json_file"):
             config = copy.copy(vars(model)[name])
             vars(model)[name] = config
+            patches.INVALID_CONFIGS.note()
             vars(config)["save_pretrained"] = partial(_save, config, name)
 
 

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, join_world
+from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import USER_ARGS, started_for
 from pipeline.core.log import get_logger
@@ -39,6 +40,7 @@ _worlds: list[World] = []  # of the runs of this process, under a launcher
 def report_uncaught_errors() -> None:
     """Under a launcher, make an exception that the script does not catch end the job as `report_failures` does."""
     if _identity().launcher != "nobody" and sys.excepthook is sys.__excepthook__:
+        patches.UNCAUGHT_ERRORS.note()
         sys.excepthook = _report
 
 

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from pipeline.core import patches
 from pipeline.errors import PeerLost
 from pipeline.models.modes import training_mode
 from pipeline.models.quantised import move_attached
@@ -50,6 +51,7 @@ def redirect_dispatch_hooks(model: nn.Module, device: torch.device, undo: ExitSt
         for hook in getattr(outer, "hooks", [outer]):  # a SequentialHook has several
             if getattr(hook, "execution_device", None) is not None:
                 undo.callback(setattr, hook, "execution_device", hook.execution_device)
+                patches.DISPATCH_HOOKS.note()
                 hook.execution_device = device
 
 

@@ -80,6 +80,7 @@ class Trainer(transformers.Trainer):
         self.__wrap_calls()
         with logging_rank(self.__jobs.world.rank):
             warn_if_untested("transformers", transformers.__version__)
+            warn_if_untested("accelerate", sys.modules["accelerate"].__version__)
             if trl_class(self) is not None:
                 warn_if_untested("trl", sys.modules["trl"].__version__)
         self.__jobs.begin_identifying(args, inherited=set(vars(self)) - before)

@@ -326,6 +326,7 @@ def prepare_for_training(model: nn.Module) -> None:
             if layer.weight.CB is not None:
                 layer.init_8bit_state()
             continue
+        patches.NO_REPACKING.note()
         layer.support_avx512bf16_for_cpu = False
         if layer.bias is not None and not layer.bias.is_meta and layer.compute_dtype is not None:
             layer.bias.data = layer.bias.data.to(layer.compute_dtype)  # as its first forward would

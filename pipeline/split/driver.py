@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
+from pipeline.core.tested_versions import warn_if_untested_for
 from pipeline.errors import PeerLost, UserError, first_line
 from pipeline.models.boundary import Tensors
 from pipeline.models.forward_code import may_watch_gradients
@@ -126,6 +127,7 @@ class Driver:
         evaluation_problem: UserError | None,
         outputs: Outputs | None,
     ) -> None:
+        warn_if_untested_for(division.model)
         self.division = division
         self._operations = operations
         self.agreement = agreement

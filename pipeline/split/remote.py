@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.models.checksums import fast_checksum
 from pipeline.models.nested import Node
 from pipeline.models.tensor_access import METADATA, function_name, tensors_in, writes_in_place
@@ -169,6 +170,7 @@ def become(tensor: Tensor, remote: Remote) -> None:
     remote.requires_grad_(tensor.requires_grad)
     swap_tensor_impl(tensor, remote)
     if not isinstance(tensor, Remote):
+        patches.GUARDED_TENSORS.note()
         tensor.__class__ = remote_class(type(tensor))
     vars(tensor).update(vars(remote))
     if gradient is not None and gradient.shape == tensor.shape:

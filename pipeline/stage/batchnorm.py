@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.torch_internals import BatchNormBase, LazyNormBase, NormBase
 
@@ -95,6 +96,7 @@ def _defer(norm: NormBase) -> None:
     wide = _wide(norm.running_mean)
     for name, size in zip(_ACCUMULATORS, (norm.num_features, norm.num_features, 1), strict=True):
         norm.register_buffer(name, torch.zeros(size, dtype=wide.dtype, device=wide.device), persistent=False)
+    patches.DEFERRED_BATCH_NORM.note()
     norm.__class__ = _deferred_class(kind)
 
 

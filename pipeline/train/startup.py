@@ -25,7 +25,7 @@ from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.nccl_kernels import order_communicators, uses_duplex
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
-from pipeline.core.tested_versions import warn_if_untested
+from pipeline.core.tested_versions import warn_if_untested_for
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
@@ -109,7 +109,7 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
     check_synchroniser(settings, task.optimizer)
     check_installed(settings.report_to or ())
     with logging_rank(world.rank):
-        warn_if_untested("torch", str(torch.__version__))
+        warn_if_untested_for(task.model)
         task = with_log_lines(task, settings)
         decisions = decisions.add(**defaults_of_ignored_options(settings))
         choose_chunked_loss(settings, task.model)

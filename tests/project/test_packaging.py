@@ -66,8 +66,10 @@ def test_the_notebook_replaces_a_peft_that_fails_beside_an_old_torchao() -> None
     assert lower_bounds(project()["project"]["optional-dependencies"]["finetune"])["peft"] >= (0, 22)
 
 
-@pytest.mark.parametrize(("extra", "library"), [("trainer", "transformers"), ("trl", "trl")])
-def test_an_extra_installs_a_version_that_the_trainer_accepts(extra: str, library: str) -> None:
+@pytest.mark.parametrize(
+    ("extra", "library"), [("trainer", "transformers"), ("trl", "trl"), ("trainer", "accelerate"), ("peft", "peft")]
+)
+def test_an_extra_installs_a_version_that_is_tested(extra: str, library: str) -> None:
     first, _ = TESTED_VERSIONS[library]
     assert f"{library}>={first}" in project()["project"]["optional-dependencies"][extra]
 

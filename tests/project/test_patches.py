@@ -186,7 +186,8 @@ def test_every_patch_has_a_reason_and_is_applied():
     source = "".join(path.read_text() for path in SOURCES)
     for name, patch in DECLARED.items():
         assert patch.reason.endswith("."), name
-        assert f"patches.{name}." in source or patch.assigned_in, name
+        is_of_standby = patch.assigned_in.startswith("cluster/standby/")  # which runs before heturun is imported
+        assert f"patches.{name}." in source or is_of_standby, name
         for file in patch.assigned_in.split():
             text = (ROOT / "pipeline" / file).read_text()
             assert any(attribute in text for attribute in patch.attributes), (name, file)

@@ -25,6 +25,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.chunked_loss import token_losses
 from pipeline.models.replay.intercept import checkpoint_region
@@ -74,6 +75,7 @@ def deferring_logits(head: nn.Module | None) -> Iterator[LogitUses]:
     if head is None or why_not_bare(head) is not None:
         yield uses
         return
+    patches.DEFERRED_LOGITS.note()
     vars(head)["forward"] = partial(_forward, head)
     token = _USES.set(uses)
     try:

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import (
     FIRST_ARGUMENT_ONLY,
@@ -100,6 +101,7 @@ def release(tensor: Tensor, location: str, stage_device: torch.device | None = N
             skeleton = map_inner(tensor, lambda inner: inner.to("meta"))
             vars(tensor).update(inner_tensors(skeleton), **{SKELETON: skeleton})
         set_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
+        patches.RELEASED_TENSORS.note()
         vars(tensor)["_own_class"] = type(tensor)
         tensor.__class__ = ReleasedParameter if isinstance(tensor, nn.Parameter) else Released
     vars(tensor).update(_location=location, _stage_device=stage_device)

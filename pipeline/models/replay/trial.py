@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from pipeline.core import patches
 from pipeline.core.gpu_setup_errors import missing_compiler
 from pipeline.core.host_data import is_host_data
 from pipeline.core.startup import report_progress
@@ -170,6 +171,7 @@ def checking_collectives(check: Callable[[dist.ProcessGroup, str], None]) -> Ite
 
         return call
 
+    patches.NO_COLLECTIVES.note()
     for name, method in methods.items():
         setattr(group, name, guarded(name, method))
     try:

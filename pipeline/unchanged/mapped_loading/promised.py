@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
+from pipeline.core import patches
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in, writes_in_place
 from pipeline.models.tensor_subclasses import is_wrapper
 from pipeline.torch_internals import (
@@ -94,6 +95,7 @@ def _promised_class(kind: type, gpu: torch.device) -> Any:
 def promise(tensor: Tensor, gpu: torch.device, base: Tensor | None = None) -> Tensor:
     """Let a host tensor report a GPU from now on; return it."""
     if not (isinstance(tensor, Promised) or is_lazy(tensor) or is_wrapper(tensor)) and tensor.is_cpu:
+        patches.GUARDED_TENSORS.note()
         tensor.__class__ = _promised_class(type(tensor), gpu)
         _bases[tensor] = base
     return tensor
