@@ -19,6 +19,15 @@ from pipeline.errors import UserError
 VARIABLE = "HETURUN_REPLAN"  # holds `Attempt.to_json()`; set in every attempt, and only under --replan
 WORKLOAD_OUTLINE = "workload outline"  # key under which a job without --replan describes itself to the launcher
 ALL_REDUCE_OPTIONS = "all-reduce options"  # key under which any job whose replicas all-reduce publishes them, as a list
+# The options in which the hosts and the attempts of a job may differ, since they do not change what it computes.
+OPTIONS_OF_HOST = (
+    *("data", "vocab", "bert_config", "val_labels", "preset", "workers"),
+    *("device", "tf32", "cudnn_benchmark", "profile", "no_memory_check", "no_shared_memory", "hetero"),
+    *("timeout", "grace", "no_encryption", "require_encryption"),
+    *("checkpoint_every", "snapshot_every", "keep", "keep_every", "stay_split"),
+    *("name", "runs", "metrics", "report_to", "out", "no_plots", "trace", "trace_steps"),
+    *("disp_batches", "log_style", "log_level"),
+)
 
 
 class AllReduceOptions(NamedTuple):

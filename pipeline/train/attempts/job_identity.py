@@ -34,6 +34,7 @@ from pipeline.cluster.standby.recorder import end_recording, is_recording
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.cluster.version_check import version_string
 from pipeline.cluster.world import World
+from pipeline.core.attempt import OPTIONS_OF_HOST
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import COMPARES, HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
@@ -82,11 +83,6 @@ FORMAT = 2
 COMPARED_SAMPLES = 2  # in the batch on which hosts compare what their models compute
 _OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume emulate_blocks"
 _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroniser
-_OF_HOST = (
-    "data vocab bert_config device workers profile no_memory_check no_shared_memory timeout tf32 cudnn_benchmark "
-    "no_encryption require_encryption hetero checkpoint_every snapshot_every grace keep keep_every name runs "
-    "metrics report_to out no_plots trace trace_steps disp_batches log_style log_level stay_split val_labels preset"
-)
 _GIVEN_OR_NOT = ("checkpoint", "init", "export")  # paths that all hosts must have, or none
 _COMPARED_WEIGHTS = 4
 _TRAINING_ARGUMENTS = (
@@ -432,7 +428,7 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
 def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
     """Return the options that all hosts must share; of a plug-in or a file only the name counts."""
     values = settings.to_values()
-    ignored = f"{_OF_LAYOUT} {_OF_SYNC} {_OF_HOST}".split()
+    ignored = [*_OF_LAYOUT.split(), *_OF_SYNC.split(), *OPTIONS_OF_HOST]
     sizes = settings.nominal_batch_sizes or settings.batch_sizes or (settings.batch_size,) * pipelines
     options = {"--sync": settings.synchroniser, "--bert-config": resume_invariants(settings)["bert_config"]}
     options["--batch-size"] = f"{sum(sizes) / len(sizes):.10g}"
