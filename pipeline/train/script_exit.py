@@ -9,8 +9,11 @@ from __future__ import annotations
 import atexit
 import gc
 import io
+import os
 import sys
 from contextlib import suppress
+
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 
 _BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 _UNFINISHED = ".tmp-"  # in the paths of heturun's own unfinished files, whose disk may hang
@@ -35,3 +38,5 @@ def finalise_script() -> None:
                 path = getattr(candidate, "name", None)  # pipes and sockets, which may block, have none or a number
                 if isinstance(path, str) and _UNFINISHED not in path:
                     candidate.flush()
+    if is_switched_on(os.environ, TRIAL):  # the last collections cost each worker of a comparison over a second
+        gc.freeze()
