@@ -162,7 +162,7 @@ def main(argv: Sequence[str]) -> int:
             for trial in trials:
                 print("heturun", shlex.join(shown.argv(trial, f"{out}/trials/N")))
             return 0
-        comparison = _run_trials(comparison.asking_for(trials), trials, out)
+        comparison = _run_trials(comparison.typed_as(argv, trials).asking_for(trials), trials, out)
     _report(comparison, out)
     tried = [result for result in comparison.results if result.why or result.has_ended]
     return 0 if all(result.is_final(target) for result in tried) else 1
@@ -214,7 +214,7 @@ def _compare_jobs(argv: Sequence[str]) -> int:
     if (options.out / RESULTS).is_file():
         raise UserError(f"--out {options.out} has the report of a comparison of trials; give another --out")
 
-    comparison = load_standalone_runs(options.places, warmup=options.warmup)
+    comparison = load_standalone_runs(options.places, warmup=options.warmup).typed_as(argv, ())
     if options.target is not None:
         comparison = replace(comparison, target=Target.parse(options.target))
         _check_target_of_jobs(comparison)
@@ -364,7 +364,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                     remove_state(result)
                 else:
                     failed.append(trial)
-                display.log(str(result))
+                display.log(f"{trials.index(trial) + 1} of {len(trials)}: {result}")
                 _check_target(comparison)
         except SystemExit:
             display.log(f"stopped; repeat the command to resume from {out}")

@@ -6,20 +6,23 @@ Each --hetero scenario gets its own panels, on common scales; each variant has t
 from __future__ import annotations
 
 import io
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, cycle
 from operator import attrgetter
+from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple
 
+from heturun.compare.bands import band_of
 from heturun.compare.metrics import Curve, Validation
 from heturun.compare.results import DIVERGED
+from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import MISSING, Aggregate
-from heturun.compare.units import BYTES, TIMES, Unit, unit_for
-from heturun.compare.variants import hetero_label
+from heturun.compare.units import NO_UNIT, Unit, Units
 from pipeline.report.plots import smooth
 
 COLOURS = (
@@ -33,6 +36,7 @@ LOG_SCALE_FROM = 10  # the ratio between the traffic of two runs
 DPI = 200
 VALIDATION = "validation-"  # followed by a metric, the name of its chart
 X_MARGIN = 1.35  # x-axis length relative to the longest bar, to leave space for its label
+MOST_COLUMNS = 3  # of scenarios; further ones go below
 
 
 class Theme(NamedTuple):
@@ -47,36 +51,31 @@ DARK = Theme("#16191d", "#d6dbe1")
 
 
 class Bars(NamedTuple):
-    """A row of bar panels: the metric's name, the function that gives a bar's length, and its possible units."""
+    """A row of bar panels.
+
+    Attributes:
+        values: gives a variant's figure in each round, or their median; infinity is a missed target.
+        ratio: gives its ratio to the first variant, if that is shown.
+    """
 
     name: str
-    length: Callable[[Aggregate], float | None]
-    units: Sequence[Unit]
-
-
-SHARE_OF_TIME = (Unit("% of the time", 0.01),)
-SPEED = Bars("throughput", lambda s: s.figures.samples_per_s, (Unit("samples/s", 1),))
-COSTS = (
-    Bars("idle", lambda s: s.figures.bubble, SHARE_OF_TIME),
-    Bars("sync wait", lambda s: s.figures.waited, SHARE_OF_TIME),
-    Bars("data sent between replicas", lambda s: s.figures.replica_bytes, BYTES),
-    Bars("peak memory", lambda s: s.figures.peak_bytes, BYTES),
-)
+    unit: Unit
+    values: Callable[[Aggregate], Sequence[float]]
+    ratio: Callable[[Aggregate], float | None] = lambda aggregate: None
 
 
 class Axis(NamedTuple):
-    """An x-axis of curves: its name, the function that gives a validation's place on it, and its possible units."""
+    """An x-axis of curves: its name, the function that gives a validation's place on it, and that for its unit."""
 
     name: str
     place: Callable[[Validation], float | None]
-    units: Sequence[Unit]
+    unit: Callable[[Units], Unit]
 
 
-NO_UNIT = Unit("", 1)
-PER_CENT = Unit("%", 0.01)
-TIME = Axis("training time", lambda validation: validation.seconds, TIMES)
-EPOCHS = Axis("epochs", lambda validation: validation.epochs, (NO_UNIT,))
-TRAFFIC = Axis("data sent between replicas", lambda validation: validation.sent_bytes or None, BYTES)
+SHARE_OF_TIME = Unit("% of the time", 0.01)
+TIME = Axis("training time", lambda validation: validation.seconds, attrgetter("time"))
+EPOCHS = Axis("epochs", lambda validation: validation.epochs, lambda units: NO_UNIT)
+TRAFFIC = Axis("data sent between replicas", lambda validation: validation.sent_bytes or None, attrgetter("traffic"))
 METRIC_NAMES = {"acc": "accuracy", "acc5": "top-5 accuracy", "ppl": "perplexity"}
 
 
@@ -105,50 +104,68 @@ class Panel(NamedTuple):
         return [curve for aggregate in self.aggregates for curve in self.curves(aggregate)]
 
 
-def _axis_label(name: str, unit: Unit) -> str:
-    return f"{name} ({unit.name})" if unit.name else name
-
-
 def draw_charts(aggregates: Sequence[Aggregate], theme: Theme, file_format: str = "png") -> dict[str, bytes]:
     """Return the file of each chart that has data, by name."""
-    rows = {"speed": [SPEED], "costs": COSTS}
-    drawn = {name: [bars for bars in panels if any(map(bars.length, aggregates))] for name, panels in rows.items()}
-    images = {name: draw_bars(aggregates, panels, theme, file_format) for name, panels in drawn.items() if panels}
+    if not aggregates:
+        return {}
+    images = {}
+    for name, rows in _bar_charts(aggregates[0]).items():
+        if drawn := [bars for bars in rows if any(any(bars.values(aggregate)) for aggregate in aggregates)]:
+            images[name] = draw_bars(aggregates, drawn, theme, file_format)
     for name, grid in _curve_charts(aggregates).items():
         if any(panel.all_curves for row in grid for panel in row):
             images[name] = draw_curves(grid, _colours(aggregates), theme, file_format)
     return images
 
 
+def _bar_charts(first: Aggregate) -> dict[str, list[Bars]]:
+    """Return the rows of each bar chart, by name."""
+    units = first.units
+    speed = [Bars("throughput", Unit("samples/s", 1), attrgetter("speeds"), attrgetter("speed_up"))]
+    if first.to_target is not None:
+        target = first.to_target.target
+        goal = units.target(target).replace(target.metric, METRIC_NAMES.get(target.metric, target.metric), 1)
+        speed.append(Bars(f"time to {goal}", units.time, _seconds_to_target, attrgetter("to_target.times_sooner")))
+    costs = [
+        Bars("idle", SHARE_OF_TIME, partial(_figure, "bubble")),
+        Bars("sync wait", SHARE_OF_TIME, partial(_figure, "waited")),
+        Bars(TRAFFIC.name, units.traffic, partial(_figure, "replica_bytes")),
+        Bars("peak memory", units.memory, partial(_figure, "peak_bytes")),
+    ]
+    return {"speed": speed, "costs": costs}
+
+
+def _seconds_to_target(aggregate: Aggregate) -> list[float]:
+    return [] if aggregate.to_target is None else list(aggregate.to_target.seconds.values())
+
+
+def _figure(name: str, aggregate: Aggregate) -> list[float]:
+    value = getattr(aggregate.figures, name)
+    return [] if value is None else [value]
+
+
 def _curve_charts(aggregates: Sequence[Aggregate]) -> dict[str, list[list[Panel]]]:
     """Return the rows of panels of each chart of curves, by name."""
-    scenarios = list(_by_hetero(aggregates).values())
+    scenarios = _by_hetero(aggregates)
+    rows = _in_rows(scenarios)
     target = next((aggregate.to_target.target for aggregate in aggregates if aggregate.to_target), None)
 
     def validation_panel(metric: str, axis: Axis, here: Sequence[Aggregate]) -> Panel:
         level = target.value if target is not None and target.metric == metric else None
         quantity = f"validation {METRIC_NAMES.get(metric, metric)}"
         curves = partial(_validation_curves, metric, axis)
-        return Panel(quantity, axis, here, curves, level, unit=_unit_of(metric, aggregates))
+        return Panel(quantity, axis, here, curves, level, unit=here[0].units.of_metric(metric))
 
     charts = {}
     if target is not None:
-        charts["target"] = [[validation_panel(target.metric, TIME, here) for here in scenarios]]
+        charts["target"] = [[validation_panel(target.metric, TIME, here) for here in row] for row in rows]
     for metric in _metrics(aggregates, first=target and target.metric)[:MOST_METRICS]:
         axes = [axis for axis in (TIME, EPOCHS, TRAFFIC) if validation_panel(metric, axis, aggregates).all_curves]
         name = VALIDATION + re.sub(r"[^\w.@-]", "_", metric)[:60]
         charts[name] = [[validation_panel(metric, axis, here) for axis in axes] for here in scenarios]
     for name, axis, curves in (("losses", TIME, attrgetter("curves")), ("traffic", TRAFFIC, attrgetter("costs"))):
-        charts[name] = [[Panel("training loss", axis, here, curves, is_training=True) for here in scenarios]]
+        charts[name] = [[Panel("training loss", axis, here, curves, is_training=True) for here in row] for row in rows]
     return charts
-
-
-def _unit_of(metric: str, aggregates: Sequence[Aggregate]) -> Unit:
-    """Return per cent for an accuracy, unless the user has scaled it already."""
-    if not re.search(r"(^|_)acc(uracy|\d*)$", metric):
-        return NO_UNIT
-    curves = [curve for aggregate in aggregates for curve in _validation_curves(metric, TIME, aggregate)]
-    return NO_UNIT if any(value > 1 for _, value in chain(*curves)) else PER_CENT
 
 
 def _metrics(aggregates: Sequence[Aggregate], *, first: str | None) -> list[str]:
@@ -174,65 +191,78 @@ def _validation_curves(metric: str, axis: Axis, aggregate: Aggregate) -> list[Cu
 
 
 def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme, file_format: str) -> bytes:
-    """Draw a panel per metric and scenario with a labelled bar per variant; throughput also shows its range."""
+    """Draw a panel per metric and scenario, with a labelled bar per variant: its median, and a line for its range."""
     colours = _colours(aggregates)
-    columns = _by_hetero(aggregates)
-    height = len(rows) * (1.0 + 0.28 * len(colours))
-    with _panels(len(rows), len(columns), size=(_width(len(columns)), height), theme=theme) as (figure, panels):
-        for bars, across in zip(rows, panels, strict=True):
-            longest = max(bars.length(aggregate) or 0.0 for aggregate in aggregates)
-            if bars is SPEED:
-                longest = max(speed for aggregate in aggregates for speed in aggregate.speeds)
-            unit = unit_for(longest, bars.units)
-            for (hetero, here), axes in zip(columns.items(), across, strict=True):
+    grid = [(bars, row) for row in _in_rows(_by_hetero(aggregates)) for bars in rows]
+    columns = len(grid[0][1])
+    size = (_width(columns), len(grid) * (0.9 + 0.25 * len(colours)))
+    with _panels(len(grid), columns, size=size, theme=theme) as (figure, panels):
+        for (bars, row), across in zip(grid, panels, strict=True):
+            values = [value for aggregate in aggregates for value in bars.values(aggregate)]
+            longest = max(filter(math.isfinite, values), default=0.0)
+            for here, axes in zip(row, across, strict=False):
                 for aggregate in here:
-                    _draw_bar(
-                        axes,
-                        aggregate,
-                        bars,
-                        unit,
-                        place=list(colours).index(aggregate.label),
-                        colour=colours[aggregate.label],
-                    )
-                axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours], fontsize=8)
+                    place = list(colours).index(aggregate.label)
+                    _draw_bar(axes, aggregate, bars, place=place, colour=colours[aggregate.label])
+                axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours])
                 axes.set_ylim(len(colours) - 0.5, -0.5)
-                axes.set_xlim(0, X_MARGIN * longest / unit.size or 1.0)
-                axes.set_xlabel(_axis_label(bars.name, unit))
-                _set_title(axes, hetero)
+                axes.set_xlim(0, X_MARGIN * longest / bars.unit.size or 1.0)
+                axes.set_xlabel(bars.unit.after(bars.name))
+                if bars is rows[0]:
+                    _set_title(axes, here[0].hetero)
+            _hide(across[len(row) :])
         return _saved(figure, file_format)
 
 
-def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, unit: Unit, *, place: int, colour: str) -> None:
-    length = bars.length(aggregate)
+def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
+    values = [value / bars.unit.size for value in bars.values(aggregate)]
+    reached = list(filter(math.isfinite, values))
+    end = 0.0
+    if values and median(values) < math.inf:
+        end = max(reached)
+        style: dict[str, Any] = {"color": colour, "alpha": 0.4 if aggregate.figures.is_unfinished else 1.0}
+        if aggregate.figures.uncompressed:
+            style |= {"fill": False, "hatch": "////"}
+        axes.barh(place, median(values), height=0.7, **style)
+        if len(reached) > 1:
+            axes.plot([min(reached), end], [place, place], "|-", color=axes.title.get_color(), linewidth=1)
+    label = _bar_label(aggregate, values, bars.ratio(aggregate))
+    axes.annotate(label, (end, place), (4, 0), textcoords="offset points", va="center", fontsize=8, linespacing=0.9)
+
+
+def _bar_label(aggregate: Aggregate, values: Sequence[float], ratio: float | None) -> str:
     is_unfinished = aggregate.figures.is_unfinished
-    label = " unfinished" if is_unfinished else f" {MISSING}"
-    if aggregate.why:
-        label = " diverged" if DIVERGED in aggregate.why else " failed"
-    if length is not None:
-        length /= unit.size
-        axes.barh(place, length, color=colour, height=0.7, alpha=0.4 if is_unfinished else 1.0)
-        label = f" {length:,.0f}" if length >= 100 else f" {length:.3g}"
-        if is_unfinished:
-            label += " so far"
-    if bars is SPEED and aggregate.speeds:
-        axes.plot([min(aggregate.speeds), max(aggregate.speeds)], [place, place], color=axes.title.get_color())
-        label += f"   {aggregate.speed_up:.2f}x" if aggregate.speed_up is not None else ""
-    axes.text(max((length or 0.0, *(aggregate.speeds if bars is SPEED else ()))), place, label, va="center", fontsize=8)
+    if not values:
+        if aggregate.why:
+            return "diverged" if DIVERGED in aggregate.why else "failed"
+        return "unfinished" if is_unfinished else MISSING
+    parts = []
+    length = median(values)
+    if length < math.inf:
+        number = f"{length:,.0f}" if length >= 100 else f"{length:.3g}"
+        parts.append(f"{number} so far" if is_unfinished else number)
+    if ratio is not None:
+        parts.append(f"{ratio:.2f}x")
+    if misses := values.count(math.inf):
+        parts.append("missed" if misses == len(values) else f"missed in {misses} of {len(values)}")
+    return "\n".join(filter(None, ["   ".join(parts), aggregate.figures.uncompressed]))
 
 
 def draw_curves(grid: Sequence[Sequence[Panel]], colours: Mapping[str, str], theme: Theme, file_format: str) -> bytes:
-    """Draw rows of panels, each with a line per variant and round."""
+    """Draw rows of panels, each with a line per variant: the median of its rounds, in a band that spans them."""
     columns = len(grid[0])
     lines: dict[str, Any] = {}
     size = (_width(columns), 0.5 + 3.1 * len(grid))
     with _panels(len(grid), columns, size=size, theme=theme) as (figure, all_axes):
-        for panel, axes in zip(chain(*grid), all_axes.flat, strict=True):
+        for panel, axes in zip(chain(*grid), all_axes.flat, strict=False):
             alike = [other for other in chain(*grid) if other.axis is panel.axis]
-            x_unit = _set_x_axis(axes, panel.axis, [curve for other in alike for curve in other.all_curves])
+            x_unit = panel.axis.unit(panel.aggregates[0].units)
+            _set_x_axis(axes, panel.axis, x_unit, [curve for other in alike for curve in other.all_curves])
             lines |= _draw_panel(axes, panel, colours, x_unit)
+        _hide(all_axes[-1, len(grid[-1]) :])
         first = grid[0][0]
         for axes in all_axes[:, 0]:
-            axes.set_ylabel(_axis_label(first.quantity, first.unit))
+            axes.set_ylabel(first.unit.after(first.quantity))
         labels = [label for label in colours if label in lines]
         handles = [lines[label] for label in labels]
         names = [fill(label, 28) for label in labels]
@@ -241,15 +271,14 @@ def draw_curves(grid: Sequence[Sequence[Panel]], colours: Mapping[str, str], the
                 dashed = axes.axhline(first.level / first.unit.size, color=theme.foreground, ls="--", linewidth=0.8)
             handles.append(dashed)
             names.append("target")
-        figure.legend(handles, names, loc="outside lower center", ncols=4, frameon=False, fontsize=8)
+        figure.legend(handles, names, loc="outside lower center", ncols=2 + 2 * columns, frameon=False, fontsize=9)
         return _saved(figure, file_format)
 
 
-def _set_x_axis(axes: Any, axis: Axis, curves: Sequence[Curve]) -> Unit:
-    """Give a panel the scale that suits these curves, which are those of all scenarios; return its unit."""
+def _set_x_axis(axes: Any, axis: Axis, unit: Unit, curves: Sequence[Curve]) -> None:
+    """Give a panel the scale that suits these curves, which are those of all scenarios."""
     ends = [curve[-1][0] for curve in curves if curve[-1][0] > 0] or [1.0]
-    unit = unit_for(max(ends), axis.units)
-    axes.set_xlabel(_axis_label(axis.name, unit))
+    axes.set_xlabel(unit.after(axis.name))
     if axis is TRAFFIC and max(ends) > LOG_SCALE_FROM * min(ends):
         least = min(place for place, _ in chain(*curves) if place > 0)
         axes.set_xscale("log")
@@ -258,53 +287,79 @@ def _set_x_axis(axes: Any, axis: Axis, curves: Sequence[Curve]) -> Unit:
         axes.xaxis.set_minor_formatter("")
     else:
         axes.set_xlim(0, 1.04 * max(ends) / unit.size)
-    return unit
 
 
 def _draw_panel(axes: Any, panel: Panel, colours: Mapping[str, str], x_unit: Unit) -> dict[str, Any]:
-    """Draw a panel, and return a line of each variant in it."""
+    """Draw a panel, and return the line of each variant in it."""
     markers = dict(zip(colours, cycle(MARKERS), strict=False))
     lines = {}
+    notes = []
     for aggregate in panel.aggregates:
         label = aggregate.label
-        for curve in panel.curves(aggregate):
-            places = [place / x_unit.size for place, _ in curve]
-            values = [value / panel.unit.size for _, value in curve]
-            style: dict[str, Any] = {"color": colours[label], "linewidth": 1.3}
-            if not panel.is_training or len(curve) == 1:
-                style |= {"marker": markers[label], "markersize": 5, "markevery": 1 + len(curve) // MOST_MARKERS}
-                style["fillstyle"] = "none"  # so that equal curves do not hide each other
-            elif len(curve) >= SMOOTHED_FROM:
-                axes.plot(places, values, color=colours[label], linewidth=0.6, alpha=0.25)
-                values = list(smooth(values, window=max(3, len(values) // 30)))
-                axes.set_title("moving average", loc="right", fontsize=7)
-            (lines[label],) = axes.plot(places, values, **style)
+        curves = panel.curves(aggregate)
+        if not curves:
+            continue
+        points = min(map(len, curves))
+        if panel.is_training and points >= SMOOTHED_FROM:
+            curves = list(map(_smoothed, curves))
+            notes.append("moving average")
+        places, *values = band_of(curves)
+        places = places / x_unit.size
+        least, middle, most = (value / panel.unit.size for value in values)
+
+        style: dict[str, Any] = {"color": colours[label], "linewidth": 1.3}
+        if not panel.is_training or points == 1:
+            style |= {"marker": markers[label], "markersize": 5, "markevery": 1 + points // MOST_MARKERS}
+            style["fillstyle"] = "none"  # so that equal curves do not hide each other
+        if aggregate.figures.uncompressed:
+            style["linestyle"] = ":"
+            notes.append(f"{label}: {aggregate.figures.uncompressed}")
+        if len(curves) > 1:
+            axes.fill_between(places, least, most, color=colours[label], alpha=0.15, linewidth=0)
+        (lines[label],) = axes.plot(places, middle, **style)
     if not lines:
-        axes.text(0.5, 0.5, "no data", transform=axes.transAxes, ha="center", fontsize=9)
+        notes.append("no data")
+    axes.text(0.98, 0.5, "\n".join(dict.fromkeys(notes)), transform=axes.transAxes, ha="right", fontsize=7)
     _set_title(axes, panel.aggregates[0].hetero)
     axes.grid(alpha=0.2)
     return lines
 
 
+def _smoothed(curve: Curve) -> Curve:
+    places, values = zip(*curve, strict=True)
+    return list(zip(places, smooth(values, window=max(3, len(values) // 30)), strict=True))
+
+
 def _width(columns: int) -> float:
     """Return the width of a figure, in inches."""
-    return 4.0 + 3.0 * columns if columns < 3 else 4.0 * columns
+    return 4.5 + 2.2 * columns
 
 
 def _colours(aggregates: Sequence[Aggregate]) -> dict[str, str]:
     return dict(zip(dict.fromkeys(aggregate.label for aggregate in aggregates), cycle(COLOURS), strict=False))
 
 
-def _by_hetero(aggregates: Sequence[Aggregate]) -> dict[str, list[Aggregate]]:
-    return {
-        name: [aggregate for aggregate in aggregates if aggregate.hetero == name]
-        for name in {aggregate.hetero: 0 for aggregate in aggregates}
-    }
+def _by_hetero(aggregates: Sequence[Aggregate]) -> list[list[Aggregate]]:
+    scenarios: dict[str, list[Aggregate]] = {}
+    for aggregate in aggregates:
+        scenarios.setdefault(aggregate.hetero, []).append(aggregate)
+    return list(scenarios.values())
+
+
+def _in_rows(scenarios: Sequence[list[Aggregate]]) -> list[Sequence[list[Aggregate]]]:
+    """Divide the scenarios into as few rows as fit a page, of which only the last may be shorter."""
+    columns = math.ceil(len(scenarios) / math.ceil(len(scenarios) / MOST_COLUMNS))
+    return [scenarios[first : first + columns] for first in range(0, len(scenarios), columns)]
 
 
 def _set_title(axes: Any, hetero: str) -> None:
-    axes.set_title(fill(hetero_label(hetero), 45), loc="left", fontsize=9)
-    axes.tick_params(labelsize=8)
+    effects = hetero_title(hetero).split("; ")
+    axes.set_title(";\n".join(fill(effect, 48) for effect in effects), loc="left", fontsize=9)
+
+
+def _hide(unused_axes: Sequence[Any]) -> None:
+    for axes in unused_axes:
+        axes.set_visible(False)
 
 
 @contextmanager
@@ -319,7 +374,8 @@ def _panels(rows: int, columns: int, *, size: tuple[float, float], theme: Theme)
         ("figure.facecolor", "axes.facecolor"), theme.background
     )
     style |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
-    style |= {"axes.labelsize": 9, "pdf.fonttype": 42}  # publishers refuse the default, Type 3
+    style |= {"axes.labelsize": 9, "xtick.labelsize": 8, "ytick.labelsize": 9}
+    style["pdf.fonttype"] = 42  # publishers refuse the default, Type 3
     with matplotlib.rc_context(style):
         figure = Figure(figsize=size, dpi=DPI, layout="constrained")
         FigureCanvasAgg(figure)

@@ -8,7 +8,7 @@ from typing import Any
 
 from heturun.compare.metrics import without_numbers
 from heturun.compare.results import Comparison
-from heturun.compare.variants import hetero_label
+from heturun.compare.scenarios import hetero_label
 from pipeline.core.options.flags import option
 from pipeline.settings import FLAGS
 from pipeline.sync.registry import SERVED, canonical_sync_name
@@ -55,7 +55,9 @@ def differences(comparison: Comparison) -> list[str]:
             if name in values:
                 labels_by_text[" or ".join(values[name])].append(label)
                 seen.update(values[name])
-        if len(seen) > 1 and not (name == "synchroniser" and _are_named_by(labels_by_text)):
+        if name == "synchroniser":
+            labels_by_text = _not_named_by(labels_by_text)
+        if len(seen) > 1 and labels_by_text:
             lines.append(f"{_title(name)}: {describe_groups(labels_by_text)}")
 
     labels_by_settings = defaultdict[tuple[Any, ...], list[str]](list)
@@ -67,13 +69,19 @@ def differences(comparison: Comparison) -> list[str]:
     return lines
 
 
-def _are_named_by(labels_by_synchroniser: LabelsByText) -> bool:
-    """Return whether every run's label says which synchroniser it has."""
-    return all(
-        canonical_sync_name(label.partition(":")[0]) == synchroniser
-        for synchroniser, labels in labels_by_synchroniser.items()
-        for label in labels
-    )
+def _not_named_by(labels_by_synchroniser: LabelsByText) -> defaultdict[str, list[str]]:
+    """Leave out the runs whose label says which synchroniser they have, as "AD-PSGD" or "out/adpsgd" does."""
+    others = defaultdict[str, list[str]](list)
+    for synchroniser, labels in labels_by_synchroniser.items():
+        for label in labels:
+            is_its_name = canonical_sync_name(label.partition(":")[0]) == synchroniser
+            if not is_its_name and _letters(synchroniser) not in _letters(label):
+                others[synchroniser].append(label)
+    return others
+
+
+def _letters(text: str) -> str:
+    return "".join(filter(str.isalnum, text.lower()))
 
 
 def warning_lines(comparison: Comparison) -> list[str]:
@@ -94,6 +102,8 @@ def warning_lines(comparison: Comparison) -> list[str]:
         if settings.get("synchroniser") in SERVED and SETTING_SINCE_REPLIES not in settings:
             warnings = (*warnings, WITHOUT_REPLIES)
         for warning in warnings:
+            if warning.endswith("share one host"):
+                warning += "; --hetero link:between=replicas,bandwidth=10Gbit makes every pipeline a host"
             if (label, without_numbers(warning)) not in seen:  # else it is that of an earlier round
                 seen.add((label, without_numbers(warning)))
                 labels_by_warning[warning][label] = None

@@ -5,15 +5,18 @@ from __future__ import annotations
 import shlex
 import struct
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
-from heturun.compare.charts import DPI, VALIDATION
+from heturun.compare.charts import DPI, METRIC_NAMES, VALIDATION
 from heturun.compare.launcher_options import without_env_values
 from heturun.compare.notes import Notes
 from heturun.compare.results import Comparison
-from heturun.compare.table import MISSING, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
+from heturun.compare.scenarios import hetero_title
+from heturun.compare.table import MISSING, RUN, RUN_COLUMNS, TARGET_COLUMNS, Aggregate, Column, table_cells
+from pipeline.core.version import VERSION
 
 STYLE = """
 :root { color-scheme: light dark; --ground: #ffffff; --ink: #24292f; --faint: #66707a; --line: #d9dee3; }
@@ -31,16 +34,18 @@ table { border-collapse: collapse; font-size: .85rem; font-variant-numeric: tabu
 th, td { padding: .35rem .4rem; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top; }
 th.number, td.number { text-align: right; }
 td:last-child:not(.number) { min-width: 18rem; }
-img { display: block; max-width: 100%; height: auto; margin: 1rem 0; }
-dl, details, pre { color: var(--faint); font-size: .85rem; }
-dt { float: left; clear: left; margin-right: .6rem; font-weight: 600; } dd { margin: 0; }
-pre { white-space: pre-wrap; }
+th.scenario { padding-top: .9rem; }
+td:first-child { min-width: 8rem; }
+figure { margin: 1.2rem 0; }
+img { display: block; max-width: 100%; height: auto; }
+figcaption, .legend { max-width: 76rem; margin-top: .5rem; color: var(--faint); font-size: .85rem; }
+pre { white-space: pre-wrap; overflow-wrap: anywhere; font-size: .85rem; }
 """
 PIXELS_PER_INCH = 110  # of a chart on the page
-ALT = {
-    "target": "The validation metric against training time, with the target as a dashed line",
-    "speed": "Bar chart of each run's throughput in samples per second",
-    "costs": "Bar charts of each run's idle time, sync wait, data sent between replicas and peak memory",
+SUBJECTS = {
+    "speed": "Throughput after the warm-up",
+    "target": "The target's metric against training time; the dashed line is the target",
+    "costs": "What the whole runs have cost",
     "losses": "Training loss against training time",
     "traffic": "Training loss against data sent between replicas",
 }
@@ -76,28 +81,24 @@ def page(sections: Sequence[Section]) -> str:
 
 
 def _section(section: Section) -> str:
-    columns, _ = table_cells(section.aggregates)
-    meanings = [
-        f"<dt>{escape(column.title)}</dt><dd>{escape(column.meaning)}</dd>" for column in columns if column.meaning
-    ]
-    meanings.append(f"<dt>{MISSING}</dt><dd>not measured, or not defined for this run</dd>")
     notes = section.notes
-    charts = section.charts
-    validation_charts = [_chart(name, charts) for name in charts if name.startswith(VALIDATION)]
+    aggregates = section.aggregates
+    names = ["speed", "target", *(name for name in section.charts if name.startswith(VALIDATION))]
+    drawn = [name for name in (*names, "losses", "traffic", "costs") if name in section.charts]
+    figures = defaultdict(str, {name: _figure(number, name, section) for number, name in enumerate(drawn, 1)})
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
         f'<p class="partial">{escape(notes.partial)}</p>' if notes.partial else "",
+        figures["speed"],
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in notes.conclusions),
         *(f"<p>{escape(sentence)}</p>" for sentence in (*notes.setups, *notes.caveats)),
         *(_list(heading, lines) for heading, lines in notes.lists.items()),
-        _part("Time to the target", _table(section.aggregates, TARGET_COLUMNS), _chart("target", charts)),
-        _part("The whole runs", _table(section.aggregates, RUN_COLUMNS), _chart("speed", charts)),
-        _part("Validation", *validation_charts),
-        _part("Training loss", _chart("losses", charts), _chart("traffic", charts)),
-        _part("Costs", _chart("costs", charts)),
-        f"<p>The data of the curves are in {' and '.join(section.data_files)}.</p>" if section.data_files else "",
-        f"<details><summary>What the columns mean</summary><dl>{''.join(meanings)}</dl></details>",
-        _method(section.comparison),
+        _part("Time to the target", _table(aggregates, TARGET_COLUMNS), figures["target"]),
+        _part("The whole runs", _table(aggregates, RUN_COLUMNS)),
+        _part("Validation", *(figures[name] for name in drawn if name.startswith(VALIDATION))),
+        _part("Training loss", figures["losses"], figures["traffic"]),
+        _part("Costs", figures["costs"]),
+        _part("How it was measured", _method(section), _data_files(section.data_files)),
     ]
     return "\n".join(part for part in parts if part)
 
@@ -116,43 +117,118 @@ def _part(heading: str, *contents: str) -> str:
 
 
 def _table(aggregates: Sequence[Aggregate], wanted: Sequence[Column]) -> str:
-    columns, rows = table_cells(aggregates, wanted)
-    if not set(columns) & set(wanted):
+    """Return a table with a heading for each scenario, and below it what its columns mean."""
+    columns, rows = table_cells(aggregates, (RUN, *wanted))
+    if len(columns) < 2:
         return ""
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(column.title)}</th>" for kind, column in zip(kinds, columns, strict=True))
-    body = "\n".join(
-        f"<tr>{''.join(f'<td{kind}>{escape(cell)}</td>' for kind, cell in zip(kinds, row, strict=True))}</tr>"
-        for row in rows
-    )
-    return f'<div class="wide"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody></table></div>'
+    lines = []
+    hetero = ""
+    for aggregate, row in zip(aggregates, rows, strict=True):
+        if aggregate.hetero != hetero:
+            hetero = aggregate.hetero
+            lines.append(f'<tr><th class="scenario" colspan="{len(columns)}">{escape(hetero_title(hetero))}</th></tr>')
+        cells = "".join(f"<td{kind}>{escape(cell)}</td>" for kind, cell in zip(kinds, row, strict=True))
+        lines.append(f"<tr>{cells}</tr>")
+    body = "\n".join(lines)
+
+    meanings = {column.title: column.meaning for column in columns if column.meaning}
+    if any(MISSING in row for row in rows):
+        meanings[MISSING] = "not measured, or not defined for this run"
+    legend = " ".join(f"<b>{escape(title)}</b>: {escape(meaning)}." for title, meaning in meanings.items())
+    table = f"<table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody></table>"
+    return f'<div class="wide">{table}</div>\n<p class="legend">{legend}</p>'
 
 
-def _chart(name: str, charts: Mapping[str, Chart]) -> str:
-    if name not in charts:
-        return ""
-    light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in charts[name])
+def _figure(number: int, name: str, section: Section) -> str:
+    chart = section.charts[name]
+    light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in chart)
     source = f'<source media="(prefers-color-scheme: dark)" srcset="{dark}">'
-    alt = ALT.get(name) or f"Validation {name.removeprefix(VALIDATION)} against training time, epochs and data sent"
-    (pixels,) = struct.unpack(">I", charts[name].light[16:20])  # the width in a PNG's header
-    width = pixels * PIXELS_PER_INCH // DPI
-    return f'<picture>{source}<img alt="{escape(alt)}" width="{width}" src="{light}"></picture>'
+    subject, *details = _caption(name, section)
+    (pixels,) = struct.unpack(">I", chart.light[16:20])  # the width in a PNG's header
+    image = f'<img alt="{escape(subject)}" width="{pixels * PIXELS_PER_INCH // DPI}" src="{light}">'
+    caption = f"<b>Figure {number}.</b> {escape(' '.join([subject, *details]))}"
+    return f"<figure><picture>{source}{image}</picture><figcaption>{caption}</figcaption></figure>"
 
 
-def _method(comparison: Comparison) -> str:
-    """Return the commands that reproduce the comparison."""
-    if not comparison.command:
-        return ""
-    variants = {result.trial.variant: 0 for result in comparison.all_results}
-    lines = [f"heturun {shlex.join([*without_env_values(comparison.launcher), '--', *comparison.command])}"]
-    lines += [f"    {variant.label}: {shlex.join(variant.options)}" for variant in variants]
-    rounds = max((result.trial.round for result in comparison.all_results), default=0)
-    summary = f"{rounds} round(s) of {comparison.steps} measured steps after {comparison.warmup} warm-up steps."
-    if not comparison.steps:
-        summary = f"{rounds} round(s) of the whole command."
+def _caption(name: str, section: Section) -> list[str]:
+    """Return the sentences of a chart's caption; the first says what it shows."""
+    first = section.aggregates[0]
+    metric = name.removeprefix(VALIDATION)
+    subject = SUBJECTS.get(name)
+    if subject is None:
+        subject = f"Validation {METRIC_NAMES.get(metric, metric)} against training time, epochs and data sent"
+    elif name == "speed" and first.to_target is not None:
+        subject += f", and training time until a validation has {first.units.target(first.to_target.target)}"
+    sentences = [f"{subject}."]
+
+    rounds = _rounds(section.comparison)
+    repeats = f"{rounds} rounds" if first.to_target is None else f"{rounds} seeds"
+    if rounds == 1:
+        sentences.append("Each run was measured once.")
+    elif name == "speed":
+        sentences.append(f"A bar is the median of up to {repeats}, and its line spans them.")
+    elif name == "costs":
+        sentences.append(f"A bar is the median of up to {repeats}.")
+    else:
+        sentences.append(f"A line is the median of up to {repeats}, and its band spans them.")
+    if all(result.is_complete for result in section.comparison.all_results):
+        sentences[-1] = sentences[-1].replace("up to ", "")
+    if name == "speed":
+        sentences.append(f"A factor says how many times as fast as {first.label} a run is, round by round.")
+    if any(aggregate.figures.uncompressed for aggregate in section.aggregates):
+        mark = "A hatched bar" if name in ("speed", "costs") else "A dotted line"
+        sentences.append(f"{mark} is a run whose compressor did nothing.")
+    return sentences
+
+
+def _rounds(comparison: Comparison) -> int:
+    return max((result.trial.round for result in comparison.all_results), default=0)
+
+
+def _data_files(names: Sequence[str]) -> str:
+    return f"<p>The data of the curves are in {' and '.join(names)}.</p>" if names else ""
+
+
+def _method(section: Section) -> str:
+    """Return the commands that reproduce the comparison, and the versions that have run them."""
+    comparison = section.comparison
+    commands = [*comparison.typed]
+    sentences = []
+    if comparison.command:
+        commands = commands or [_equivalent_command(comparison)]
+        rounds = "1 round" if _rounds(comparison) == 1 else f"{_rounds(comparison)} rounds"
+        length = "the whole command"
+        if comparison.steps:
+            length = f"{comparison.steps} measured steps after {comparison.warmup} warm-up steps"
+        sentences.append(f"{rounds} of {length}.")
+        if comparison.target is not None:
+            target = section.aggregates[0].units.target(comparison.target) if section.aggregates else comparison.target
+            sentences.append(f"Each round has its own seed. The target is {target}.")
+        if comparison.stops_at_target:
+            sentences.append("A trial stops there.")
+        ended = [result for result in comparison.results if result.has_ended]
+        if versions := dict.fromkeys(result.version or "0.8.0 or earlier" for result in ended):
+            sentences.append(f"Measured with heturun {' and '.join(versions)}.")
+    sentences.append(f"This page is by heturun {VERSION}.")
+    lines = "".join(f"<pre>heturun compare {escape(shlex.join(arguments))}</pre>" for arguments in commands)
+    return f"{lines}<p>{escape(' '.join(sentences))}</p>"
+
+
+def _equivalent_command(comparison: Comparison) -> tuple[str, ...]:
+    """Return arguments that ask for the trials of a comparison whose release did not store what was typed."""
+    trials = [result.trial for result in comparison.all_results]
+    words = list(without_env_values(comparison.launcher))
+    for variant in dict.fromkeys(trial.variant for trial in trials):
+        words += ["--run", f"{variant.label}: {shlex.join(variant.options)}"]
+    for hetero in dict.fromkeys(trial.hetero for trial in trials if trial.hetero):
+        words += ["--hetero", hetero]
     if comparison.target is not None:
-        summary += escape(f" Each round has its own seed. The target is {comparison.target}.")
+        words += ["--target", str(comparison.target)]
     if comparison.stops_at_target:
-        summary += " A trial stops there."
-    commands = escape("\n".join(lines))
-    return f"<details><summary>How it was measured</summary><p>{summary}</p><pre>{commands}</pre></details>"
+        words.append("--stop-at-target")
+    if comparison.steps:
+        words += ["--steps", str(comparison.steps)]
+    words += ["--warmup", str(comparison.warmup), "--rounds", str(_rounds(comparison))]
+    return (*words, "--", *comparison.command)

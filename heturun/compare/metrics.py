@@ -20,6 +20,7 @@ import numpy as np
 
 from heturun.compare.records import Gap, History, Record, read_history
 from pipeline.core.io.file_format import replica_seconds
+from pipeline.core.warnings_file import NOT_COMPRESSED
 from pipeline.sync.registry import GOSSIPING, SYNC_FIELDS, chosen
 
 Curve = Sequence[tuple[float, float]]
@@ -121,6 +122,15 @@ class RunMetrics:
     def has_gap_at_end(self) -> bool:
         """Whether the last of the `validations` may not be the run's last."""
         return self.has_gap_before(len(self.validations))
+
+    @property
+    def uncompressed(self) -> str:
+        """The mark of a run whose compressor did nothing; "" for any other."""
+        lines = list(filter(NOT_COMPRESSED.match, self.warnings))
+        if not lines:
+            return ""
+        only_activations = all(line.startswith("--activation-compression") for line in lines)
+        return "no activation was compressed" if only_activations else "nothing was compressed"
 
     def to_values(self) -> dict[str, Any]:
         """Return the metrics as results.json stores them."""
@@ -390,7 +400,7 @@ def _from_log(log: str) -> dict[str, Any]:
         curve.append((elapsed_s, float(loss)))
     validations = VALIDATION.findall(log)
     warnings: dict[str, str] = {}
-    for warning in WARNING.findall(log):
+    for warning in (*WARNING.findall(log), *NOT_COMPRESSED.findall(log)):
         if not IDLE.match(warning):  # that one qualifies a conclusion, and stands beside it
             warnings.setdefault(without_numbers(warning), warning)
     return {

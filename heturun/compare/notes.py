@@ -8,7 +8,7 @@ from typing import NamedTuple
 from heturun.compare.differences import describe_setups, differences, warning_lines
 from heturun.compare.results import Comparison
 from heturun.compare.table import Aggregate
-from heturun.compare.verdicts import ONE_ROUND, caveats, conclusions, partial_notice
+from heturun.compare.verdicts import ONE_ROUND, UNRANKED, caveats, conclusions, partial_notice
 
 
 class Notes(NamedTuple):
@@ -26,6 +26,8 @@ class Notes(NamedTuple):
         has_one_round = all(result.trial.round == 1 for result in comparison.all_results)
         if comparison.command and has_one_round and ONE_ROUND in sentences:
             sentences[sentences.index(ONE_ROUND)] += " Repeat the command with --rounds 3."
+        if comparison.command and any(UNRANKED in sentence for sentence in sentences):
+            sentences.append("More --rounds may settle the order of those that cannot be ranked.")
         lists = {"Differences in the settings": differences(comparison), "Warnings": warning_lines(comparison)}
         return cls(partial_notice(comparison), sentences, describe_setups(comparison), caveats(aggregates), lists)
 

@@ -18,9 +18,16 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from heturun.commands.run import without_replan_flags
-from heturun.compare.launcher_options import AFTER_A_KILL, MAY_CHANGE, changed_options, with_env_digests
+from heturun.compare.launcher_options import (
+    AFTER_A_KILL,
+    MAY_CHANGE,
+    changed_options,
+    with_env_digests,
+    without_env_values,
+)
 from heturun.compare.metrics import SINCE_FORMAT_3, RunMetrics
-from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_label, hetero_options
+from heturun.compare.scenarios import hetero_label
+from heturun.compare.variants import NO_STRAGGLERS, Variant, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
 from pipeline.core.extra_arguments import TRIAL, TRIAL_GOES_ON, TRIAL_TARGET
 from pipeline.core.io.file_format import METRICS_FILE
@@ -85,6 +92,7 @@ class Result:
         program: a digest of what it runs besides its command, if it may be resumed.
         set_aside: the folders in which it has begun under other programs, by their digests.
         idle: the run's warning that the --hetero scenario never took effect, if any.
+        version: of the heturun that has measured it; empty for 0.8.0 and earlier.
         usage_error: the launcher's last line, if it has ended with the status of one. It is not stored.
     """
 
@@ -95,6 +103,7 @@ class Result:
     program: str = ""
     set_aside: Mapping[str, str] = field(default_factory=dict)
     idle: str = ""
+    version: str = ""
     usage_error: str = field(default="", compare=False)
 
     @property
@@ -130,7 +139,9 @@ class Result:
         outcome = self.why or "finished"
         if not self.why and self.figures.samples_per_s:
             outcome = f"{self.figures.samples_per_s:.1f} samples/s"
-        return f"{self.trial}, {outcome}" + (f"; {self.idle}" if self.idle else "")
+        return f"{self.trial}, {outcome}" + "".join(
+            f"; {note}" for note in (self.idle, self.figures.uncompressed) if note
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,6 +156,7 @@ class Comparison:
         preset: the flags of the command's --preset.
         results: in the order of the trials.
         waiting: the trials that were asked for, and have no result yet.
+        typed: the arguments of the commands that have asked for its trials, without the values of --env.
     """
 
     command: tuple[str, ...] = ()
@@ -156,6 +168,7 @@ class Comparison:
     target: Target | None = None
     stops_at_target: bool = False
     preset: Mapping[str, str] = field(default_factory=dict)
+    typed: tuple[tuple[str, ...], ...] = ()
 
     @property
     def all_results(self) -> list[Result]:
@@ -223,20 +236,25 @@ class Comparison:
         begun = {result.trial for result in self.results}
         return replace(self, waiting=tuple(trial for trial in trials if trial not in begun))
 
+    def typed_as(self, arguments: Sequence[str], trials: Sequence[Trial]) -> Comparison:
+        """Return a copy that notes a command, in place of the earlier ones if its `trials` include all of theirs."""
+        commands = [] if all(result.trial in trials for result in self.results) else list(self.typed)
+        commands.append(without_env_values(arguments))
+        return replace(self, typed=tuple(dict.fromkeys(commands)))
+
     def to_values(self) -> dict[str, Any]:
         """Return the content of results.json."""
         results = []
         for result in self.results:
             entry = {**_trial_values(result.trial), "why": result.why, "folder": result.folder, "idle": result.idle}
-            if result.program:
-                entry["program"] = result.program
-            if result.set_aside:
-                entry["set_aside"] = result.set_aside
+            for name in ("program", "set_aside", "version"):
+                if getattr(result, name):
+                    entry[name] = getattr(result, name)
             results.append({**entry, "figures": result.figures.to_values()})
         waiting = list(map(_trial_values, self.waiting))
         values = {"format": RESULTS_FORMAT, **vars(self), "results": results, "waiting": waiting}
         values["launcher"] = with_env_digests(self.launcher)
-        for name in ("preset", "stops_at_target", "waiting"):
+        for name in ("preset", "stops_at_target", "waiting", "typed"):
             if not values[name]:
                 del values[name]
         if any(result.figures.gaps for result in self.results):
@@ -271,6 +289,7 @@ class Comparison:
                 program=entry.get("program", ""),
                 set_aside=dict(entry.get("set_aside", {})),
                 idle=entry.get("idle", ""),
+                version=entry.get("version", ""),
             )
             for entry in values["results"]
         )
@@ -284,6 +303,7 @@ class Comparison:
             target=target,
             stops_at_target=values.get("stops_at_target", False),
             preset=values.get("preset", {}),
+            typed=tuple(map(tuple, values.get("typed", ()))),
             **commands,
         )
 

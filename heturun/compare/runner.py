@@ -28,6 +28,7 @@ from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.standby.owner import Standby
 from pipeline.core.extra_arguments import TRIAL_PROFILES, USER_ARGS
 from pipeline.core.trials import CHECKPOINT
+from pipeline.core.version import VERSION
 from pipeline.errors import UserError
 
 POLL_S = 0.5  # interval for reading the trial's log
@@ -159,7 +160,9 @@ def run_trial(
     why = hide_env_values(result.why, comparison.launcher)
     warnings = tuple(hide_env_values(warning, comparison.launcher) for warning in result.figures.warnings)
     figures = replace(result.figures, warnings=warnings)
-    return replace(result, figures=figures, why=why, program=placed.program, set_aside=placed.set_aside)
+    return replace(
+        result, figures=figures, why=why, program=placed.program, set_aside=placed.set_aside, version=VERSION
+    )
 
 
 def remove_state(result: Result) -> None:

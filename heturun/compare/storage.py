@@ -32,7 +32,7 @@ from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.core.warnings_file import recorded_error
+from pipeline.core.warnings_file import NOT_COMPRESSED, recorded_error
 from pipeline.errors import UserError
 
 RESULTS = "results.json"
@@ -183,6 +183,10 @@ def read_comparison(folder: Path) -> Comparison | None:
         if result.figures.is_unfinished and not result.why and directory.is_dir():
             so_far = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
             comparison = comparison.with_result(replace(result, figures=replace(so_far, is_unfinished=True)))
+        elif not result.version and not result.figures.uncompressed and directory.is_dir():
+            # Earlier releases have left this warning in the log.
+            warnings = (*result.figures.warnings, *NOT_COMPRESSED.findall(_log(directory)))
+            comparison = comparison.with_result(replace(result, figures=replace(result.figures, warnings=warnings)))
     return comparison
 
 
@@ -192,7 +196,7 @@ def trial_directory(out: Path, result: Result) -> Path:
 
 
 def find_comparisons(directory: Path) -> list[Path]:
-    """Return the subdirectories that hold comparisons, as from `make compare`; none if `directory` is one itself."""
+    """Return the subdirectories that hold comparisons; none if `directory` is one itself."""
     return [] if (directory / RESULTS).is_file() else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
 
 

@@ -9,14 +9,16 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from statistics import median
 from typing import Any, NamedTuple
 
 from heturun.compare.metrics import OF_UPDATES, Curve, RunMetrics, Validation, loss_at, value_at_samples
 from heturun.compare.noise import ByRound
 from heturun.compare.results import Outcome, Result
+from heturun.compare.scenarios import hetero_label
 from heturun.compare.target import TargetRuns
-from heturun.compare.variants import hetero_label
+from heturun.compare.units import NO_UNIT, Unit, Units
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.target import Target
 
@@ -38,6 +40,7 @@ class Aggregate:
         validations: those of each round that has any.
         why, idle: as in `Result`, from the first round that has one.
         to_target: the runs against --target, if that is given.
+        units: those of the whole report.
     """
 
     label: str
@@ -55,6 +58,7 @@ class Aggregate:
     why: str = ""
     idle: str = ""
     to_target: TargetRuns | None = None
+    units: Units = dataclasses.field(default_factory=Units)
 
     @property
     def speeds(self) -> tuple[float, ...]:
@@ -75,7 +79,8 @@ def aggregate_results(
         here = [result for result in results if result.trial.hetero == hetero]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
         rows += [_aggregate(label, labels[0], here, target, are_stopped) for label in labels]
-    return rows
+    units = Units.of([result.figures for result in results])
+    return [dataclasses.replace(row, units=units) for row in rows]
 
 
 def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None, are_stopped: bool) -> Aggregate:
@@ -89,7 +94,8 @@ def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | 
     all_figures = rounds.values()
     finished = {number: figures for number, figures in rounds.items() if not figures.is_unfinished}
     equal_losses = _known({number: loss_at(finished[number].curve, _first_end(here, number)) for number in finished})
-    drawn = [result.figures for result in results]
+    # A band would take a curve that is cut short for one that has ended.
+    drawn = [result.figures for result in results if result.has_ended] or [result.figures for result in results]
     to_target = None
     if target is not None:
         to_target = TargetRuns(target, by_label[label], by_label[first], are_stopped)
@@ -155,17 +161,35 @@ def _medians(runs: Sequence[RunMetrics]) -> RunMetrics:
         medians |= {"is_unfinished": True, "validation": None}
     else:
         medians["validation"] = _median(figures.validation for figures in runs if not figures.has_gap_at_end)
+    medians["warnings"] = next((figures.warnings for figures in runs if figures.uncompressed), ())
     described = next((figures for figures in runs if figures.global_batch), RunMetrics())  # the same in every round
     return RunMetrics(**medians, **{name: getattr(described, name) for name in descriptions})
 
 
 class Column(NamedTuple):
-    """A column: its title, a description, the function that gives a cell's text, and whether it is numeric."""
+    """A column: its title, a description, the function that gives a cell's text, whether it is numeric, and the
+    function that gives its unit."""
 
     title: str
     meaning: str
     cell: Callable[[Aggregate], str]
     numbers: bool = True
+    unit: Callable[[Aggregate], Unit] = lambda aggregate: NO_UNIT
+
+
+def _column_in(
+    unit: Callable[[Aggregate], Unit], title: str, meaning: str, value: Callable[[RunMetrics], float | None]
+) -> Column:
+    return Column(title, meaning, lambda row: _number(value(row.figures), unit(row).size), unit=unit)
+
+
+TIME = attrgetter("units.time")
+TRAFFIC = attrgetter("units.traffic")
+MEMORY = attrgetter("units.memory")
+
+
+def _metric_unit(aggregate: Aggregate) -> Unit:
+    return NO_UNIT if aggregate.to_target is None else aggregate.units.of_metric(aggregate.to_target.target.metric)
 
 
 def _number(value: float | None, unit: float = 1.0) -> str:
@@ -179,6 +203,11 @@ def _percent(value: float | None) -> str:
     if value is None:
         return ""
     return f"{value:.0%}" if value >= 0.01 else f"{value:.2%}"
+
+
+def _run_name(aggregate: Aggregate) -> str:
+    mark = aggregate.figures.uncompressed
+    return f"{aggregate.label} ({mark})" if mark else aggregate.label
 
 
 def _speed(aggregate: Aggregate) -> str:
@@ -202,12 +231,12 @@ def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
     return f"{text(median(values))} ({text(min(values))} to {text(max(values))})"
 
 
-def _cost(costs: ByRound) -> str:
+def _cost(costs: ByRound, unit: Unit) -> str:
     """Format the rounds' costs to the target; one that has missed it counts as more than any other."""
-    return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else _number(cost))
+    return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else _number(cost, unit.size))
 
 
-def _reached(runs: TargetRuns) -> str:
+def _reached(runs: TargetRuns, unit: Unit) -> str:
     outcomes = runs.outcomes
     parts = [f"{outcomes[Outcome.REACHED]} of {len(runs.seconds)}"] if runs.seconds else []
     for unknown in (Outcome.FAILED, Outcome.UNFINISHED, Outcome.UNRECORDED):
@@ -229,24 +258,31 @@ def _state(aggregate: Aggregate) -> str:
     return "figures so far" if aggregate.figures.trained_s else "nothing yet"
 
 
-def _sooner(runs: TargetRuns) -> str:
+def _sooner(runs: TargetRuns, unit: Unit) -> str:
     return "" if runs.times_sooner is None else f"{runs.times_sooner:.2f}x"
 
 
-def _difference(runs: TargetRuns) -> str:
+def _difference(runs: TargetRuns, unit: Unit) -> str:
     if runs.difference is None:
         return ""
     difference, margin, samples = runs.difference
-    text = f"{difference:+.2g}"
+    text = f"{difference / unit.size:+.2g}"
     if margin is not None:
-        text += f" ± {margin:.2g}"
+        text += f" ± {margin / unit.size:.2g}"
     if samples is not None:
         text += f" at {samples:,.0f} samples"
     return text
 
 
-def _target_column(title: str, meaning: str, cell: Callable[[TargetRuns], str]) -> Column:
-    return Column(title, meaning, lambda aggregate: "" if aggregate.to_target is None else cell(aggregate.to_target))
+def _target_column(
+    title: str,
+    meaning: str,
+    cell: Callable[[TargetRuns, Unit], str],
+    unit: Callable[[Aggregate], Unit] = lambda row: NO_UNIT,
+) -> Column:
+    return Column(
+        title, meaning, lambda row: "" if row.to_target is None else cell(row.to_target, unit(row)), unit=unit
+    )
 
 
 TARGET_COLUMNS = (
@@ -254,28 +290,36 @@ TARGET_COLUMNS = (
         "reached", "seeds with a validation that meets the target, of those that have met or missed it", _reached
     ),
     _target_column(
-        "time to target (s)",
+        "time to target",
         "training time until the first such validation: median over the seeds, and range",
-        lambda runs: _cost(runs.seconds),
+        lambda runs, unit: _cost(runs.seconds, unit),
+        TIME,
     ),
-    _target_column("sooner", "the first run's time over this one's, with the same seed", _sooner),
+    _target_column(
+        "sooner", "the first run's time over this one's with the same seed: the median of these ratios", _sooner
+    ),
     _target_column(
         "samples to target",
         "samples that all pipelines had trained by then",
-        lambda runs: _cost(runs.costs(lambda validation: validation.samples)),
+        lambda runs, unit: _cost(runs.costs(lambda validation: validation.samples), unit),
     ),
     _target_column(
-        "sent to target (MB)",
+        "sent to target",
         "data that the replicas had exchanged by then",
-        lambda runs: _cost(runs.costs(lambda validation: validation.sent_bytes / 1e6)),
+        lambda runs, unit: _cost(runs.costs(lambda validation: validation.sent_bytes), unit),
+        TRAFFIC,
     ),
     _target_column(
         "final value",
         "the target's metric at the last validation",
-        lambda runs: _with_range(runs.final_values, "{:.4g}".format),
+        lambda runs, unit: _with_range(runs.final_values, lambda value: f"{value / unit.size:.4g}"),
+        _metric_unit,
     ),
     _target_column(
-        "difference", "of the final value to the first run's with the same seed: mean and 95 % interval", _difference
+        "difference",
+        "of the final value to the first run's with the same seed: mean ± its 95 % interval",
+        _difference,
+        _metric_unit,
     ),
 )
 RUN_COLUMNS = (
@@ -283,10 +327,11 @@ RUN_COLUMNS = (
     Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
     Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
     Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
-    Column(
-        "time (s)",
+    _column_in(
+        TIME,
+        "time",
         "training time of the whole run, without start-up, validations and checkpoints",
-        lambda s: _number(s.figures.trained_s),
+        attrgetter("trained_s"),
     ),
     Column("samples", "trained by all pipelines in the whole run", lambda s: _number(s.figures.trained_samples)),
     Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
@@ -294,17 +339,19 @@ RUN_COLUMNS = (
         "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
     ),
     Column("group size", "mean number of replicas per averaging group", lambda s: _number(s.figures.group)),
-    Column(
-        "sent between replicas (MB)",
+    _column_in(
+        TRAFFIC,
+        "sent between replicas",
         "data that workers sent to their replicas or to parameter servers, and the servers' replies",
-        lambda s: _number(s.figures.replica_bytes, 1e6),
+        attrgetter("replica_bytes"),
     ),
-    Column(
-        "sent in all (MB)",
+    _column_in(
+        TRAFFIC,
+        "sent in all",
         "the same, and the activations and gradients between stages",
-        lambda s: _number(s.figures.sent_bytes, 1e6),
+        attrgetter("sent_bytes"),
     ),
-    Column("memory (GB)", "sum of all workers' peak memory", lambda s: _number(s.figures.peak_bytes, 1e9)),
+    _column_in(MEMORY, "memory", "sum of all workers' peak memory", attrgetter("peak_bytes")),
     Column("final loss", "mean training loss over the last tenth of the run", lambda s: _number(s.loss)),
     Column(
         "loss at equal time", "training loss at the time when the fastest run finished", lambda s: _number(s.equal_loss)
@@ -319,23 +366,18 @@ RUN_COLUMNS = (
     ),
 )
 COLUMNS = (*TARGET_COLUMNS, *RUN_COLUMNS)
+RUN = Column("run", "", _run_name, numbers=False)
+SCENARIO = Column("scenario", "", lambda s: hetero_label(s.hetero), numbers=False)
 
 
 def table_cells(
-    aggregates: Sequence[Aggregate], wanted: Sequence[Column] = COLUMNS
+    aggregates: Sequence[Aggregate], wanted: Sequence[Column] = (RUN, SCENARIO, *COLUMNS)
 ) -> tuple[list[Column], list[list[str]]]:
-    """Return the runs' names and those `wanted` columns that are not empty, and the rows of cells."""
-    named = [
-        Column("run", "", lambda s: s.label, numbers=False),
-        Column(
-            "scenario",
-            "the stragglers or faults that --hetero simulated",
-            lambda s: hetero_label(s.hetero),
-            numbers=False,
-        ),
-        *wanted,
-    ]
-    columns = [column for column in named if any(column.cell(aggregate) for aggregate in aggregates)]
+    """Return those `wanted` columns that are not empty, with the units in their titles, and the rows of cells."""
+    columns = []
+    for column in wanted:
+        if any(map(column.cell, aggregates)):
+            columns.append(column._replace(title=column.unit(aggregates[0]).after(column.title)))
     return columns, [[_cell(column, aggregate) for column in columns] for aggregate in aggregates]
 
 

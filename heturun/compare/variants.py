@@ -113,21 +113,6 @@ def hetero_options(hetero: str) -> tuple[str, ...]:
     return () if hetero in ("", NO_STRAGGLERS) else ("--hetero", hetero)
 
 
-def hetero_label(hetero: str) -> str:
-    """Describe a --hetero value for titles and tables.
-
-    >>> hetero_label("0"), hetero_label("0.1"), hetero_label("slow:pipeline=3,factor=5")
-    ('no stragglers', 'random 0.1 s stalls (--hetero 0.1)', '--hetero slow:pipeline=3,factor=5')
-    """
-    if not hetero:
-        return ""
-    try:
-        seconds = float(hetero)
-    except ValueError:
-        return f"--hetero {hetero}"
-    return f"random {seconds:g} s stalls (--hetero {hetero})" if seconds else "no stragglers"
-
-
 def check_variants(variants: Sequence[Variant], heteros: Sequence[str], *, has_target: bool = False) -> None:
     """Check that no --run has an option that compare sets.
 

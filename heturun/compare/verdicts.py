@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from statistics import median
 
 from heturun.compare.differences import describe_groups, listed
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.noise import LEAST_LEAD, LEAST_ROUNDS, ByRound, are_level, is_clearly_lower_loss, leaders, quickest
 from heturun.compare.results import UNKNOWN, Comparison, Outcome, Result
+from heturun.compare.scenarios import hetero_title
 from heturun.compare.table import Aggregate
-from heturun.compare.units import TIMES, unit_for
-from heturun.compare.variants import hetero_label
+from heturun.compare.units import Units
 from pipeline.core.target import Target
 from pipeline.sync.registry import MIXING
 
 ONE_ROUND = "One round cannot rank the runs, since it shows nothing of the noise."
+UNRANKED = "cannot be ranked"
 WITHIN = f"to within {100 * (LEAST_LEAD - 1):.0f} %"
 
 
@@ -52,17 +54,19 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
         sentence = ""
         if seconds and here[0].to_target is not None:
             describe = _first_at_target if can_rank else _times_to_target
-            sentence = describe(here[0].to_target.target, seconds)
+            sentence = describe(here[0].units.target(here[0].to_target.target), seconds, here[0].units)
         elif can_rank and len(seconds) > 1:
             sentence = _fastest(here, seconds)
         unknown = [row.label for row in here if row.label not in seconds]
         if sentence and unknown:
             sentence += f"; there is no result for {listed(unknown)}"
         if sentence:
-            where = f"{hetero_label(hetero)}: " if hetero else ""
+            where = f"{hetero_title(hetero)}: " if hetero else ""
             sentences.append(f"{where}{sentence}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         sentences += idle[:1]
+    marks = {row.label: row.figures.uncompressed for row in aggregates if row.figures.uncompressed}
+    sentences += [f"{label}: {mark}, so its figures say nothing about compression." for label, mark in marks.items()]
     return [ONE_ROUND, *sentences] if has_one_round else sentences
 
 
@@ -79,11 +83,13 @@ def caveats(aggregates: Sequence[Aggregate]) -> list[str]:
     """Return sentences on where the variants differ in how they learn, which throughput does not show."""
     runs = {aggregate.label: aggregate.figures for aggregate in aggregates if aggregate.figures.global_batch}
     sentences = []
-    for quantity, describe in (("global batch", _global_batch), ("staleness", _staleness)):
+    ages_differ = len({figures.gradient_age for figures in runs.values()}) > 1
+    for quantity, describe in (("global batch", _global_batch), ("staleness", partial(_staleness, ages_differ))):
         labels_by_value: dict[str, list[str]] = {}
         for label, figures in runs.items():
             labels_by_value.setdefault(describe(figures), []).append(label)
         if len(labels_by_value) > 1:
+            labels_by_value.pop("", None)
             sentences.append(f"The runs differ in {quantity}: {describe_groups(labels_by_value)}.")
     if sentences and not any(aggregate.to_target for aggregate in aggregates):
         sentences.append(
@@ -96,18 +102,16 @@ def _global_batch(figures: RunMetrics) -> str:
     return f"{figures.global_batch:,}"
 
 
-def _staleness(figures: RunMetrics) -> str:
-    age = f"{figures.gradient_age} update(s)"
+def _staleness(ages_differ: bool, figures: RunMetrics) -> str:
+    """Return what makes a run's weights stale, without what all runs have in common."""
+    causes = []
+    if ages_differ:
+        causes.append("1 update" if figures.gradient_age == 1 else f"{figures.gradient_age} updates")
     if figures.weight_lag:
-        return f"{age} and {figures.weight_lag}"
-    if figures.settings.get("synchroniser") in MIXING:
-        return f"{age} and replicas that drift apart between averages"
-    return age
-
-
-def _duration(seconds: float) -> str:
-    unit = unit_for(seconds, TIMES)
-    return f"{seconds / unit.size:.3g} {unit.name}"
+        causes.append(figures.weight_lag)
+    elif figures.settings.get("synchroniser") in MIXING:
+        causes.append("replicas that drift apart between averages")
+    return " and ".join(causes)
 
 
 def _reaching(seconds: Mapping[str, ByRound]) -> dict[str, float]:
@@ -122,27 +126,27 @@ def _with_misses(label: str, seconds: ByRound) -> str:
     return f"{label} in {list(seconds.values()).count(math.inf)} of {len(seconds)} rounds"
 
 
-def _times_to_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
+def _times_to_target(target: str, seconds: Mapping[str, ByRound], units: Units) -> str:
     """State each variant's time to the target without ranking them."""
     medians = _reaching(seconds)
     missing = [_with_misses(label, seconds[label]) for label in seconds if label not in medians]
     if not medians:
         return f"{target} was missed by {listed(missing)}"
-    reached = [f"by {label} after {_duration(median_s)}" for label, median_s in medians.items()]
+    reached = [f"by {label} after {units.duration(median_s)}" for label, median_s in medians.items()]
     sentence = f"{target} was reached {listed(reached)}"
     if missing:
         sentence += f", but not by {listed(missing)}"
     return sentence
 
 
-def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
+def _first_at_target(target: str, seconds: Mapping[str, ByRound], units: Units) -> str:
     """Say which variant's time to the target is the shortest."""
     medians = _reaching(seconds)
     if not medians:
         return f"no variant reaches {target} in most of its rounds"
     reaching = {label: seconds[label] for label in medians}
     first = leaders(reaching)
-    soonest = _duration(min(medians.values()))
+    soonest = units.duration(min(medians.values()))
     if len(medians) == 1:
         sentence = f"{first[0]} reaches {target} after {soonest}"
     elif len(first) == 1:
@@ -150,7 +154,8 @@ def _first_at_target(target: Target, seconds: Mapping[str, ByRound]) -> str:
     elif are_level([seconds[label] for label in first]):
         sentence = f"{listed(first)} reach {target} equally soon, {WITHIN}, after {soonest}"
     else:
-        sentence = f"{listed(first)} reach {target} from {soonest} on, but cannot be ranked"
+        span = units.duration(*(medians[label] for label in first))
+        sentence = f"{listed(first)} reach {target} after a median of {span}, but {UNRANKED}"
     sentence += _behind_leaders(reaching, first)
     misses = [f"by {_with_misses(label, rounds)}" for label, rounds in seconds.items() if math.inf in rounds.values()]
     if misses:
@@ -174,7 +179,7 @@ def _fastest(aggregates: Sequence[Aggregate], seconds: Mapping[str, ByRound]) ->
     speed_up = max(row.speed_up or 0.0 for row in aggregates if row.label in fastest)
     beats_baseline = speed_up and baseline in seconds and baseline not in fastest
     if len(fastest) > 1:
-        sentence = f"{listed(fastest)} cannot be ranked by speed"
+        sentence = f"{listed(fastest)} {UNRANKED} by speed"
         if are_level([seconds[label] for label in fastest]):
             sentence = f"{listed(fastest)} are equally fast, {WITHIN}"
         if beats_baseline:

@@ -29,7 +29,7 @@ from typing import Any
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.encoding import write_line
 from pipeline.core.io.stdout import print_line
-from pipeline.core.warnings_file import WARNING, record_warning
+from pipeline.core.warnings_file import NOT_COMPRESSED, WARNING, record_warning
 
 STDOUT: Mapping[str, str] = MappingProxyType({"stream": "stdout"})
 STDERR: Mapping[str, str] = MappingProxyType({"stream": "stderr"})
@@ -59,7 +59,7 @@ class Logger:
     def _log(self, level: int, message: str, args: tuple[object, ...], extra: Mapping[str, Any] | None) -> None:
         if self._rank_zero_only and not _is_rank_zero.get():
             return
-        if level == logging.WARNING:
+        if level == logging.WARNING or NOT_COMPRESSED.match(str(message)):
             record_warning(message % args if args else message)
         logger = logging.getLogger(self._name)
         configured = _configured_ancestors(logger)

@@ -6,6 +6,7 @@ its lines are printed too.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -15,6 +16,12 @@ WARNINGS_FILE = "warnings.txt"
 WARNING = "warning: "
 ERROR = "error: "
 MAX_UNWRITTEN = 100
+# The start-up lines that say that a compressor does nothing. They are recorded too, since a comparison would credit it.
+NOT_COMPRESSED = re.compile(
+    r"--compressor \S+ nothing is compressed.*"
+    r"|int8: this model is so small.*"
+    r"|--activation-compression \S+ does nothing.*"
+)
 
 # No lock guards these, since a signal's handler or a forked loader process may warn.
 _unwritten = deque[str](maxlen=MAX_UNWRITTEN)  # those of start-up

@@ -74,7 +74,7 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     Raises:
         UserError: the profile is invalid.
     """
-    rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
+    rules = [rule for part in split_effects(text) for rule in _rules_of(part, read)]
     links = [rule for rule in rules if isinstance(rule, Link)]
     return Slowdowns(
         pauses=tuple(rule for rule in rules if isinstance(rule, Pause | GcPause)),
@@ -86,6 +86,11 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
         replica_links=tuple(rule for rule in links if rule.between_replicas),
         leaving=tuple(rule for rule in rules if isinstance(rule, Preemption)),
     )
+
+
+def split_effects(text: str) -> list[str]:
+    """Return the parts of a --hetero value that are joined with +."""
+    return [part.strip() for part in _PLUS.split(text)]
 
 
 def is_yaml(name: str) -> bool:

@@ -300,6 +300,11 @@ class Slowdowns:
     leaving: tuple[Preemption, ...] = ()
     seed: int = 0
 
+    @property
+    def rules(self) -> tuple[Rule, ...]:
+        slowing = (*self.pauses, *self.slowdowns, *self.turns, *self.spells, *self.lengths)
+        return (*slowing, *self.links, *self.replica_links, *self.leaving)
+
     def on(self, places: Sequence[Place], *, seed: int) -> Slowdowns:
         """Return the profile for a layout, with `LAST` resolved."""
         last = {place.pipeline: place.stage for place in sorted(places)}
@@ -416,7 +421,6 @@ def check_places(profile: Slowdowns, places: Sequence[Place], *, has_servers: bo
         rows[place.pipeline].append(place)
     pairs = [(a, b) for row in rows.values() for a, b in permutations(row, 2) if a.stage != b.stage]
     profile = profile.on(places, seed=0)
-    slowing = (*profile.pauses, *profile.slowdowns, *profile.turns, *profile.spells, *profile.lengths, *profile.leaving)
     if profile.replica_links and len(rows) == 1 and not has_servers:
         raise UserError(
             f"--hetero {profile.replica_links[0].selector.text}: one pipeline has no replicas to send to; "
@@ -427,7 +431,7 @@ def check_places(profile: Slowdowns, places: Sequence[Place], *, has_servers: bo
             f"--hetero {profile.links[0].selector.text}: selects nothing in this layout, which has no links between "
             "stages; add between=replicas to slow the links between pipelines"
         )
-    of_workers = (*slowing, *profile.replica_links)
+    of_workers = [rule for rule in profile.rules if rule not in profile.links]
     idle = [rule.selector for rule in of_workers if not any(rule.selector.includes(place) for place in places)]
     idle += [link.selector for link in profile.links if not any(link.selector.joins(a, b) for a, b in pairs)]
     if idle:

@@ -58,7 +58,7 @@ def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Pa
     assert done.stdout.split() == [*table.split(), "results/index.html"]
     rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[4:]}
     assert "| 40 | 4.00x | 200 |" in rows["| quick", "no stragglers"]
-    assert "| 20 | 4.00x | 400 |" in rows["| quick", "--hetero slow:factor=2"]
+    assert "| 20 | 4.00x | 400 |" in rows["| quick", "every worker is 2 times slower"]
     assert "status 1: it is broken" in rows["| wrong", "no stragglers"]
 
     kept = json.loads((folder / "results" / "results.json").read_text())
@@ -66,9 +66,10 @@ def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Pa
     (folder / "results" / "results.json").write_text(json.dumps(kept))
     again = compare(folder, *runs, "--hetero", "0", "--hetero", "slow:factor=2")
     assert again.returncode == 0, again.stderr
-    assert [line.partition(":")[2] for line in again.stderr.splitlines()] == [
-        " slow, 10.0 samples/s", "factor=2: slow, 5.0 samples/s",
-    ]  # fmt: skip
+    assert again.stderr.splitlines() == [
+        "1 of 4: round 1, no stragglers: slow, 10.0 samples/s",
+        "3 of 4: round 1, every worker is 2 times slower: slow, 5.0 samples/s",
+    ]
 
 
 @pytest.mark.parametrize(

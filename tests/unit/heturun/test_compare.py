@@ -13,9 +13,10 @@ import pytest
 
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
 from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
+from heturun.compare.scenarios import hetero_label
 from heturun.compare.storage import lock_directory
 from heturun.compare.table import aggregate_results, markdown
-from heturun.compare.variants import Variant, check_variants, hetero_label, parse_variant
+from heturun.compare.variants import Variant, check_variants, parse_variant
 from heturun.compare.verdicts import ONE_ROUND, conclusions
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
@@ -380,7 +381,7 @@ def test_equal_time_loss_is_taken_when_the_fastest_run_ends() -> None:
     assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
     assert quick.loss == quick.equal_loss, "it was the first to be through"
     assert conclusions([slow, quick]) == [
-        f"--hetero {SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."
+        "Pipeline 1 is 5 times slower: b trains 5.00x as fast as a; b has the lowest loss at equal time."
     ]
 
 
@@ -435,10 +436,31 @@ def test_a_run_that_failed_is_a_row_that_says_why() -> None:
     )
 
 
-def test_a_scenario_is_never_labelled_with_a_bare_number() -> None:
-    assert hetero_label("0.1") == "random 0.1 s stalls (--hetero 0.1)"
-    assert hetero_label("0") == hetero_label("0.0") == "no stragglers"
-    assert (hetero_label("gc"), hetero_label("")) == ("--hetero gc", "")
+SCENARIOS = {
+    "": "",
+    "0": "no stragglers",
+    "0.0": "no stragglers",
+    "0.1": "stalls of 0.1 s before 10 % of the passes",
+    "slow:stage=0,pipeline=last,factor=3,start=9": "stage 0 of the last pipeline is 3 times slower after 9 s",
+    "window:host=w1,factor=3,start=30,stop=90": "host w1 is 3 times slower from second 30 to 90",
+    "link:between=replicas,bandwidth=5MB": "no stragglers; 40 Mbit/s between replicas",
+    "turns:factor=3,lasts=2+link:stage=0,bandwidth=1e+9bit": (
+        "each pipeline in turn is 3 times slower for 2 s; 1 Gbit/s between stages at stage 0"
+    ),
+    "flap:bandwidth=1Gbit,every=60,probability=0.5,lasts=5-9,factor=4": (
+        "no stragglers; 1 Gbit/s between stages, 4 times slower for 5 to 9 s of every 60, with a chance of 50 %"
+    ),
+    "collect:every=75,seconds=0.1-0.3": "a pause of 0.1 to 0.3 s about every 75 micro-batches",
+    "lengths:spread=0.2": "micro-batches vary in length, with a spread of 0.2",
+    "away:stays=90,lasts=5": "a pipeline is killed after about 90 s, for 5 s",
+    "gc:scale=60": "Python garbage-collection pauses (preset gc:scale=60)",
+    "mine.yml+trace:speeds.csv": "the slowdowns of mine.yml; the speeds of speeds.csv",
+    "slow:factr=2": "--hetero slow:factr=2",
+}
+
+
+def test_every_kind_of_scenario_is_put_into_words() -> None:
+    assert {hetero: hetero_label(hetero) for hetero in SCENARIOS} == SCENARIOS
 
 
 def test_rounds_show_their_range() -> None:

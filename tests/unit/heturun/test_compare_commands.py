@@ -139,5 +139,5 @@ def test_the_report_says_where_runs_differ_in_global_batch_or_staleness(tmp_path
     assert caveats(aggregate_results(results[:2])) == []
     batch, staleness, advice = caveats(aggregate_results(results))
     assert batch == "The runs differ in global batch: 8 for a, b; 16 for c."
-    assert staleness == "The runs differ in staleness: 0 update(s) for a, b; 1 update(s) for c."
+    assert staleness == "The runs differ in staleness: 0 updates for a, b; 1 update for c."
     assert "--target" in advice and caveats(aggregate_results(results, Target.parse("loss=1"))) == [batch, staleness]

@@ -69,6 +69,12 @@ def table(text):
     return [{name.strip(): cell.strip() for name, cell in zip(lines[0], row, strict=True)} for row in lines[2:]]
 
 
+def cell(row, title):
+    """Return a row's cell without separators, whatever the unit of its column."""
+    (text,) = (text for name, text in row.items() if name.partition(" (")[0] == title)
+    return text.replace(",", "")
+
+
 @pytest.fixture
 def no_charts(monkeypatch):
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
@@ -151,8 +157,8 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     printed = capsys.readouterr().out
     exact, local = table(printed)
     assert (exact["samples to target"], exact["samples"], exact["group size"]) == ("160", "320", "2")
-    assert float(local["sent between replicas (MB)"]) < float(exact["sent between replicas (MB)"])
-    assert float(exact["sent between replicas (MB)"]) < float(exact["sent in all (MB)"])
+    assert float(cell(local, "sent between replicas")) < float(cell(exact, "sent between replicas"))
+    assert float(cell(exact, "sent between replicas")) < float(cell(exact, "sent in all"))
     assert "Layout: 2 stage(s) x 2 pipeline(s); devices: 4 x cpu on 1 host; precision: float32." in printed
     assert [line for line in printed.partition("Warnings:")[0].splitlines() if line.startswith("- ")] == [
         "- synchroniser: allreduce for exact; local_sgd for local",
@@ -169,6 +175,15 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     assert (float(last["acc"]), float(last["trained_s"])) == pytest.approx((validation["acc"], validation["trained_s"]))
 
 
+def test_a_job_whose_compressor_did_nothing_is_marked_though_it_left_no_log(jobs, tmp_path, capsys, no_charts):
+    idle = train(tmp_path, out=str(tmp_path / "idle"), epochs=1, compressor="int8", log_level="warning")
+    assert compare.main([str(jobs / "exact"), str(idle), "--out", str(tmp_path / "report")]) == 0
+    assert [row["run"] for row in table(capsys.readouterr().out)] == [
+        str(jobs / "exact"),
+        f"{idle} (nothing was compressed)",
+    ]
+
+
 def test_a_running_job_takes_nothing_from_the_summary_of_an_earlier_one(jobs, tmp_path, monkeypatch, capsys, no_charts):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(jobs / "exact", "=running")
@@ -178,7 +193,7 @@ def test_a_running_job_takes_nothing_from_the_summary_of_an_earlier_one(jobs, tm
     printed = capsys.readouterr().out
     _, running = table(printed)
     assert 160 < int(running["samples"]) == json.loads(lines[-6])["trained_samples"] < 320
-    assert running["memory (GB)"] == running["sent between replicas (MB)"] == "n/a"
+    assert cell(running, "memory") == cell(running, "sent between replicas") == "n/a"
     assert printed.startswith("This report is partial: 1 unfinished of 2 jobs") and "do not differ" in printed
     assert "\n'=running," in Path("out/compare/validation.csv").read_text(), "a spreadsheet takes it as text"
 
@@ -194,7 +209,7 @@ def test_jobs_that_differ_in_seed_or_stragglers_are_rounds_and_scenarios(tmp_pat
     assert [(row["run"], row["scenario"], row["reached"]) for row in table(printed)] == [
         ("a-*", "no stragglers", "2 of 2"),
         ("b", "no stragglers", "1 of 1"),
-        ("a-*", "--hetero bad_worker", "1 of 1"),
+        ("a-*", "the last pipeline computes three times as slowly from ten minutes on (preset bad_worker)", "1 of 1"),
     ]
     assert "\nb,0,2," in Path("out/compare/validation.csv").read_text(), "it has the seed of the second round"
     assert "- b (no stragglers): the warm-up of 9 steps takes over half" in printed

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import shlex
+from html import unescape
 from pathlib import Path
 
 import pytest
 
+from heturun.commands import compare
 from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
 from heturun.compare.metrics import Validation
-from heturun.compare.results import Comparison, Trial
+from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
-from heturun.compare.variants import Variant
+from heturun.compare.variants import Variant, parse_variants
 from pipeline.core.target import Target
+from pipeline.core.version import VERSION
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
 from tests.unit.report.test_summary import colours
 
@@ -35,14 +39,18 @@ def text_of(html: str) -> str:
 def test_page_matches_the_table_and_is_self_contained(tmp_path: Path) -> None:
     page = write_report(tmp_path, {"": comparison()}).read_text()
     visible = text_of(page)
-    assert f"{SLOW}: b trains 5.00x as fast as a" in visible
+    assert "Pipeline 1 is 5 times slower: b trains 5.00x as fast as a" in visible
     for words in ("95 (90 to 100)", "475 (450 to 500)", "status 1: MemoryError", "&lt;b&gt;odd&lt;/b&gt; &amp; $x_1$"):
         assert words in visible, words
-    assert "2 round(s) of 50 measured steps after 5 warm-up steps" in visible and "--a &#x27;b c&#x27;" in visible
+    assert "2 rounds of 50 measured steps after 5 warm-up steps" in visible
     assert not re.search(r"<script|<link|@import|https?:", page), "it asks for nothing from elsewhere"
     sources = re.findall(r'(?:src|srcset)="(.{22})', page)
     assert sources == ["data:image/png;base64,"] * 4, "speeds and losses, for light and for dark pages"
-    assert visible.index("This report is partial: 1 failed of 5 trials") < visible.index(SLOW)
+    assert (
+        visible.index("This report is partial: 1 failed of 5 trials")
+        < visible.index("Figure 1.")
+        < visible.index("trains")
+    )
     assert [file.with_suffix(".pdf").read_bytes()[:4] for file in tmp_path.glob("*.png")] == [b"%PDF"] * 2
     assert "b | " in (tmp_path / "table.md").read_text()
 
@@ -95,3 +103,89 @@ def test_a_run_of_days_has_labelled_axes_in_its_units_and_one_scale(monkeypatch)
     curve, target = slow.lines
     assert [*curve.get_xydata()[-1], target.get_ydata()[0]] == pytest.approx([8, 80, 75])
     assert charts["validation-acc"][-1].get_xlabel() == "data sent between replicas (TB)"
+
+
+IDLE_LINE = "--compressor int8: nothing is compressed, since all replicas of a stage share one host"
+
+
+@pytest.fixture
+def axes_of(monkeypatch):
+    """Return a function that gives the axes of each chart."""
+    monkeypatch.setattr("heturun.compare.charts._saved", lambda figure, file_format: figure.axes)
+    return lambda results: draw_charts(aggregate_results(results, Target.parse("acc=75%")), LIGHT)
+
+
+@pytest.fixture
+def page_of(tmp_path, monkeypatch):
+    """Return a function that gives the visible text of a comparison's page, which has no charts."""
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    return lambda comparison: unescape(text_of(write_report(tmp_path, {"": comparison}).read_text()))
+
+
+def seed(variant, number, accuracies, hetero=SLOW, **figures):
+    points = [Validation(100 * step, step, step * 1e3, {"acc": acc}) for step, acc in enumerate(accuracies, 1)]
+    return result(Trial(variant, hetero, number), 10 * number, validations=tuple(points), **figures)
+
+
+SEEDS = [seed(A, 1, (0.5, 0.8, 0.9)), seed(A, 2, (0.1, 0.2, 0.8)), seed(A, 3, (0.8, 0.9, 0.9))]
+
+
+def test_seeds_are_a_median_in_a_band_and_the_first_figure_has_their_ranges(axes_of) -> None:
+    missing = [seed(B, number, (0.1, 0.2, last), warnings=(IDLE_LINE,)) for number, last in enumerate((0.3, 0.3, 1), 1)]
+    charts = axes_of([*SEEDS, *missing])
+    (panel,) = charts["target"]
+    of_a, of_b, _ = panel.lines
+    assert of_a.get_ydata() == pytest.approx([50, 80, 90])
+    corners = panel.collections[0].get_paths()[0].vertices
+    assert sorted({y for x, y in corners if x == pytest.approx(200 / 60)}) == pytest.approx([20, 90])
+    assert panel.get_title("left") == "Pipeline 1 is 5 times slower"
+
+    speed, time = charts["speed"]
+    assert time.get_xlabel() == "time to accuracy >= 75 % (min)"
+    assert [bar.get_width() for bar in time.patches] == pytest.approx([200 / 60])
+    assert time.lines[0].get_xdata() == pytest.approx([100 / 60, 300 / 60])
+    assert [text.get_text() for text in time.texts] == ["3.33   1.00x", "missed in 2 of 3\nnothing was compressed"]
+    assert [bool(bar.get_hatch()) for bar in speed.patches] == [False, True]
+    assert (of_a.get_linestyle(), of_b.get_linestyle()) == ("-", ":")
+
+
+def test_many_scenarios_go_into_rows(axes_of) -> None:
+    results = [seed(A, 1, (0.9,), f"slow:factor={factor}") for factor in range(2, 7)]
+    panels = [axes for axes in axes_of(results)["speed"] if axes.get_visible()]
+    assert [axes.get_subplotspec().rowspan.start for axes in panels] == [0, 0, 0, 1, 1, 1, 2, 2, 3, 3]
+
+
+def test_tables_have_the_units_of_the_charts_and_say_what_their_columns_mean(page_of) -> None:
+    visible = page_of(Comparison(results=tuple(SEEDS), target=Target.parse("acc=75%")))
+    assert "time to target (min)" in visible and "3.33 (1.67 to 5)" in visible and "after 3.33 min" in visible
+    assert "sent to target (kB)" in visible and "final value (%)" in visible and "90 (80 to 90)" in visible
+    assert visible.index("90 (80 to 90)") < visible.index("the first run's time over") < visible.index("The whole runs")
+
+
+def test_an_earlier_releases_log_still_marks_a_compressor_that_did_nothing(tmp_path, page_of) -> None:
+    trial = dataclasses.replace(result(Trial(B, "", 1)), folder="elsewhere/trials/001")
+    save_comparison(tmp_path, Comparison(results=(trial,)))
+    assert "compress" not in page_of(read_comparison(tmp_path))
+    (tmp_path / "trials/001").mkdir(parents=True)
+    (tmp_path / "trials/001/log.txt").write_text(f"[localhost/0/0] {IDLE_LINE}\n")
+    visible = page_of(read_comparison(tmp_path))
+    assert "b (nothing was compressed)" in visible and "between=replicas" in visible
+
+
+def test_the_page_has_the_commands_that_were_typed_without_secrets_and_the_versions(tmp_path, page_of) -> None:
+    first = ["--env", "TOKEN=secret", "--run", "a: --x", "--", "python3", "train.py"]
+    measured = dataclasses.replace(result(Trial(A, "", 1)), version="7.1")
+    begun = Comparison(command=("python3", "train.py")).typed_as(first, [measured.trial]).with_result(measured)
+    save_comparison(tmp_path, begun.typed_as(["--run", "b"], [Trial(B, "", 1)]))
+    visible = page_of(read_comparison(tmp_path))
+    assert "heturun compare --env TOKEN --run 'a: --x' -- python3 train.py heturun compare --run b " in visible
+    assert f"Measured with heturun 7.1. This page is by heturun {VERSION}." in visible
+    assert "secret" not in (tmp_path / "results.json").read_text()
+    assert begun.typed_as(["--rounds", "2"], plan_trials([A], [], 2)).typed == (("--rounds", "2"),)
+
+
+def test_results_without_a_typed_command_get_one_that_asks_for_their_trials(page_of) -> None:
+    shown = page_of(comparison()).partition("heturun compare -")[2].partition(" 2 rounds")[0]
+    options, _, command = compare._parse(shlex.split(f"-{shown}"))
+    assert parse_variants(options.run) == [A, B, ODD] and command == comparison().command
+    assert (options.hetero, options.rounds, options.steps, options.warmup) == ([SLOW], 2, 50, 5)

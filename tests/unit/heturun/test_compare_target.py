@@ -97,14 +97,14 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
         "1.00x",
         "160 (80 to 240)",
         "40 (20 to 60)",
-        "0.91 (0.9 to 0.95)",
+        "91 (90 to 95)",
         "n/a",
     ]
     assert quick[1:3] == ["5 (5 to 7.5)", "4.00x"]
-    assert quick[6] == "+0.02 ± 0.025"  # of 0.01, 0.02 and 0.03
+    assert quick[6] == "+2 ± 2.5"  # of 1, 2 and 3 points
     assert lossy[:3] == ["1 of 3", "missed (1 to missed)", "n/a"]
     assert lossy[5:] == ["nan", "n/a"]
-    assert "quick reaches acc >= 0.9 first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
+    assert "quick reaches acc >= 90 % first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
     assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
     assert not any("--max-steps" in flags for flags in launches)
 
@@ -115,7 +115,7 @@ def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(laun
         run("--target", "accuracy=0.9")
     assert len(launches) == 1
     run("--target", "acc=0.99")
-    assert "no variant reaches acc >= 0.99" in capsys.readouterr().out
+    assert "no variant reaches acc >= 99 %" in capsys.readouterr().out
     run("--target", "eval_loss=1.5")
     assert "lossy reaches loss <= 1.5 first, after 2 s." in capsys.readouterr().out
     assert len(launches) == 9
@@ -307,7 +307,7 @@ def test_one_round_states_the_times_to_the_target_without_a_winner(launches, cap
     monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
     run("--target", "acc=0.95", "--rounds", "1")
     printed = capsys.readouterr().out
-    assert "acc >= 0.95 was reached by plain after 30 s and by quick after 7.5 s, but not by lossy." in printed
+    assert "acc >= 95 % was reached by plain after 30 s and by quick after 7.5 s, but not by lossy." in printed
     assert "One round cannot rank the runs" in printed and "first" not in printed
 
 

@@ -1,0 +1,39 @@
+"""Combine the curves of a run's rounds into a median and a band."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from heturun.compare.metrics import Curve
+
+
+class Band(NamedTuple):
+    """The least, the median and the greatest value of some curves at each place."""
+
+    places: NDArray[np.float64]
+    least: NDArray[np.float64]
+    median: NDArray[np.float64]
+    most: NDArray[np.float64]
+
+
+def band_of(curves: Sequence[Curve]) -> Band:
+    """Return the band at the places of the curve that ends in the middle; a curve that has ended keeps its last value.
+
+    >>> band = band_of([[(1, 0.0), (3, 4.0)], [(1, 1.0), (2, 5.0)], [(1, 8.0), (5, 0.0)]])
+    >>> [values.tolist() for values in band]
+    [[1.0, 3.0], [0.0, 4.0], [1.0, 4.0], [8.0, 5.0]]
+    """
+    by_end = [np.array(curve, dtype=np.float64).T for curve in sorted(curves, key=lambda curve: curve[-1][0])]
+    middle = len(by_end) // 2
+    places = by_end[middle][0]
+    rows = np.array([np.interp(places, *curve) for curve in by_end])
+    rows[middle] = by_end[middle][1]  # it may have several values at one place
+    rows[~np.isfinite(rows)] = np.nan
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", RuntimeWarning)  # where all have diverged
+        return Band(places, np.nanmin(rows, axis=0), np.nanmedian(rows, axis=0), np.nanmax(rows, axis=0))
