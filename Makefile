@@ -2,6 +2,8 @@
 #
 # make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine, with
 #                   PipeDream and partial reduce
+# make compare      train with six synchronisers on equal devices, with a straggler and over a slow link, and write a page
+#                   of figures (under ten minutes; resumes if interrupted)
 # make test         run the fast unit tests and a real job of each main feature; needs no root
 # make test-ci      also run the other unit tests, and a real job for every feature of the README
 # make test-core    run the long tests of schedules, synchronisers, planning, the launcher and faults, such as 20 s
@@ -23,7 +25,6 @@
 #                   jobs with plain PyTorch or the stock Trainer (SEEDS=200-999 draws others); then run real jobs under
 #                   random faults with the other synchronisers, and one with 20 relaunches; also the whole of the sweeps
 #                   that the long tests sample, and the tests with models from the Hub (over two hours in all)
-# make compare      print which setting reaches a model soonest on 16 simulated GPUs (five minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
 # make bench        measure fine-tuning's speed and the recovery from faults; needs idle cores (see bench/README.md)
@@ -33,6 +34,7 @@
 # VENV=DIR            another location for .venv
 # FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
+# COMPARE_ARGS='--rounds 3'  further options for heturun compare
 # TEST_ARGS='-k mpi'  further arguments for pytest
 # TESTS_AT_ONCE=N     the number of pytest workers (2; for test-ci 3, for the long tests 4)
 # CI_TIERS=ci         leaves the tests of `make test` out of test-ci
@@ -43,6 +45,7 @@ PYTHON ?= python3
 VENV ?= .venv
 TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement local_2x2 \
     --pipeline pipedream --preduce --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
+COMPARE_ARGS ?=
 TEST_ARGS ?=
 RECORD =
 SEEDS ?= 0-199
@@ -79,6 +82,19 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 # Python compiles only the modules that the job imports, and must keep them, or every process would do so again.
 train: $(TRAIN_STAMP)
 	env -u PYTHONDONTWRITEBYTECODE heturun -c config/local.yml python3 train_resnet.py --log-style steps $(TRAIN_ARGS)
+
+compare: $(TRAIN_STAMP)
+	env -u PYTHONDONTWRITEBYTECODE heturun compare -w 6 \
+	    --run 'all-reduce: --sync allreduce' --run 'int8 all-reduce: --compressor int8' \
+	    --run 'partial reduce: --preduce' --run 'AD-PSGD: --adpsgd' --run 'local SGD: --local-sgd' \
+	    --run 'HetPipe: --pipeline hetpipe' \
+	    --hetero link:between=replicas,bandwidth=10Gbit \
+	    --hetero turns:factor=3,lasts=2+link:between=replicas,bandwidth=10Gbit \
+	    --hetero link:between=replicas,bandwidth=40Mbit \
+	    --target acc=80% --warmup 12 --out out/compare $(COMPARE_ARGS) \
+	    -- python3 train_resnet.py --placement 2x3 --model examples/paced.py:perceptron --partition 1,1 \
+	    --dataset digits --image-size 8 --batch-size 20 --epochs 3 --eval-steps 12 --disp-batches 6 --no-plots \
+	    --learning-rate 0.1 --momentum 0.5 --lr-schedule linear --warmup-steps 6 --heartbeat-timeout 60
 
 test: bytecode
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FORK_SERVER) --tiers quick $(TEST_ARGS)
@@ -150,9 +166,6 @@ search: bytecode host
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 	python3 -m tests.random_jobs $(SEEDS)
 	$(PYTEST_JOBS) --tiers search $(TEST_ARGS)
-
-compare: env
-	python3 bench/comparison.py
 
 references: env
 	python3 examples/references/run_references.py $(if $(DATA),--data "$(DATA)") $(REFERENCES)

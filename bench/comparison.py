@@ -1,4 +1,4 @@
-"""`make compare`: which setting reaches a model soonest, on 16 simulated GPUs.
+"""Which setting reaches a model soonest, on 16 simulated GPUs.
 
     python bench/comparison.py          the recommended flags for each situation, and then the whole matrix
     python bench/comparison.py readme   only the recommended flags, some of which the README shows

@@ -2,44 +2,27 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 
+from examples import paced
 from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs, required_data_dir
 from pipeline.datasets.vision import fashion_mnist
 
-# A stage takes 32 ms for a batch of 128, several times what its arithmetic needs.
-FORWARD_S_PER_SAMPLE = 0.25e-3 / 3
-BACKWARD_S_PER_SAMPLE = 2 * FORWARD_S_PER_SAMPLE
 
+class Paced(paced.Paced):
+    """A stage takes 32 ms for a batch of 128, several times what its arithmetic needs."""
 
-class Paced(nn.Sequential):
-    """Layers on a slower device: in training, each pass also sleeps in proportion to its samples."""
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        outputs = super().forward(inputs)
-        if outputs.requires_grad:
-            samples = len(inputs)
-            time.sleep(samples * FORWARD_S_PER_SAMPLE)
-            outputs.register_hook(lambda _: time.sleep(samples * BACKWARD_S_PER_SAMPLE))
-        return outputs
-
-
-def _hidden_layer(in_features: int, out_features: int) -> nn.Module:
-    """A layer between two ReLUs, with He's initialisation; PyTorch's smaller default takes more epochs."""
-    linear = nn.Linear(in_features, out_features)
-    nn.init.kaiming_normal_(linear.weight)
-    return nn.Sequential(linear, nn.ReLU())
+    forward_s_per_sample = 0.25e-3 / 3
 
 
 def paced_perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
     """The 256-128-100 perceptron of Fashion-MNIST's README, as two equally slow blocks."""
     return [
         lambda: Paced(nn.Flatten(), nn.Linear(28 * 28, 256), nn.ReLU()),
-        lambda: Paced(_hidden_layer(256, 128), _hidden_layer(128, 100), nn.Linear(100, num_classes)),
+        lambda: Paced(paced.hidden_layer(256, 128), paced.hidden_layer(128, 100), nn.Linear(100, num_classes)),
     ]
 
 

@@ -2,7 +2,7 @@
 
     python bench/gpu_profiles.py resnet50 gpu.json
     python bench/gpu_profiles.py resnet50 small.json --stretch 3 --shrink 256 --timings bench/resnet50.json
-    python bench/gpu_profiles.py situations bench/situations     the profiles of `make compare`
+    python bench/gpu_profiles.py situations bench/situations     the profiles of comparison.py
 
 The GPU multiplies at 11 TFLOP/s in float32, as a V100 does, and a backward takes twice as long as its forward. Each
 value that a convolution puts out costs another 0.11 ns, for the normalisation and activation that follow it. The sizes

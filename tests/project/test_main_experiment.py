@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from bench.comparison import recommended_rows
+from examples.paced import Paced
 from heturun.commands import compare, run
 from heturun.compare.results import Comparison, Trial, plan_trials
 from heturun.compare.storage import read_comparison
@@ -18,6 +19,7 @@ from heturun.compare.variants import check_variants, parse_variants
 from pipeline.analysis.simulate import on_pipelines
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.target import Target
+from pipeline.hetero.parse import parse_profile
 from pipeline.sync.factory import staleness_bound
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, clean_environment
@@ -26,7 +28,7 @@ from tests.project.test_docs import code_lines
 PAGE = (ROOT / "docs/guides/main-experiment.md").read_text()
 COMMANDS = [shlex.split(line)[1:] for line in code_lines(PAGE).splitlines()]
 JOBS = [words for words in COMMANDS if words[0] not in ("doctor", "compare")]
-OF_DIRECTORIES, OF_PRESET, OF_SDPIPE = (words[1:] for words in COMMANDS if words[0] == "compare")
+ON_ONE_MACHINE, OF_DIRECTORIES, OF_PRESET, OF_SDPIPE = (words[1:] for words in COMMANDS if words[0] == "compare")
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +39,7 @@ def in_the_checkout(monkeypatch):
 def settings_of(arguments):
     """Parse the arguments of `heturun run`, and return the script's settings for four pipelines."""
     options = run.parser().parse_args(arguments)
-    assert str(options.config) == "config/w0_w1.yml"
+    assert str(options.config) == "config/w0_w1.yml" or options.workers == 6
     flags = arguments[arguments.index("train_resnet.py") + 1 :]
     return on_pipelines(parse_resnet(flags), 4)
 
@@ -51,6 +53,18 @@ def trials_of(arguments):
     comparison = Comparison(command=command, launcher=launcher, target=target, stops_at_target=options.stop_at_target)
     trials = plan_trials(variants, options.hetero, options.rounds)
     return [settings_of(comparison.argv(trial, "trial")[1:]) for trial in trials]
+
+
+def test_make_compare_runs_the_pages_command_with_six_runs_that_are_tuned_alike():
+    recipe = (ROOT / "Makefile").read_text().partition("\ncompare:")[2].partition("\n\n")[0].replace("\\\n", " ")
+    assert shlex.split(recipe.replace("$(COMPARE_ARGS)", "").partition("heturun compare")[2]) == ON_ONE_MACHINE
+
+    trials = trials_of(ON_ONE_MACHINE)
+    assert len({(trial.synchroniser, trial.compressor, trial.hetero) for trial in trials}) == len(trials) == 18
+    assert {trial.synchroniser for trial in trials} == {"allreduce", "preduce", "adpsgd", "hetpipe", "local_sgd"}
+    assert all(parse_profile(trial.hetero).replica_links for trial in trials), "or int8 would do nothing"
+    ((_, _, batch_size),) = {(trial.learning_rate, trial.momentum, trial.batch_size) for trial in trials}
+    assert 3 * Paced.forward_s_per_sample * batch_size == pytest.approx(0.09)
 
 
 def test_the_trial_and_the_run_use_partial_reduce_and_the_run_is_the_one_that_is_compared():
@@ -165,7 +179,7 @@ def test_the_shrunk_jobs_run_and_are_compared(tmp_path):
     for words in (trial, whole, shlex.split(with_all_reduce)):
         assert "warning: the warm-up" not in run_shrunk(words, tmp_path)
     printed = run_shrunk(["compare", *OF_DIRECTORIES], tmp_path)
-    assert printed.count("| --hetero slow:pipeline=0,stage=0,factor=3 | 1 of 1 |") == 2
+    assert printed.count("| stage 0 of pipeline 0 is 3 times slower | 1 of 1 |") == 2
 
 
 @thorough
@@ -181,7 +195,8 @@ def test_sdpipes_shrunk_comparison_reaches_its_target(tmp_path):
 def test_the_shrunk_comparison_reaches_its_target_and_a_browser_shows_its_page(tmp_path):
     assert run_shrunk(["compare", *OF_PRESET], tmp_path).count("| 1 of 1 |") == 7
     exact, int8, *_ = (result.figures.validations[0] for result in read_comparison(tmp_path / "out/main").results)
-    assert 0 < int8.sent_bytes <= exact.sent_bytes
+    assert 0 < int8.sent_bytes == exact.sent_bytes
+    assert "int8 (nothing was compressed) |" in (tmp_path / "out/main/table.md").read_text()
     if BROWSER is None:
         pytest.skip("no browser here (apt-get install chromium)")
 
