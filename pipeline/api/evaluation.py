@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.columns import text_labels_remedy
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.split import Split
+from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.streams import is_stream
 from pipeline.loading.user_batches import EXAMPLE_SAMPLES, UserData
+from pipeline.loading.user_data import startup_options
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.outputs import Labels, stand_in_loss
 from pipeline.models.replay.run import run_trial
@@ -45,8 +50,10 @@ def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any, cal
     )
 
 
-def named_sets(val: Any, train: Any) -> dict[str, Any]:
+def named_sets(val: Any, train: Any, options: LoaderOptions = IN_PROCESS) -> dict[str, Any]:
     """Return name -> data set; a single data set, which may be a dict of columns, has the name "".
+
+    A sample of `train` may have to be read, under the `options` of its loader processes.
 
     >>> train = [{"x": 1.0, "label": 0}]
     >>> list(named_sets({"x": [1.0], "label": [0]}, train)), list(named_sets({"a": train, "b": train}, train))
@@ -54,22 +61,24 @@ def named_sets(val: Any, train: Any) -> dict[str, Any]:
     """
     if val is None:
         return {}
-    if not isinstance(val, Mapping) or not val or _are_columns(val, train):
+    if not isinstance(val, Mapping) or not val or _are_columns(val, train, options):
         return {"": val}
     if not all(isinstance(name, str) and name for name in val):
         raise UserError(f"the validation sets have the names {list(val)!r:.80}; give each a string that is not empty")
     return dict(val)
 
 
-def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
+def _are_columns(val: Mapping[Any, Any], train: Any, options: LoaderOptions) -> bool:
     """Return whether a dict holds the columns of one data set, rather than several data sets by name."""
-    train_sample = _first_sample(train)
     if any(isinstance(value, Tensor | np.ndarray) for value in val.values()):
         return True
-    if train_sample is not None:
-        if not isinstance(train_sample, Mapping):
+    if any(isinstance(value, Dataset | DataLoader) for value in val.values()):
+        return False
+    train_columns = _columns_of(train, options)
+    if train_columns is not None:
+        if not train_columns:
             return False
-        if not set(val).isdisjoint(train_sample):
+        if not set(val).isdisjoint(train_columns):
             return True
 
     # The training data do not decide it. A data set's items are dicts or tuples, and a column's are plain values.
@@ -77,15 +86,24 @@ def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
     return any(not isinstance(item, Mapping | tuple) for item in first_items)
 
 
-def _first_sample(data: Any) -> Any:
-    """Return a data set's first sample, or its columns; None for a stream, or if that sample cannot be read."""
+def _columns_of(data: Any, options: LoaderOptions) -> list[Any] | None:
+    """Return the keys of a data set's samples, if they are dicts; None for a stream, or if none can be read."""
     if isinstance(data, Mapping):
-        return data
+        return list(data)
+    if data is None or is_stream(data):
+        return None
+    options = startup_options(replace(options, dataset=data), data)
     try:
-        return getattr(data, "dataset", data)[0]
+        with closing(StartupProcess(options, [data])) as process:
+            return process.call(_keys_of_first_sample, data)
     except Exception as error:  # training reports or skips a damaged sample
         logger.debug("the training data have no first sample to tell their form by: %r", error)
         return None
+
+
+def _keys_of_first_sample(data: Any) -> list[Any]:
+    sample = data[0]
+    return list(sample) if isinstance(sample, Mapping) else []
 
 
 def as_batch(batch: Any, batches: BatchFormat | None) -> Any:

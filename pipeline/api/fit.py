@@ -34,6 +34,7 @@ from pipeline.frontend.script_group import without_ddp
 from pipeline.frontend.start import check_start, describe_batch, module_of
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
+from pipeline.loading.startup_process import end_startup_processes
 from pipeline.loading.user_data import Loaded, unwrap_loader
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
@@ -135,6 +136,8 @@ def _join_and_fit(
     model, wrapper = without_ddp(model)
     optimizer_name = optimizer if isinstance(optimizer, str) else None
     resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
+    has_workers = options.get("workers") is not None or "workers" in resolved.flags
+    of_task = {**of_task, "loader": loaded.loader, "has_workers": has_workers}
     data = loaded.data
     collate = loaded.collate or collate
     files = ModelFiles(module_of(model), processing_class)
@@ -186,6 +189,7 @@ def _fit(
         kept_generators(world.device),
         ExitStack() if module is None else set_up_module(module, world.device) as cleanup,
     ):
+        cleanup.callback(end_startup_processes)
         task = task_of()
         if isinstance(task.model, CutModel):
             cleanup.enter_context(task.model.recipe.cleanup)

@@ -13,13 +13,11 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
 
 from pipeline.api.evaluation import (
     as_batch,
     for_outputs,
     make_evaluation,
-    named_sets,
 )
 from pipeline.api.loop_data import split_batch
 from pipeline.api.loop_inputs import LoopInputs
@@ -162,7 +160,14 @@ class Pipeline:
         self._has_checked_sharing = False
         self._passes = Passes(self._job, has_epochs="epochs" in resolved.given)
         self._inputs = LoopInputs(
-            self._job, self._passes, loss=loss, count=count, collate=collate, example=example, evaluation=evaluation
+            self._job,
+            self._passes,
+            loss=loss,
+            count=count,
+            collate=collate,
+            example=example,
+            evaluation=evaluation,
+            has_workers="workers" in resolved.given,
         )
         has_batch_size = "batch_size" in resolved.given or bool(settings.batch_sizes)
         self._own_batches = OwnBatchCheck(self._job, has_batch_size=has_batch_size)
@@ -199,10 +204,9 @@ class Pipeline:
         with self._job.call():
             loaded = unwrap_loader(data, sampler)
             self._follow_loader(loaded)
-            loop_data = self._inputs.open(loaded.data, loaded.collate or collate, "batches")
+            loop_data = self._inputs.open_for_training(loaded, collate)
             check_stream(self._job.settings, loop_data.split)
-            keeps_workers = isinstance(data, DataLoader) and data.persistent_workers
-            return self._passes.over(replace(loop_data, keeps_workers=keeps_workers), loaded)
+            return self._passes.over(loop_data, loaded)
 
     def _follow_loader(self, loaded: Loaded) -> None:
         """Take a DataLoader's batch size and workers, unless flags override them."""
@@ -346,7 +350,7 @@ class Pipeline:
             UserError: it is called inside a pass of an elastic job, or the data have no labels.
         """
         with self._job.call():
-            sets = named_sets(data, self._inputs.training_data) or {"": data}
+            sets = self._inputs.named_sets(data) or {"": data}
             metrics_by_set = {}
             for name, data_set in sets.items():
                 metrics_by_set[name] = self._evaluate(data_set, collate, "evaluate", name).metrics

@@ -14,6 +14,8 @@ from pipeline.errors import UserError
 from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.batch_source import BatchSource, Keys
 from pipeline.loading.loader import Batch, Key, MicrobatchFeed, pinned
+from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.read_once import reading_microbatch
 from pipeline.loading.split import Split
 from pipeline.loading.stream_processes import feed_options
 from pipeline.models.replay.batch import BatchFormat
@@ -27,15 +29,15 @@ class LoopData:
     """A user's data set, with the `collate` that was given for it, and its readers.
 
     Attributes:
-        keeps_workers: whether loader processes serve all passes, as a DataLoader's `persistent_workers` do. Otherwise
-            each pass forks its own, which see what the loop has changed in the data set.
+        options: of its loader processes. Unless they are persistent, each pass starts its own, which see what the loop
+            has changed in the data set.
     """
 
     data: Any
     collate: Any
     source: BatchSource
     split: Split
-    keeps_workers: bool = False
+    options: LoaderOptions
     kept_feeds: dict[int, MicrobatchFeed] = field(default_factory=dict)  # by their number of processes
 
     def is_for(self, data: Any, collate: Any) -> bool:
@@ -49,16 +51,17 @@ class LoopData:
         sampler = WholeBatches(assignment, world.stage)
         pins = world.device.type == "cuda" and world.stage == 0  # the other stages' batches stay on the host
         if workers and (self.split.is_collated_stream or not self.split.stream):
-            samples = _Flattened(self.source, layout)
+            samples = _Flattened(self.source, layout.without_samples())
             feed = MicrobatchFeed(
                 samples,
                 sampler,
                 workers=workers,
+                options=None if self.split.stream else self.options,
                 pin_memory=pins,
                 timeout_s=world.timeout_s,
                 **feed_options(self.source.reader),
             )
-            if self.keeps_workers:
+            if self.options.persistent:
                 feed = self.kept_feeds.setdefault(workers, feed)
             feed.follow(sampler, assignment.first, None)
             for _, (size, *tensors) in feed:
@@ -66,7 +69,8 @@ class LoopData:
             return
         k = assignment.first
         while keys := sampler.keys(k):
-            batch = self.source.batch(keys)
+            with reading_microbatch(keys, on_sample=lambda index: None):
+                batch = self.source.batch(keys)
             if pins:  # the step pins the tensors of other containers
                 batch = tree_map_only(torch.Tensor, lambda tensor: pinned((tensor,))[0], batch)
             yield batch, len(keys)

@@ -10,6 +10,7 @@ from pipeline.api.evaluation import (
     as_batch,
     first_batch,
     loss_without_labels,
+    named_sets,
     output_split,
     validation_split,
 )
@@ -22,13 +23,18 @@ from pipeline.frontend.generation import labelled_prompt
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.counting import Count
+from pipeline.loading.loader import KeptFeeds
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.loading.split import Split
+from pipeline.loading.startup_process import end_startup_processes
 from pipeline.loading.user_batches import UserData, prepare_data, prepare_own_batches
+from pipeline.loading.user_data import Loaded, ignored_options, warn_of_ignored_options
 from pipeline.models.replay.batch import Loss
 from pipeline.stepped.calls import JobCall
 from pipeline.stepped.job import SteppedJob
 from pipeline.train.plan import Evaluation
+from pipeline.train.run import loader_options
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -41,6 +47,9 @@ _WITH_NEW_DATA = {  # by the method of `Pipeline`
 
 class LoopInputs:
     """Opens data sets and splits batches. The keywords are the arguments of `Pipeline`.
+
+    Args:
+        has_workers: whether the user has given their number, which then overrides a DataLoader's.
 
     Attributes:
         predicts_only: whether the model was cut on a batch without labels.
@@ -56,6 +65,7 @@ class LoopInputs:
         collate: Collate | None,
         example: Any,
         evaluation: Evaluation,
+        has_workers: bool,
     ) -> None:
         self.evaluation = evaluation
         self.predicts_only = False
@@ -68,39 +78,74 @@ class LoopInputs:
         self._example = example
         self._conditions = trial_conditions(job.settings, job.world)
         self._data: dict[str, LoopData] = {}  # the latest for each purpose
+        self._has_workers = has_workers
         self._has_warned_unsplit = False
+        self._named_options: set[str] = set()  # the ignored ones of DataLoaders
 
-    @property
-    def training_data(self) -> Any:
-        """The data set that `Pipeline.batches` was given last, if any."""
-        return self._data["batches"].data if "batches" in self._data else None
+    def named_sets(self, data: Any) -> dict[str, Any]:
+        """Return name -> data set, of what `Pipeline.evaluate` is given."""
+        if "batches" not in self._data:
+            return named_sets(data, None)
+        train = self._data["batches"]
+        return named_sets(data, train.data, train.options)
+
+    def open_for_training(self, loaded: Loaded, collate: Collate | None) -> LoopData:
+        """Like `open`; the DataLoader may be another one over a data set that is open already."""
+        collate = loaded.collate or collate or self._collate
+        self._name_ignored_options(loaded.loader, collate, "batches")
+        options = self._options().following(loaded.loader)
+        loop_data = self._open(loaded.data, collate, "batches", "", options)
+        return replace(loop_data, options=options.for_data(loaded.data, seed=self._job.settings.seed, split=TRAIN))
 
     def open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
         """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
         collate = collate or self._collate
-        split = TRAIN if action == "batches" else VALIDATION
+        self._name_ignored_options(data, collate, action)
+        return self._open(data, collate, action, name, self._options())
+
+    def _options(self) -> LoaderOptions:
+        return loader_options(self._job.settings, self._job.world, is_given=self._has_workers)
+
+    def _name_ignored_options(self, loader: Any, collate: Collate | None, action: str) -> None:
+        ignored = ignored_options(loader, self._options(), has_collate=collate is not None, trains=action == "batches")
+        if not self._named_options.issuperset(ignored):
+            self._named_options.update(ignored)
+            warn_of_ignored_options(ignored, f"the data of pipe.{action}")
+
+    def _open(self, data: Any, collate: Collate | None, action: str, name: str, options: LoaderOptions) -> LoopData:
         key = action + name
         self.check_has_loss(action)
-        if key in self._data and self._data[key].is_for(data, collate):
-            return self._data[key]
+        if key not in self._data or not self._data[key].is_for(data, collate):
+            try:
+                self._data[key] = self._open_new(data, collate, action, options)
+            finally:
+                end_startup_processes()
+        return self._data[key]
+
+    def _open_new(self, data: Any, collate: Collate | None, action: str, options: LoaderOptions) -> LoopData:
+        trains = action == "batches"
         self._job.files.note_collator(collate)
         model_with_loss = self._job.model if self._loss is None else None
         collator = Collator(
             collate, model_with_loss, self.evaluation.label_names, processing_class=self._processing_class
         )
-        source = BatchSource(data, collator, seed=self._job.settings.seed, split=split)
+        source = BatchSource(
+            data, collator, seed=self._job.settings.seed, split=TRAIN if trains else VALIDATION, options=options
+        )
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
+        draws = source.digest_of_draws() if trains else None
         if not self._job.is_started and action == "predict":
             self.start_for_prediction(first_batch(source))
         if not self._job.is_started:
-            self._start(self._prepare(data, collate))
+            self._start(self._prepare(data, collate, options))
         self._passes.make_way_for(action)
         self._job.agree(_WITH_NEW_DATA[action])
-        loop_data = LoopData(data, collate, source, self._split_of(source, action))
-        self._job.data_passes.admit(loop_data.split, for_training=split == TRAIN)
-        self._data[key] = loop_data
-        return loop_data
+        split = replace(self._split_of(source, action), draws=draws)
+        self._job.data_passes.admit(split, for_training=trains)
+        if source.options.persistent:
+            split = replace(split, kept_feeds=KeptFeeds([(split.inputs, split.targets)]))
+        return LoopData(data, collate, source, split, source.options)
 
     def _split_of(self, source: BatchSource, action: str) -> Split:
         data = self._job.data
@@ -140,7 +185,7 @@ class LoopInputs:
 
     # --- starting the job
 
-    def _prepare(self, data: Any, collate: Collate | None) -> UserData:
+    def _prepare(self, data: Any, collate: Collate | None, options: LoaderOptions) -> UserData:
         self._job.prepare_for_trials()
         return prepare_data(
             self._job.model,
@@ -154,6 +199,7 @@ class LoopInputs:
             microbatch_size=self._job.settings.batch_size,
             example=self._example,
             conditions=self._conditions,
+            options=options,
         )
 
     def start_on_batch(self, batch: Any) -> None:

@@ -31,7 +31,7 @@ from pipeline.train.decisions import Decisions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
+from pipeline.train.run import deadline, loader_options, log_on_rank_zero, train, use_threads
 from pipeline.train.run_hooks import RunHooks
 from pipeline.zoo import make_model
 from pipeline.zoo.user_model import UncutModel
@@ -88,6 +88,7 @@ def run_recipe(
             training=not settings.evaluate,
             val_labels=settings.val_labels,
             warn=log_on_rank_zero(world),
+            loaders=loader_options(settings, world),
             **stream_options,
         )
         with logging_rank(world.rank):

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from torch import nn
+from torch.utils.data import DataLoader
 
 from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
@@ -16,10 +17,12 @@ from pipeline.errors import UserError
 from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.pairs import open_pairs
 from pipeline.loading.seeding import TRAIN, VALIDATION
 from pipeline.loading.split import Split
 from pipeline.loading.user_batches import UserData, prepare_data
+from pipeline.loading.user_data import ignored_options, warn_of_ignored_options
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.layered import LayeredModel
@@ -28,6 +31,7 @@ from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.train.plan import Evaluation, Task
+from pipeline.train.run import loader_options
 
 
 def make_task(
@@ -45,22 +49,35 @@ def make_task(
     processing_class: Any = None,
     example: Any = None,
     check: bool = True,
+    loader: DataLoader[Any] | None = None,
+    has_workers: bool = False,
 ) -> Task:
     """Cut the model unless it has blocks already, and pair it with its data. The arguments are those of `fit`.
+
+    Args:
+        loader: the DataLoader that `data` come from.
+        has_workers: whether the user has given their number, which then overrides a DataLoader's.
 
     Raises:
         UserError: the model cannot be cut, or does not fit the data.
     """
     if not isinstance(model, nn.Module | LayeredModel):
         raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module or a LayeredModel")
-    val_sets = named_sets(val, data)
     evaluation = evaluation or Evaluation()
+    of_job = replace(loader_options(settings, world, is_given=has_workers), has_callbacks=bool(evaluation.callbacks))
+    options = of_job.following(loader)
+    val_sets = named_sets(val, data, options)
+    held_out = {_called(name): dataset for name, dataset in val_sets.items()}
+    held_out["test"] = test
+    for name, given in {"data": loader, **held_out}.items():
+        ignored = ignored_options(given, of_job, has_collate=collate is not None, trains=name == "data")
+        warn_of_ignored_options(ignored, name)
     if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
         if count is not None or collate is not None or example is not None:
             raise UserError(
                 "count=, collate= and example= need an nn.Module; hand-written blocks take (input, label) samples"
             )
-        return _task_of_blocks(model, data, val_sets, test, evaluation, loss, settings.seed)
+        return _task_of_blocks(model, data, val_sets, test, evaluation, loss, settings.seed, options)
     if isinstance(model, CutModel):
         if example is not None or (loss is not None and loss is not model.recipe.loss):
             keyword = "loss=" if example is None else "example="
@@ -71,8 +88,6 @@ def make_task(
     else:
         module = model
         stored = prepare_for_trials(model, settings)
-    held_out = {_called(name): dataset for name, dataset in val_sets.items()}
-    held_out["test"] = test
     prepared = prepare_data(
         module,
         data,
@@ -87,6 +102,7 @@ def make_task(
         microbatch_size=math.ceil(settings.batch_size / settings.num_microbatches),
         example=model.recipe.batches if isinstance(model, CutModel) else example,
         conditions=trial_conditions(settings, world),
+        options=options,
     )
     val_splits, test_split = _held_out(prepared, val_sets, evaluation)
     if isinstance(model, CutModel):
@@ -132,15 +148,23 @@ def _with_evaluation(task: Task, given: Evaluation, splits: dict[str, Split], te
 
 
 def _task_of_blocks(
-    model: LayeredModel, data: Any, sets: Mapping[str, Any], test: Any, given: Evaluation, loss: Any, seed: int
+    model: LayeredModel,
+    data: Any,
+    sets: Mapping[str, Any],
+    test: Any,
+    given: Evaluation,
+    loss: Any,
+    seed: int,
+    options: LoaderOptions,
 ) -> Task:
     if loss is not None and not hasattr(loss, "count"):
         raise UserError(
             "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; for a function "
             "(model, batch) -> loss, give an nn.Module"
         )
-    train = open_pairs(data, seed=seed, split=TRAIN)
+    train = open_pairs(data, seed=seed, split=TRAIN, options=options)
     task = Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=None)
-    val_splits = {name: open_pairs(dataset, seed=seed, split=VALIDATION) for name, dataset in sets.items()}
-    test_split = None if test is None else open_pairs(test, seed=seed, split=VALIDATION)
+    open_held_out = partial(open_pairs, seed=seed, split=VALIDATION, options=options.following(None))
+    val_splits = {name: open_held_out(dataset) for name, dataset in sets.items()}
+    test_split = None if test is None else open_held_out(test)
     return _with_evaluation(task, given, val_splits, test_split)

@@ -17,6 +17,7 @@ from pipeline.errors import UserError
 if TYPE_CHECKING:
     from pipeline.datasets.base import Options, Split, Splits
     from pipeline.datasets.io_benchmark import test_io
+    from pipeline.loading.loader_options import LoaderOptions
 
 __all__ = ["DATASETS", "PHOTOS", "Options", "Split", "Splits", "load", "test_io"]
 __getattr__ = exports(
@@ -28,10 +29,17 @@ __getattr__ = exports(
 )
 
 
-def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None, **options: Any) -> Splits:
+def load(
+    name: str,
+    *,
+    kind: str = "images",
+    data_dir: str | Path | None = None,
+    loaders: LoaderOptions | None = None,
+    **options: Any,
+) -> Splits:
     """Load a built-in data set of that `kind` ("images" or "tokens"), or a user's (FILE.py:NAME).
 
-    `options` are the fields of `Options`.
+    `options` are the fields of `Options`. `loaders` says whether a user's data set is to be read in loader processes.
 
     Raises:
         UserError: an unknown name, a missing directory, damaged files, or a vocabulary or length that does not fit.
@@ -43,7 +51,7 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
     if is_plugin(name):
         from pipeline.datasets.user_dataset import load_user_dataset
 
-        return load_user_dataset(name, load_options)
+        return load_user_dataset(name, load_options, loaders)
     table = DATASETS[kind]
     if name not in table:
         near = core_registry.did_you_mean(name, table)

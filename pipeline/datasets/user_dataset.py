@@ -14,6 +14,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from pipeline.core.plugins import load_plugin
 from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs
 from pipeline.errors import UserError
 from pipeline.loading.loader import Samples
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import (
     REPEATED_SAMPLES,
     PairComponent,
@@ -42,13 +44,14 @@ from pipeline.loading.seeding import (
     seeded_for_loading,
     seeded_for_sample,
 )
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 
 VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
 STREAM_LABELS = 10_000  # are read to count the classes of a stream without a length
 
 
-def load_user_dataset(given: str, options: Options) -> Splits:
+def load_user_dataset(given: str, options: Options, loaders: LoaderOptions | None = None) -> Splits:
     """Call FILE.py:NAME with the fields of `options` that it asks for (or `options` itself), and return its data.
 
     Raises:
@@ -57,11 +60,12 @@ def load_user_dataset(given: str, options: Options) -> Splits:
     offered = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
     with seeded_for_loading(options.seed):  # the file's top level may draw, too
         returned = load_plugin(given, option="--dataset", offered={**offered, "options": options})()
+    split_of = partial(_split, given, seed=options.seed, loaders=loaders or IN_PROCESS)
     if isinstance(returned, Splits):
-        val = None if returned.val is None else _split(given, returned.val, options.seed, VALIDATION)
-        return Splits(_split(given, returned.train, options.seed, TRAIN), val)
+        val = None if returned.val is None else split_of(returned.val, split=VALIDATION)
+        return Splits(split_of(returned.train, split=TRAIN), val)
     train, held_out = _train_and_validation(given, returned, options.warn)
-    first = _split(given, train, options.seed, TRAIN)
+    first = split_of(train, split=TRAIN)
     second = None
     if held_out is not None and options.validation:
         if is_stream(held_out):
@@ -69,7 +73,7 @@ def load_user_dataset(given: str, options: Options) -> Splits:
         if _is_dataset(held_out) and not isinstance(held_out, Split) and len(held_out) == 0:
             options.warn(f"--dataset {given}: the validation set is empty; training goes on without validation")
         else:
-            second = _split(given, held_out, options.seed, VALIDATION)
+            second = split_of(held_out, split=VALIDATION)
     if first.num_classes is not None and second is not None:  # a rare class may be in one of them only
         first = dataclasses.replace(first, num_classes=max(first.num_classes, second.num_classes or 0))
     return Splits(first, second)
@@ -107,45 +111,56 @@ def _is_dataset(value: Any) -> bool:
     return isinstance(value, Split) or is_stream(value) or (hasattr(value, "__getitem__") and hasattr(value, "__len__"))
 
 
-def _split(plugin: str, data: Any, seed: int, split: int) -> Split:
+def _split(plugin: str, data: Any, *, seed: int, split: int, loaders: LoaderOptions) -> Split:
     if isinstance(data, Split):
-        inputs = _seeded(data.inputs, seed, split)
-        targets = _seeded(data.targets, seed, split)
-        return dataclasses.replace(data, inputs=inputs, targets=targets)
+        return _seeded_split(data, seed, split, IN_PROCESS if data.stream else loaders)
     declared = _declared_classes(data)
     stream = is_stream(data)
+    loaders = IN_PROCESS if stream else loaders.for_data(data, seed=seed, split=split)
     data = StreamReader(data, seed) if stream else data
-    with seeded_for_sample(seed, split, 0):
-        _check_first_sample(plugin, data)
-    reader = PairReader(data, seed, split)
+    reader = PairReader(data, seed, split, loaders)
+    reader.startup.call(_check_first_sample, plugin, data, seed, split)
     if not stream:
         _check_labels_repeat(plugin, reader)
-    with seeded_for_loading(seed):
-        num_classes = declared or _counted_classes(data, at_most=_classes_behind(data))
     return Split(
         inputs=PairComponent(reader, 0),
         targets=PairComponent(reader, 1),
         size=len(data),
-        num_classes=num_classes,
+        num_classes=declared or reader.startup.call(_seeded_count_of_classes, data, seed, is_long=True),
         stream=stream,
         reader=data if stream else None,
+        loader_options=loaders if loaders.workers else None,
+        startup=reader.startup,
     )
 
 
-def _seeded(samples: Samples, seed: int, split: int) -> Samples:
-    # These draw no random numbers, and seeding a sample takes far longer than reading it.
-    if type(samples) in (TensorInputs, Labels):
-        return samples
-    return SeededSamples(samples, seed, split)
+def _seeded_split(data: Split, seed: int, split: int, loaders: LoaderOptions) -> Split:
+    loaders = loaders.for_data(data.inputs, seed=seed, split=split)
+    startup = StartupProcess(loaders, shared=(data.inputs, data.targets))
+
+    def seeded(samples: Samples) -> Samples:
+        # These draw no random numbers, and seeding a sample takes far longer than reading it.
+        if type(samples) in (TensorInputs, Labels):
+            return samples
+        return SeededSamples(samples, seed, split, startup)
+
+    return dataclasses.replace(
+        data,
+        inputs=seeded(data.inputs),
+        targets=seeded(data.targets),
+        loader_options=loaders if loaders.workers else None,
+        startup=startup,
+    )
 
 
-def _check_first_sample(plugin: str, data: Any) -> None:
+def _check_first_sample(plugin: str, data: Any, seed: int, split: int) -> None:
     expected = (
         "give a data set, or two, whose samples are (input, label) or a dict of both, with tensors as inputs, or Splits"
     )
     try:
         _ = len(data)
-        (inputs, labels) = as_pair(data[0])
+        with seeded_for_sample(seed, split, 0):
+            (inputs, labels) = as_pair(data[0])
     except (TypeError, ValueError, IndexError, KeyError, NotImplementedError) as error:
         cause = f"{type(error).__name__}: {error}"
         raise UserError(f"--dataset {plugin} gives {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
@@ -189,6 +204,11 @@ def _classes_behind(data: Any) -> int | None:
         counts = [_classes_behind(part) or 0 for part in data.datasets]
         return max(counts) if all(counts) else None
     return _declared_classes(data)
+
+
+def _seeded_count_of_classes(data: Pairs, seed: int) -> int | None:
+    with seeded_for_loading(seed):
+        return _counted_classes(data, at_most=_classes_behind(data))
 
 
 def _counted_classes(data: Pairs, *, at_most: int | None) -> int | None:

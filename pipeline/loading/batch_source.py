@@ -5,16 +5,21 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from pipeline.core.stateless_rng import draw
-from pipeline.loading.collate import Collator
+from pipeline.loading.collate import Collator, copy_of_sample
+from pipeline.loading.copies import digest_of_draws
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import REPEATED_SAMPLES
+from pipeline.loading.read_once import is_trial
 from pipeline.loading.read_retry import can_read_others, read_sample
 from pipeline.loading.sample_reader import SampleReader
 from pipeline.loading.seeding import TRAIN, VALIDATION, seeded_for_sample
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.streams import StreamReader
-from pipeline.loading.user_data import open_samples
+from pipeline.loading.user_data import open_samples, startup_options
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 
@@ -24,13 +29,22 @@ class BatchSource:
 
     Attributes:
         stream: whether the samples must be read in order.
+        options: of the loader processes, with those of `data` if it is a DataLoader.
+        startup: makes all reads but those of a feed.
 
     Raises:
         UserError: `data` is not a data set.
     """
 
     def __init__(
-        self, data: Any, collator: Collator, *, seed: int = 0, split: int = TRAIN, name: str | None = None
+        self,
+        data: Any,
+        collator: Collator,
+        *,
+        seed: int = 0,
+        split: int = TRAIN,
+        name: str | None = None,
+        options: LoaderOptions = IN_PROCESS,
     ) -> None:
         if name is None:
             name = "data" if split == TRAIN else "val"
@@ -41,7 +55,14 @@ class BatchSource:
         self._split = split
         self.stream = isinstance(self._data, StreamReader)
         self.reader = self._data if self.stream else None
-        self._samples = SampleReader(self._data, seed, split)
+        self.options = options.for_data(data, seed=seed, split=split)
+        has_collate_fn = self._collator.has_function and self.options.persistent is not None
+        self._samples = SampleReader(self._data, seed, split, has_collate_fn=has_collate_fn)
+        self._pads = True
+        self._is_in_tuples = False
+        self._original = self  # of which the start-up's process has a copy, unlike of this source's twins
+        of_startup = startup_options(self.options, self._data, has_collate=self._collator.has_function)
+        self.startup = StartupProcess(of_startup, shared=(self, self._data))
 
     def __len__(self) -> int:
         return len(self._data)
@@ -63,28 +84,50 @@ class BatchSource:
     def without_padding(self) -> BatchSource:
         """Return this source, but refusing to put samples of different lengths in one batch."""
         twin = copy.copy(self)
-        twin._collator = self._collator.without_padding()
+        twin._pads = False
         return twin
 
     def like(self, data: Any, name: str) -> BatchSource:
         """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
-        return BatchSource(data, self._collator, seed=self._seed, split=VALIDATION, name=name)
+        options = self.options.following(None)
+        return BatchSource(data, self._collator, seed=self._seed, split=VALIDATION, name=name, options=options)
 
     def in_tuples(self) -> BatchSource:
         """Return this source with each batch as the only item of a tuple."""
-        twin: Any = copy.copy(self)
-        twin._collator = lambda samples, indices: (self._collator(samples, indices),)
-        return twin  # type: ignore[no-any-return]
+        twin = copy.copy(self)
+        twin._is_in_tuples = True
+        return twin
+
+    def digest_of_draws(self) -> int | None:
+        """See `copies.digest_of_draws`; all pipelines divide one stream, so it has none."""
+        return None if self.stream else digest_of_draws(self._samples, self.options)
 
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
-        samples = self._samples.together(keys) or [self.sample(key) for key in keys]
-        return self.collate(samples, keys)
+        batch, text_columns, unused_columns = self.startup.call(self._original._read_batch, keys, self._pads)
+        self._collator.note_left_out(text=text_columns, unused=unused_columns)
+        return (batch,) if self._is_in_tuples else batch
 
-    def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
+    def _read_batch(self, keys: Keys, pads: bool) -> tuple[Any, list[str], list[str]]:
+        if self._samples.gives_whole_batches:
+            whole = read_sample(lambda: self._samples.whole(keys), lambda: f"the micro-batch of sample {keys[0][1]}")
+            with self._seeded_for_collating(keys):
+                batch = self._collator.of_whole(whole)
+        else:
+            samples = self._samples.together(keys) or [self.sample(key) for key in keys]
+            batch = self.collate(samples, keys, pads=pads)
+        return batch, self._collator.text_columns, self._collator.unused_columns
+
+    def collate(self, samples: Sequence[Any], keys: Keys, *, pads: bool = True) -> Any:
         """Return the batch of the samples that were read under these keys."""
-        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
-            return self._collator(samples, [index for _, index in keys])
+        collator = self._collator if pads else self._collator.without_padding()
+        if collator.has_function and is_trial():  # it may change samples that are still to be trained
+            samples = [copy_of_sample(sample) for sample in samples]
+        with self._seeded_for_collating(keys):
+            return collator(samples, [index for _, index in keys])
+
+    def _seeded_for_collating(self, keys: Keys) -> AbstractContextManager[None]:
+        return seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0])
 
     def sample(self, key: tuple[int, int]) -> Any:
         """Return a sample as the data set has it."""

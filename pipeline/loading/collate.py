@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections import UserDict
+from collections import OrderedDict, UserDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import is_dataclass
 from numbers import Number
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import get_worker_info
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -31,6 +34,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 Collate = Callable[[list[Any]], Any]
 
+COPIED_BYTES = 16 << 20  # of one array in a trial's sample; a larger one may be a mapped file
 _LET_HETURUN_PAD = "give processing_class=tokenizer in place of collate=, which pads encoded texts and their labels"
 
 
@@ -48,7 +52,7 @@ class Collator:
         is_final: whether batches must fit the model as they are; a user's loop may still change them.
 
     Attributes:
-        text_columns: those that have been left out so far.
+        text_columns, unused_columns: those that have been left out so far.
     """
 
     def __init__(
@@ -60,18 +64,11 @@ class Collator:
         processing_class: Any = None,
         is_final: bool = False,
     ) -> None:
-        if collate is not None and not callable(collate):
-            raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
-        self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
-        if self._is_of_transformers and tokenizer_of(collate) is collate:
-            raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
-        self._collate = _with_global_generator(collate) if self._is_of_transformers else collate
-        self._model = model
+        self._use(collate)
+        self._model_name = type(model).__name__  # it keeps no model, since a loader process may get it as a pickle
         self._label_names = label_names or ()
         self._is_final = is_final
         self._classes = class_count(model) if is_final else None
-        self.text_columns: list[str] = []
-        self._has_named_columns = False
 
         parameters = () if model is None else inspect.signature(model.forward).parameters
         self._renames_label = "labels" in parameters and "label" not in parameters
@@ -79,9 +76,19 @@ class Collator:
         self._takes_tokens = getattr(transformers_model(model), "main_input_name", None) == "input_ids"
 
         tokenizer = tokenizer_of(processing_class)
-        self._padding = None
         if collate is None and tokenizer is not None:
             self._padding = Padding(tokenizer, model, self._label_names)
+
+    def _use(self, collate: Collate | None) -> None:
+        if collate is not None and not callable(collate):
+            raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
+        self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
+        if self._is_of_transformers and tokenizer_of(collate) is collate:
+            raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
+        self._collate = _with_global_generator(collate) if self._is_of_transformers else collate
+        self._padding: Padding | None = None
+        self.text_columns: list[str] = []
+        self.unused_columns: list[str] = []
 
     @property
     def has_function(self) -> bool:
@@ -92,7 +99,9 @@ class Collator:
         """Return the collator for a data set that may have a function of its own."""
         if collate is None:
             return self
-        return Collator(collate, self._model, self._label_names, is_final=self._is_final)
+        twin = copy.copy(self)
+        twin._use(collate)
+        return twin
 
     def without_padding(self) -> Collator:
         """Return a collator that refuses the samples that this one pads."""
@@ -109,6 +118,13 @@ class Collator:
             batch = _call_transformers_collator(self._collate, rows)
         else:
             batch = self._collate(rows)
+        return self._checked(batch)
+
+    def of_whole(self, batch: Any) -> Any:
+        """Return the batch of what a data set's `__getitems__` has returned in place of samples."""
+        return self._checked(batch if self._collate is None else self._collate(batch))
+
+    def _checked(self, batch: Any) -> Any:
         batch = self.finish(batch)
         if self._classes is not None:
             check_classes(batch, self._classes)
@@ -135,7 +151,7 @@ class Collator:
                 # Encoded data often keep their source, such as chat messages or a tag per word.
                 if key not in unused and key != "offset_mapping":
                     raise
-                self._name_unused([key])
+                self.note_left_out(unused=[key])
         return batch
 
     def _row(self, sample: Any) -> Any:
@@ -153,12 +169,13 @@ class Collator:
                 raise not_encoded(text_columns)
         if not row:
             return copy.copy(sample)
-        self.text_columns += [column for column in text_columns if column not in self.text_columns]
+        if text_columns:
+            self.note_left_out(text=text_columns)
         if not self._is_of_transformers:
             return row
 
         unused = self._unused_columns(row)
-        self._name_unused(unused)
+        self.note_left_out(unused=unused)
         return {key: value for key, value in row.items() if key not in unused}
 
     def _has_inputs(self, row: Mapping[str, Any]) -> bool:
@@ -170,11 +187,33 @@ class Collator:
             return []
         return [key for key in row if key not in self._columns and key not in self._label_names]
 
-    def _name_unused(self, columns: Sequence[str]) -> None:
-        if columns and not self._has_named_columns:
-            self._has_named_columns = True
-            names = ", ".join(map(str, columns))
-            logger.info(f"columns that {type(self._model).__name__} does not take are left out: {names}")
+    def note_left_out(self, *, text: Sequence[str] = (), unused: Sequence[str] = ()) -> None:
+        """Record columns that have been left out, here or in a loader process, and name the first unused ones."""
+        self.text_columns += [column for column in text if column not in self.text_columns]
+        if unused and not self.unused_columns:
+            self.unused_columns += map(str, unused)
+            if get_worker_info() is None:
+                names = ", ".join(self.unused_columns)
+                logger.info(f"columns that {self._model_name} does not take are left out: {names}")
+
+
+def copy_of_sample(value: Any) -> Any:
+    """Copy the containers and arrays of a sample. `deepcopy` would copy a whole tensor for the sake of one row."""
+    if isinstance(value, Tensor):
+        return value.clone() if value.numel() * value.element_size() <= COPIED_BYTES else value
+    if isinstance(value, np.ndarray):
+        return value.copy() if value.nbytes <= COPIED_BYTES else value
+    if type(value) in (dict, OrderedDict, defaultdict) or isinstance(value, UserDict):
+        return _mapping_like(value, {key: copy_of_sample(item) for key, item in value.items()})
+    if type(value) is list:
+        return [item if isinstance(item, int | float) else copy_of_sample(item) for item in value]
+    if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_make")):
+        return _sequence_like(value, [copy_of_sample(item) for item in value])
+    if isinstance(value, SimpleNamespace) or (is_dataclass(value) and type(getattr(value, "__dict__", None)) is dict):
+        twin = copy.copy(value)
+        vars(twin).update(copy_of_sample(vars(value)))
+        return twin
+    return value
 
 
 def _call_transformers_collator(collate: Collate, rows: list[Any]) -> Any:

@@ -5,7 +5,8 @@
     worker 1              6 ........ 8 ........
     feed                        (5, tensors)  (6, tensors)         in the sampler's order, whichever worker is faster
 
-A sample is addressed by the key (epoch, index) and depends on nothing else, so workers can prefetch across epochs.
+A sample is addressed by the key (epoch, index) and depends on nothing else, so workers can prefetch across epochs. Only
+where a program may change its data set does each epoch get new workers, as under torch's DataLoader.
 
 `InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage. Built-in labels have
 a feed of their own on the last stage. A user's are read with the inputs, and sent there (`sent_targets.py`).
@@ -18,7 +19,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -32,8 +33,9 @@ from torch.utils.data import default_collate, get_worker_info
 
 from pipeline.core.error_report import bad_sample_of, error_chain, mark_bad_sample
 from pipeline.errors import DamagedSample, SampleReadError, UserError
-from pipeline.loading.processes import LoaderProcesses, Read
-from pipeline.loading.read_once import read_once, reading_microbatch
+from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.processes import SAMPLES_ON_GPU, LoaderProcesses, Read, has_used_gpu_in_fork
+from pipeline.loading.read_once import NO_SAMPLE, read_once, reading_microbatch
 from pipeline.loading.read_retry import blame_sample, can_read_others, read_sample
 from pipeline.loading.sampler import EMPTY_KEY
 from pipeline.models.criterion import Criterion
@@ -158,7 +160,8 @@ class MicrobatchFeed:
         is_held: whether the caller holds many micro-batches at once. Each then gets memory of its own: shared memory
             costs a file descriptor for each tensor, and a `collate` may fill the same buffer again.
         start_processes: takes the arguments of `LoaderProcesses`; a stream needs those of `stream_processes.py`.
-        on_trial: the context in which a sample is read only for its size.
+        options: how the workers of a user's map-style data set start. Those of a new epoch, if it gets its own, start
+            only when its first micro-batch is needed.
 
     Raises, while iterating:
         UserError: a sample is damaged or missing.
@@ -174,7 +177,7 @@ class MicrobatchFeed:
         stop_microbatch: int | None = None,
         workers: int = 0,
         start_processes: Callable[..., LoaderProcesses] = LoaderProcesses,
-        on_trial: Callable[[], AbstractContextManager[None]] = nullcontext,
+        options: LoaderOptions | None = None,
         pin_memory: bool = False,
         timeout_s: float = 0.0,
         device: torch.device | None = None,
@@ -190,7 +193,9 @@ class MicrobatchFeed:
         self._samples = _BatchReader(samples, workers, targets)
         self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
         self._start_processes = start_processes
-        self._on_trial = on_trial
+        self._options = options
+        self._renews = options is not None and options.renews
+        self._epoch = 0  # in which the workers have started
         self._workers = workers
         self._received = partial(_received, pin_memory=pin_memory and torch.cuda.is_available(), copies=is_held)
         self._timeout_s = timeout_s
@@ -240,21 +245,19 @@ class MicrobatchFeed:
         if self._on_read is not None and seconds and keys != [EMPTY_KEY]:
             self._on_read(seconds, len(keys), processes=self._workers)
 
+    def needs_new_processes(self, keys: list[tuple[int, int]]) -> bool:
+        """Return whether this micro-batch belongs to an epoch that the present worker processes must not read."""
+        return self._renews and self._processes is not None and keys[0][0] > self._epoch
+
     def processes(self, keys: list[tuple[int, int]]) -> LoaderProcesses:
-        """Return the worker processes; if there are none, start them for micro-batches like that of `keys`."""
+        """Return the worker processes; if there are none, start them at the micro-batch of `keys`."""
         if self._processes is None:
-            with self._on_trial():
-                size_bytes = self._samples.size_bytes(keys)
-            by_pipe = not can_use_shared_memory(
-                needed_bytes=size_bytes * IN_FLIGHT * self._workers,
-                free_bytes=_free_shared_memory(),
-                temporary=tempfile.gettempdir(),
-            )
-            if by_pipe:
-                self._samples.stay_out_of_shared_memory()
-            self._processes = self._start_processes(
-                self._samples, self._workers, received=self._received, timeout_s=self._timeout_s
-            )
+            start = self._start_processes
+            if self._options is not None:
+                start = partial(start, options=self._options, seed=self._options.worker_seed(keys[0]))
+            self._epoch = keys[0][0]
+            self._samples.free_bytes = _free_shared_memory()
+            self._processes = start(self._samples, self._workers, received=self._received, timeout_s=self._timeout_s)
         return self._processes
 
 
@@ -276,7 +279,8 @@ class Reads:
         self._normalise = normalise
         self._processes: LoaderProcesses | None = None
         self._turns = count()
-        self._numbers: dict[int, int] = {}  # micro-batch -> its number in the sampler that `upcoming` returns
+        self._plan = sampler.plan  # the sampler that `upcoming` has returned
+        self._numbers: dict[int, int] = {}  # micro-batch that is yet to be taken -> its number in that sampler
         self._reads: dict[int, Read] = {}  # by those numbers
 
     def commit(self, microbatch: int) -> None:
@@ -288,18 +292,31 @@ class Reads:
         """Let the worker processes, if there are any, read the micro-batches [current, stop), and no others."""
         if not self.ahead:
             return
-        plan, upcoming = self._sampler.upcoming(current, stop - current)
+        self._plan, upcoming = self._sampler.upcoming(current, stop - current)
         numbered = enumerate(upcoming, current)
         self._numbers = {microbatch: number for microbatch, number in numbered if microbatch not in skipped}
         self.withdraw(kept=set(self._numbers.values()))
+        self._submit()
+
+    def _submit(self) -> None:
+        """Request the wanted micro-batches, up to the first that needs new worker processes."""
         for number in self._numbers.values():
             if number in self._reads:
                 continue
-            keys = plan.keys(number)
-            if not keys:
+            keys = self._plan.keys(number)
+            if not keys or self._feed.needs_new_processes(keys):
                 break
             self._processes = self._processes or self._feed.processes(keys)
             self._reads[number] = self._processes.submit(keys, turn=next(self._turns))
+
+    def _begin_epoch(self, microbatch: int) -> None:
+        """Let new worker processes read this micro-batch and the wanted ones after it."""
+        self.withdraw()
+        self._feed.close()
+        self._processes = None
+        self._turns = count()
+        self._numbers = {later: number for later, number in self._numbers.items() if later >= microbatch}
+        self._submit()
 
     def take(self, microbatch: int) -> Batch | None:
         """Wait for a micro-batch that has been prefetched; None if the feed ends before it."""
@@ -308,10 +325,15 @@ class Reads:
             keys = self._sampler.keys(microbatch)
             if keys:
                 loaded = self._feed.read_here(keys)
-        elif self._processes is not None and self._numbers.get(microbatch) in self._reads:
-            read = self._reads.pop(self._numbers[microbatch])
-            loaded = self._processes.result(read)
-            self._feed.note_read(read.keys, read.seconds)
+        elif microbatch in self._numbers:
+            number = self._numbers[microbatch]
+            if number not in self._reads and self._plan.keys(number):
+                self._begin_epoch(microbatch)
+            del self._numbers[microbatch]
+            if self._processes is not None and number in self._reads:
+                read = self._reads.pop(number)
+                loaded = self._processes.result(read)
+                self._feed.note_read(read.keys, read.seconds)
         if isinstance(loaded, _ReadError):
             raise loaded.exception()
         return loaded
@@ -368,46 +390,64 @@ class _ReadError:
 class _BatchReader:
     """Reads and collates one micro-batch, returning a `UserError` or `SampleReadError` as a value.
 
-    Each of the `workers` processes writes the index that it is reading to shared memory, for timeout messages.
+    Each of the `workers` processes writes what it is reading to shared memory, for timeout messages.
+
+    Attributes:
+        free_bytes: of /dev/shm, when the processes have started; None if that is unknown.
     """
 
     def __init__(self, samples: Samples, workers: int = 0, targets: Samples | None = None) -> None:
+        self.free_bytes: int | None = None
         self._samples = samples
+        self._workers = workers
         self._read_samples = self._reader_of(samples)
         self._read_targets = None if targets is None else self._reader_of(targets)
-        self._stack: Callable[[list[Tensor]], Tensor] = default_collate  # into shared memory, in a worker
-        self._reading = multiprocessing.RawArray("q", [-1] * workers) if workers else None
-        self._sends_arrays = False
+        # By process: the index of the micro-batch's first sample, and of the sample at hand.
+        self._first_indices = multiprocessing.RawArray("q", [NO_SAMPLE] * workers) if workers else None
+        self._indices = multiprocessing.RawArray("q", [NO_SAMPLE] * workers) if workers else None
 
     def _reader_of(self, samples: Samples) -> Callable[[list[tuple[int, int]]], Batch]:
         return samples.together if isinstance(samples, BatchReadable) else partial(self._one_by_one, samples)
 
-    def stay_out_of_shared_memory(self) -> None:
-        self._stack = torch.stack
-        self._sends_arrays = True
-
     def read_for_sending(self, keys: list[tuple[int, int]]) -> Any:
-        batch = self.__getitems__(keys)
+        on_gpu = _ReadError(UserError, SAMPLES_ON_GPU, is_bad_sample=False)
+        try:
+            batch = self.__getitems__(keys)
+        except RuntimeError as error:
+            if has_used_gpu_in_fork(error):
+                return on_gpu
+            raise
         if isinstance(batch, _ReadError):
             return batch
-        # Arrays travel through the pipe, without shared memory or a socket.
-        return tuple(
-            _as_array(tensor) if self._sends_arrays or _is_small_vector(tensor) else tensor for tensor in batch
+        if any(tensor.is_cuda for tensor in batch):
+            return on_gpu
+        is_shared = self._fits_shared_memory(batch)
+        return tuple(_for_sending(tensor, is_shared=is_shared) for tensor in batch)
+
+    def _fits_shared_memory(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether /dev/shm has room for all micro-batches in flight, if they are as large as these tensors."""
+        size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+        return can_use_shared_memory(
+            needed_bytes=size_bytes * IN_FLIGHT * self._workers,
+            free_bytes=self.free_bytes,
+            temporary=tempfile.gettempdir(),
         )
 
     def __len__(self) -> int:
         return len(self._samples)
 
     def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
+        _publish(self._first_indices, keys[0][1])
         try:
             return () if keys == [EMPTY_KEY] else self._read(keys)
         except (UserError, SampleReadError) as error:
             return self._as_value(error, keys[0])
         finally:
-            self._publish_index(-1)
+            _publish(self._first_indices, NO_SAMPLE)
+            _publish(self._indices, NO_SAMPLE)
 
     def _read(self, keys: list[tuple[int, int]]) -> Batch:
-        with reading_microbatch(keys):
+        with reading_microbatch(keys, on_sample=partial(_publish, self._indices)):
             inputs = self._read_samples(keys)
             if self._read_targets is None:
                 return inputs
@@ -426,55 +466,45 @@ class _BatchReader:
         epoch, index = key
         return can_read_others(lambda other: self._samples[epoch, other], index, len(self._samples))
 
-    def size_bytes(self, keys: list[tuple[int, int]]) -> int:
-        """Estimate a micro-batch's size from its first sample; 0 if that cannot be read.
-
-        Raises:
-            UserError: the sample is on a GPU.
-        """
-        try:
-            read = self.__getitems__(keys[:1])
-        except Exception:  # a `collate` may need several samples; any other error recurs in a loader process
-            return 0
-        if isinstance(read, _ReadError):
-            return 0
-        if any(tensor.is_cuda for tensor in read):
-            raise UserError(
-                "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
-            )
-        return sum(tensor.nbytes for tensor in read) * len(keys)
-
     def describe_reads(self) -> str:
         """Describe what each worker is reading."""
-        reading = [(worker, index) for worker, index in enumerate(self._reading or ()) if index >= 0]
-        if not reading:
-            return "none of them was reading a sample"
-        return ", ".join(f"process {worker} was reading {self._place(index)}" for worker, index in reading)
+        reads = []
+        for worker, (first, index) in enumerate(zip(self._first_indices or (), self._indices or (), strict=True)):
+            if index != NO_SAMPLE:
+                reads.append(f"process {worker} was reading {self._place(index)}")
+            elif first != NO_SAMPLE:
+                reads.append(f"process {worker} was reading or collating the micro-batch of {self._place(first)}")
+        return ", ".join(reads) or "none of them was reading a sample"
 
     def _place(self, index: int) -> str:
         return self._samples.place(index) if isinstance(self._samples, Locatable) else f"sample {index}"
-
-    def _publish_index(self, index: int) -> None:
-        process = get_worker_info()
-        if process is not None and self._reading is not None:
-            self._reading[process.id] = index
 
     def _one_by_one(self, samples: Samples, keys: list[tuple[int, int]]) -> Batch:
         columns = zip(*(self._one(samples, key) for key in keys), strict=True)
         return tuple(self._stacked(list(column), keys) for column in columns)
 
     def _stacked(self, column: list[Tensor], keys: list[tuple[int, int]]) -> Tensor:
+        if get_worker_info() is not None and self._fits_shared_memory(column):
+            with suppress(RuntimeError):  # /dev/shm may have filled up meanwhile
+                stacked: Tensor = default_collate(column)  # into shared memory
+                return stacked
         try:
-            return self._stack(column)
+            return torch.stack(column)
         except RuntimeError:
             check_same_shapes(column, [index for _, index in keys])
             raise
 
     def _one(self, samples: Samples, key: tuple[int, int]) -> Batch:
-        self._publish_index(key[1])
+        _publish(self._indices, key[1])
         return read_sample(
             lambda: sample_of(samples, key), lambda: self._place(key[1]), reads_others=lambda: self._reads_others(key)
         )
+
+
+def _publish(by_process: Any, index: int) -> None:
+    process = get_worker_info()
+    if process is not None and by_process is not None:
+        by_process[process.id] = index
 
 
 def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: str = "") -> None:
@@ -542,6 +572,18 @@ def _is_small_vector(tensor: Tensor) -> bool:
     return (
         is_plain and tensor.dtype in (torch.int64, torch.float32) and tensor.dim() < 2 and tensor.nbytes <= PIPED_BYTES
     )
+
+
+def _for_sending(tensor: Tensor, *, is_shared: bool) -> Tensor | tuple[NDArray[Any], torch.dtype]:
+    """Return a tensor in shared memory, or as an array, which travels through the pipe and needs no socket."""
+    if tensor.layout is not torch.strided or tensor.is_nested:
+        return tensor
+    if is_shared and not _is_small_vector(tensor):
+        with suppress(RuntimeError):  # /dev/shm is full
+            if type(tensor) is Tensor:
+                tensor.share_memory_()  # type: ignore[no-untyped-call]
+            return tensor
+    return _as_array(tensor)
 
 
 def _as_array(tensor: Tensor) -> tuple[NDArray[Any], torch.dtype]:

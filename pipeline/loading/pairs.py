@@ -12,12 +12,16 @@ from torch import Tensor
 
 from pipeline.errors import UserError
 from pipeline.loading.collate import is_numbers
+from pipeline.loading.copies import digest_of_draws
 from pipeline.loading.loader import Batch, Key
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.read_once import microbatch_keys, read_once
-from pipeline.loading.sample_reader import SampleReader
+from pipeline.loading.sample_reader import SampleReader, has_only_getitems
+from pipeline.loading.seeding import TRAIN
 from pipeline.loading.split import Split, epoch_and_index
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.streams import StreamReader
-from pipeline.loading.user_data import without_loader
+from pipeline.loading.user_data import startup_options, without_loader
 
 REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable
 LABEL_KEYS = ("label", "labels", "target")  # of a sample that is a dict
@@ -31,7 +35,7 @@ class Pairs(Protocol):
     def __getitem__(self, index: int, /) -> Any: ...
 
 
-def open_pairs(data: Any, *, seed: int, split: int) -> Split:
+def open_pairs(data: Any, *, seed: int, split: int, options: LoaderOptions = IN_PROCESS) -> Split:
     """Return the split of what `fit` was given for hand-written blocks.
 
     Raises:
@@ -40,14 +44,30 @@ def open_pairs(data: Any, *, seed: int, split: int) -> Split:
     if isinstance(data, Split):
         return data
     pairs = without_loader(data, name="val", seed=seed).data
-    is_indexed = hasattr(pairs, "__len__") and hasattr(pairs, "__getitem__") and len(pairs) > 0
-    first_sample = pairs[0] if is_indexed else None
-    if not isinstance(first_sample, tuple | list) or len(first_sample) != 2:
+    options = options.for_data(data, seed=seed, split=split)
+    reader = PairReader(pairs, seed, split, options)
+    has_items = hasattr(pairs, "__getitem__") or has_only_getitems(pairs)
+    is_indexed = has_items and hasattr(pairs, "__len__") and len(pairs) > 0
+    draws = None
+    if is_indexed and split == TRAIN:
+        draws = digest_of_draws(reader.samples, options)
+    if not is_indexed or not reader.startup.call(_begins_with_pair, reader):
         raise UserError(
             "hand-written blocks need a map-style data set of (input, label) samples; for other data, give an nn.Module"
         )
-    reader = PairReader(pairs, seed, split)
-    return Split(inputs=PairComponent(reader, 0), targets=PairComponent(reader, 1), size=len(pairs))
+    return Split(
+        inputs=PairComponent(reader, 0),
+        targets=PairComponent(reader, 1),
+        size=len(pairs),
+        loader_options=options,
+        startup=reader.startup,
+        draws=draws,
+    )
+
+
+def _begins_with_pair(reader: PairReader) -> bool:
+    sample = reader.samples.one((0, 0))
+    return isinstance(sample, tuple | list) and len(sample) == 2
 
 
 def as_pair(sample: Any) -> Any:
@@ -67,11 +87,16 @@ def same_values(one: Tensor, other: Tensor) -> bool:
 
 
 class PairReader:
-    """Reads (input, label) pairs under a seed per sample; once for both halves of a micro-batch."""
+    """Reads (input, label) pairs under a seed per sample; once for both halves of a micro-batch.
 
-    def __init__(self, pairs: Pairs, seed: int, split: int) -> None:
+    Attributes:
+        startup: makes all reads but those of a feed.
+    """
+
+    def __init__(self, pairs: Pairs, seed: int, split: int, options: LoaderOptions = IN_PROCESS) -> None:
         self._pairs = pairs
-        self._samples = SampleReader(pairs, seed, split)
+        self.samples = SampleReader(pairs, seed, split)
+        self.startup = StartupProcess(startup_options(options, pairs), shared=(self, pairs))
 
     def __len__(self) -> int:
         return len(self._pairs)
@@ -82,21 +107,21 @@ class PairReader:
 
     def read(self, key: Key) -> tuple[Batch, Batch]:
         """Return the inputs and the labels of a sample."""
-        return read_once(self, key, lambda: self._read(epoch_and_index(key)))
+        return read_once(self, key, lambda: self.startup.call(self._read, epoch_and_index(key)))
 
     def _read(self, key: tuple[int, int]) -> tuple[Batch, Batch]:
         if isinstance(self._pairs, StreamReader):
             sample = self._pairs.read(*key)
         else:
             read_together = read_once(self, "together", self._read_together)
-            sample = read_together[key] if key in read_together else self._samples.one(key)
+            sample = read_together[key] if key in read_together else self.samples.one(key)
         pair = as_pair(sample)
         return as_tensors(pair[0]), as_tensors(pair[1])
 
     def _read_together(self) -> dict[tuple[int, int], Any]:
         """Return the samples of the current micro-batch by key, if the data set reads them at once."""
         keys = microbatch_keys()
-        return dict(zip(keys, self._samples.together(keys) or (), strict=False))
+        return dict(zip(keys, self.samples.together(keys) or (), strict=False))
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,4 +1,4 @@
-"""Loader processes: forks that read micro-batches on request, and are replaced if they die.
+"""Loader processes, which read micro-batches on request, and are replaced if they die.
 
     training thread   submit(keys) ─────────────────────────────────────────► result
     one thread each          └─► send ──────────────► receive, pin the memory ─┘
@@ -6,12 +6,15 @@
 
 torch's DataLoader cannot replace a process or withdraw a request, and its processes share a queue and locks, which a
 killed one leaves unusable. Here each process has its own pipe. Tensors travel through torch's shared memory.
+
+The processes are forks, unless a user's DataLoader has a `multiprocessing_context`.
 """
 
 from __future__ import annotations
 
 import multiprocessing
 import os
+import pickle
 import random
 import signal
 import weakref
@@ -23,7 +26,7 @@ from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from threading import Event
 from time import monotonic, perf_counter
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -32,7 +35,9 @@ from pipeline.core import patches
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.error_report import bad_sample_of, mark_bad_sample
 from pipeline.core.log import get_logger
-from pipeline.errors import SampleReadError
+from pipeline.core.stateless_rng import draw
+from pipeline.errors import SampleReadError, UserError, first_line
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.torch_internals import ExceptionWrapper, loader_worker
 
 logger = get_logger(__name__)
@@ -42,8 +47,17 @@ REPLACEMENT_WINDOW_S = 3600.0  # within this time
 POLL_S = 0.25  # between two checks that the other end of a pipe lives
 LONG_WAIT_S = 30.0  # for a micro-batch, after which a warning names what is being read
 EXIT_S = 2.0  # for the processes to finish their reads and exit
+SAMPLES_ON_GPU = (
+    "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
+)
+_GPU_IN_FORK = ("Cannot re-initialize CUDA in forked subprocess", "CUDA error: initialization error")
 
 Keys = list[tuple[int, int]]
+
+
+def has_used_gpu_in_fork(error: Exception) -> bool:
+    """Return whether this is CUDA's refusal to work in a forked process."""
+    return isinstance(error, RuntimeError) and any(text in str(error) for text in _GPU_IN_FORK)
 
 
 def may_replace_loader(replaced_at: Sequence[float], now: float) -> bool:
@@ -59,7 +73,7 @@ def may_replace_loader(replaced_at: Sequence[float], now: float) -> bool:
 class Reader(Protocol):
     """Reads micro-batches. A result depends on its keys alone, so a replacement reads the same."""
 
-    def read_for_sending(self, keys: Keys, /) -> Any:
+    def read_for_sending(self, keys: Any, /) -> Any:
         """Read a micro-batch, in a loader process."""
 
     def describe_reads(self) -> str:
@@ -71,13 +85,24 @@ class Read:
     """A request for one micro-batch, to the process with the number `process`.
 
     Attributes:
+        keys: those of its samples, or whatever else the `Reader` takes.
         seconds: for how long it has occupied that process, once it is done.
     """
 
-    keys: Keys
+    keys: Any
     process: int
     future: Future[Any] = field(default_factory=Future)
     seconds: float = 0.0
+
+
+class _Role(NamedTuple):
+    """What a new process needs to become a loader."""
+
+    reader: Reader
+    options: LoaderOptions
+    number: int
+    processes: int
+    seed: int
 
 
 class LoaderProcesses:
@@ -86,9 +111,22 @@ class LoaderProcesses:
     Args:
         received: converts what a process has sent, on another thread.
         timeout_s: the longest wait for a result; 0 for no limit.
+        seed: that of process 0; each further one adds 1.
+
+    Raises:
+        UserError: the data cannot be pickled for `options.context`.
     """
 
-    def __init__(self, reader: Reader, count: int, *, received: Callable[[Any], Any], timeout_s: float) -> None:
+    def __init__(
+        self,
+        reader: Reader,
+        count: int,
+        *,
+        received: Callable[[Any], Any],
+        timeout_s: float,
+        options: LoaderOptions = IN_PROCESS,
+        seed: int = 0,
+    ) -> None:
         self._reader = reader
         self._count = count
         self._received = received
@@ -98,9 +136,10 @@ class LoaderProcesses:
         self._processes: list[_Process] = []
         self.close = weakref.finalize(self, _end_all, self._processes, self._reads, os.getpid())
         for number in range(count):
-            self._processes.append(_Process(reader, number, count, received))
+            role = _Role(reader, options, number, max(count, options.workers), seed + number)
+            self._processes.append(_Process(role, received))
 
-    def submit(self, keys: Keys, *, turn: int) -> Read:
+    def submit(self, keys: Any, *, turn: int) -> Read:
         """Have a micro-batch read by the process whose `turn` it is."""
         read = Read(keys, turn % self._count)
         self._reads.append(read)
@@ -112,15 +151,16 @@ class LoaderProcesses:
         read.future.cancel()
         self._reads.remove(read)
 
-    def result(self, read: Read) -> Any:
-        """Wait for a micro-batch, and raise what reading it has raised.
+    def result(self, read: Read, *, is_long: bool = False) -> Any:
+        """Wait for a micro-batch, and raise what reading it has raised. The timeout spares a read that `is_long`.
 
         Raises:
             SampleReadError: its process has sent nothing in time, or keeps dying.
         """
         waited_s = 0.0  # counted in slices, so that a suspension of the job is no timeout
         while not wait([read.future], POLL_S).done:
-            waited_s += POLL_S
+            if not is_long:
+                waited_s += POLL_S
             if not self._processes[read.process].is_alive():
                 self._replace(read.process)
                 waited_s = 0.0
@@ -143,7 +183,7 @@ class LoaderProcesses:
         return loaded
 
     def _replace(self, number: int) -> None:
-        """Fork a successor of a dead process, and repeat the requests that are unanswered."""
+        """Start a successor of a dead process, and repeat the requests that are unanswered."""
         dead = self._processes[number]
         dead.ask_to_exit()
         dead.end(monotonic() + EXIT_S)
@@ -156,7 +196,8 @@ class LoaderProcesses:
             )
         logger.warning(f"warning: {death}; a new one reads its batches again")
         self._replaced_at[number].append(now)
-        self._processes[number] = _Process(self._reader, number, self._count, self._received)
+        role = dead.role._replace(seed=draw(dead.role.seed))  # or it would draw the same numbers again
+        self._processes[number] = _Process(role, self._received)
         for read in self._reads:
             if read.process == number and not read.future.done():
                 read.future = Future()
@@ -166,24 +207,31 @@ class LoaderProcesses:
 class _Process:
     """One loader process, and the thread that talks to it."""
 
-    def __init__(self, reader: Reader, number: int, count: int, received: Callable[[Any], Any]) -> None:
+    def __init__(self, role: _Role, received: Callable[[Any], Any]) -> None:
+        self.role = role
         self._received = received
         self._requests: SimpleQueue[tuple[Read, Future[Any]] | None] = SimpleQueue()
         self._pipe_error = ""
         # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
-        context = multiprocessing.get_context("fork")
+        context = role.options.context or multiprocessing.get_context("fork")
+        method = context.get_start_method()
         self._pipe, childs_pipe = context.Pipe()
-        parent = os.getpid()
-
-        def serve() -> None:
-            self._pipe.close()
-            _become_loader(reader, number, count)
-            _answer_requests(reader, childs_pipe, parent)
-
-        self._process = context.Process(target=serve, name=f"loader {number}", daemon=True)
+        inherited_pipe = self._pipe if method == "fork" else None
+        parent = None if method == "forkserver" else os.getpid()
+        name = f"loader {role.number}"
+        self._process = context.Process(
+            target=_serve, args=(role, childs_pipe, inherited_pipe, parent), name=name, daemon=True
+        )
         with childs_pipe:
-            self._process.start()
-        self._thread = DeviceThread(target=self._exchange, name=f"loader {number}")
+            try:
+                self._process.start()
+            except (pickle.PicklingError, AttributeError, TypeError) as error:
+                raise UserError(
+                    f"multiprocessing_context={method!r} has to pickle the data set, its collate and its "
+                    f"worker_init_fn, and cannot ({first_line(error)}); define them at the top level of a module, and "
+                    "open files at the first read"
+                ) from error
+        self._thread = DeviceThread(target=self._exchange, name=name)
         self._is_set_up = Event()
         threads = torch.get_num_threads()
         self._thread.start()
@@ -258,21 +306,22 @@ def _end_all(processes: Sequence[_Process], reads: Sequence[Read], owner: int) -
         process.end(deadline)
 
 
-def _become_loader(reader: Any, number: int, count: int) -> None:
-    """Give this fork what data sets expect of a DataLoader's worker: one thread, its own seed and `get_worker_info`."""
+def _serve(role: _Role, pipe: Connection, inherited_pipe: Connection | None, parent: int | None) -> None:
+    """Answer requests until the training process ends; `parent` is its id, unless a fork server stands between."""
+    if inherited_pipe is not None:
+        inherited_pipe.close()
+    parent = parent or os.getppid()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the training process reports Ctrl-C, and ends this one
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # not a handler of the script's
-    torch.set_num_threads(1)
-    base_seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=torch.Generator().manual_seed(0))
-    seed = int(base_seed) + number
-    random.seed(seed)
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(np.random.SeedSequence(seed).generate_state(4))
-    info = loader_worker.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=reader)
-    patches.WORKER_INFO.set(loader_worker, _worker_info=info)
+    dataset = role.reader if role.options.dataset is None else role.options.dataset
+    become_worker(role.number, role.processes, role.seed, dataset)
+    init_error = None
+    if role.options.worker_init_fn is not None:
+        try:
+            role.options.worker_init_fn(role.number)
+        except Exception:
+            init_error = ExceptionWrapper(where="in worker_init_fn")  # type: ignore[no-untyped-call]
 
-
-def _answer_requests(reader: Reader, pipe: Connection, parent: int) -> None:
     with suppress(OSError, EOFError):  # the training process is gone
         while os.getppid() == parent:  # later forks hold its end of the pipe open
             if not pipe.poll(4 * POLL_S):
@@ -281,8 +330,18 @@ def _answer_requests(reader: Reader, pipe: Connection, parent: int) -> None:
             if keys is None:
                 return
             try:
-                pipe.send(reader.read_for_sending(keys))
+                pipe.send(init_error or role.reader.read_for_sending(keys))
             except Exception as error:
                 wrapper = ExceptionWrapper(where="in a data loader process")  # type: ignore[no-untyped-call]
                 mark_bad_sample(wrapper, bad_sample_of(error))
                 pipe.send(wrapper)
+
+
+def become_worker(number: int, count: int, seed: int, dataset: Any) -> None:
+    """Give this process what data sets expect of a DataLoader's worker: one thread, a seed and `get_worker_info`."""
+    torch.set_num_threads(1)
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(np.random.SeedSequence(seed).generate_state(4))
+    info = loader_worker.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=dataset)
+    patches.WORKER_INFO.set(loader_worker, _worker_info=info)

@@ -2,6 +2,8 @@
 
 Inputs and targets are separate data sets, which wrappers may join, slice or replace. Those that come from the same
 sample meet here, whatever lies around them. Nothing outlives the micro-batch, so nothing can be stale.
+
+A feed also says here that its micro-batch is for real. Any other read is a trial, such as those of the start-up.
 """
 
 from __future__ import annotations
@@ -13,27 +15,48 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+NO_SAMPLE = -1
+
 
 class _Microbatch(threading.local):
     """The micro-batch that a thread is reading; `results` is None while there is none."""
 
     keys: Sequence[tuple[int, int]] = ()
     results: dict[tuple[int, Hashable], Any] | None = None
+    on_sample: Callable[[int], None] | None = None
 
 
 _current = _Microbatch()
 
 
 @contextmanager
-def reading_microbatch(keys: Sequence[tuple[int, int]]) -> Iterator[None]:
-    """Let `read_once` remember its results during the body, which reads the samples of these keys."""
-    outer = _current.keys, _current.results
+def reading_microbatch(
+    keys: Sequence[tuple[int, int]], *, on_sample: Callable[[int], None] | None = None
+) -> Iterator[None]:
+    """Let `read_once` remember its results during the body, which reads the samples of these keys.
+
+    Args:
+        on_sample: a feed's listener to `note_sample`; without one, the read is a trial.
+    """
+    outer = _current.keys, _current.results, _current.on_sample
     _current.keys = keys
     _current.results = {}
+    _current.on_sample = on_sample
     try:
         yield
     finally:
-        _current.keys, _current.results = outer
+        _current.keys, _current.results, _current.on_sample = outer
+
+
+def is_trial() -> bool:
+    """Return whether this thread reads for another purpose than training or evaluating."""
+    return _current.on_sample is None
+
+
+def note_sample(index: int) -> None:
+    """Tell the feed, if there is one, which sample is being read; `NO_SAMPLE` once that is done."""
+    if _current.on_sample is not None:
+        _current.on_sample(index)
 
 
 def microbatch_keys() -> Sequence[tuple[int, int]]:

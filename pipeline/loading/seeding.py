@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -18,6 +18,7 @@ from torch.utils.data import get_worker_info
 
 from pipeline.core.stateless_rng import draw
 from pipeline.loading.loader import Batch, Key, Locatable, Samples
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.global_rng import forked_generators, seeded
 from pipeline.stage.rng import GENERATOR_LOCK
 
@@ -69,12 +70,16 @@ class SeededSamples:
     samples: Samples
     seed: int
     split: int
+    startup: StartupProcess = field(default_factory=StartupProcess)
     read_with_inputs = True  # as targets: a user's code belongs in the loader processes
 
     def __len__(self) -> int:
         return len(self.samples)
 
     def __getitem__(self, key: Key) -> Batch:
+        return self.startup.call(self._read, key)
+
+    def _read(self, key: Key) -> Batch:
         with seeded_for_sample(self.seed, self.split, key):
             return self.samples[key]
 

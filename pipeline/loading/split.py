@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pipeline.loading.loader import Key, Samples
+from pipeline.loading.loader import KeptFeeds, Key, Samples
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.shard_shuffle import ShardShuffle
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_sampler import SamplerOrder
 
@@ -22,6 +24,10 @@ class Split:
         order: the user's sampler, which draws `size` samples in an epoch.
         max_predictions: the most masked tokens of a sample of BERT's, if that is known.
         shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
+        loader_options: of a user's map-style data set; None leaves the loader processes to `--workers`.
+        kept_feeds: where its persistent loader processes are, if they outlive the evaluations of a user's own loop.
+        startup: where the start-up reads that data set.
+        draws: its `digest_of_draws`, which the pipelines compare.
     """
 
     inputs: Samples
@@ -37,6 +43,10 @@ class Split:
     is_collated_stream: bool = False
     order: SamplerOrder | None = None
     shard_shuffle: ShardShuffle | None = None
+    loader_options: LoaderOptions | None = None
+    kept_feeds: KeptFeeds | None = None
+    startup: StartupProcess | None = None
+    draws: int | None = None
 
 
 def epoch_and_index(key: Key) -> tuple[int, int]:

@@ -164,4 +164,4 @@ def feed_options(stream: StreamReader | None) -> dict[str, Any]:
     """Return the further arguments of a `MicrobatchFeed` whose samples come from this stream, if any."""
     if stream is None:
         return {}
-    return {"start_processes": partial(StreamProcesses, stream), "on_trial": stream.on_trial}
+    return {"start_processes": partial(StreamProcesses, stream)}

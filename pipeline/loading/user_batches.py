@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import cloudpickle
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -26,6 +27,7 @@ from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
 from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
 from pipeline.loading.loader import Batch, Key
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import same_values
 from pipeline.loading.read_once import read_once
 from pipeline.loading.seeding import seeded_for_loading
@@ -50,6 +52,7 @@ class UserData:
         batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
         count: batch -> what its loss is a mean of; None for its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
+        draws: the training data's `digest_of_draws`, if `fit` has taken it.
         own_batch_size, own_accumulate, needs_single_samples, keeps_batches_whole: as in a `Task`.
     """
 
@@ -58,6 +61,7 @@ class UserData:
     batches: BatchFormat
     count: Count | None
     countable: Batch | None = None
+    draws: int | None = None
     own_batch_size: int | None = None
     own_accumulate: int | None = None
     needs_single_samples: bool = False
@@ -106,6 +110,9 @@ class UserData:
             stream=source.stream,
             reader=source.reader,
             is_collated_stream=source.is_collated_stream,
+            loader_options=None if source.stream else source.options,
+            startup=source.startup,
+            draws=self.draws if source is self.train else None,
         )
 
 
@@ -124,6 +131,7 @@ def prepare_data(
     microbatch_size: int = EXAMPLE_SAMPLES,
     example: Any = None,
     conditions: Conditions = ON_CPU,
+    options: LoaderOptions = IN_PROCESS,
 ) -> UserData:
     """Return the example batch and the readers of a user's data; the arguments are those of `heturun.fit`.
 
@@ -133,6 +141,7 @@ def prepare_data(
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
         example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
         conditions: of the trial forward that shows which labels the model counts.
+        options: of the loader processes of `data`. A held-out set has as many, unless it is a DataLoader with its own.
 
     Raises:
         UserError: the data are empty, cannot be collated, or have nothing to count; or `loss` takes other arguments.
@@ -140,7 +149,7 @@ def prepare_data(
     check_loss(loss)
     model_with_loss = model if loss is None else None
     collator = Collator(collate, model_with_loss, label_names, processing_class=processing_class, is_final=is_final)
-    train = BatchSource(data, collator, seed=seed)
+    train = BatchSource(data, collator, seed=seed, options=options)
     others = {
         name: train.like(held_out_set, name)
         for name, held_out_set in (held_out or {}).items()
@@ -149,6 +158,7 @@ def prepare_data(
     for name, source in {"data": train, **others}.items():
         if not len(source):
             raise UserError(f"{name} has no samples; give a data set that has some")
+    draws = train.digest_of_draws() if is_final else None  # a `Pipeline` takes it of each new data set
     samples = EXAMPLE_SAMPLES
     if collate is None:
         try:
@@ -179,7 +189,8 @@ def prepare_data(
         if is_final and loss is None:
             _check_labels_remain(model, first, train.text_columns, conditions)
         logger.info(f"text columns are left out: {', '.join(train.text_columns)}")
-    return UserData(train, others, batches, count, None if count is None else flat, needs_single_samples=samples == 1)
+    countable = None if count is None else flat
+    return UserData(train, others, batches, count, countable, draws=draws, needs_single_samples=samples == 1)
 
 
 def _check_labels_remain(model: nn.Module, batch: Any, text_columns: Sequence[str], conditions: Conditions) -> None:
@@ -263,6 +274,16 @@ class _MicrobatchReader:
         self.source = source
         self._data = data
         self.has_count = data.count is not None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return what a loader process needs that is no fork. torch would pickle neither other data nor `count`."""
+        batches = self._data.batches.without_samples()
+        data = replace(self._data, train=self.source, held_out={}, batches=batches, count=None)
+        return {**vars(self), "_data": data, "count": cloudpickle.dumps(self._data.count)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        state["_data"].count = cloudpickle.loads(state.pop("count"))
+        vars(self).update(state)
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:
         ((inputs, weights),) = self._data.weigh([(self.source.batch(keys), len(keys))])

@@ -1,6 +1,6 @@
 """The forms in which a user gives data, each turned into samples that are read by index.
 
-DataLoader            its data set; its sampler, `collate` and batch size are taken over
+DataLoader            its data set; its sampler, `collate`, batch size and workers are taken over
 tuple of tensors      their rows
 dict of columns       a dict per row
 iterable data set     a `StreamReader` for training, a list for validation
@@ -10,7 +10,7 @@ map-style data set    itself
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
@@ -28,11 +28,16 @@ from torch.utils.data import (
     default_collate,
 )
 
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collate
+from pipeline.loading.loader import PREFETCHED
+from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.seeding import TRAIN, seeded_for_loading
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 from pipeline.loading.user_sampler import UNSHARDED
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 CHECKED_PARTS = 16  # of a ConcatDataset; looking at more would take longer than seeding a sample
 
@@ -51,6 +56,7 @@ class Loaded:
     sampler: Any = None
     drop_last: bool = False
     options: Mapping[str, int] = field(default_factory=dict)
+    loader: DataLoader[Any] | None = None
 
 
 def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
@@ -83,9 +89,57 @@ def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
     if is_stream(data.dataset) or (is_shuffled and not drop_last and len(sampler) == len(data.dataset)):  # type: ignore[arg-type]
         sampler = None
     options = {"batch_size": size} | ({"workers": data.num_workers} if data.num_workers else {})
-    return Loaded(
-        data.dataset, None if data.collate_fn is default_collate else data.collate_fn, sampler, drop_last, options
-    )
+    collate = None if data.collate_fn is default_collate else data.collate_fn
+    return Loaded(data.dataset, collate, sampler, drop_last, options, data)
+
+
+def ignored_options(loader: Any, options: LoaderOptions, *, has_collate: bool, trains: bool) -> list[str]:
+    """Return a clause for each group of a DataLoader's options that have no effect; none for other data.
+
+    Args:
+        options: those of the job, before they follow this loader.
+        has_collate: whether its samples get a `collate` of the user's, the loader's or another.
+    """
+    if not isinstance(loader, DataLoader):
+        return []
+    of_processes = []
+    if loader.num_workers:  # else torch ignores them, too
+        names = ("worker_init_fn", "multiprocessing_context", "persistent_workers")
+        of_processes = [name for name in names if getattr(loader, name)]
+
+    ignored: dict[str, list[str]] = {}  # by reason
+    if is_stream(loader.dataset):
+        if trains and loader.num_workers and not has_collate:
+            of_processes.insert(0, "num_workers")
+        ignored["the training process reads a stream, and loader processes only run collate"] = of_processes
+    elif not options.following(loader).workers:
+        ignored["--workers 0 starts no loader process"] = of_processes
+    if loader.drop_last and not trains:
+        ignored["an evaluation covers all samples"] = ["drop_last"]
+    elif loader.drop_last and is_stream(loader.dataset):
+        ignored["a stream's last batch is trained"] = ["drop_last"]
+    if loader.timeout:
+        ignored["--timeout applies"] = ["timeout"]
+    if loader.prefetch_factor not in (None, PREFETCHED):
+        ignored["loader processes stay one update ahead"] = ["prefetch_factor"]
+    if not loader.in_order:
+        ignored["batches always come in order"] = ["in_order"]
+    return [f"{', '.join(names)} ({reason})" for reason, names in ignored.items() if names]
+
+
+def warn_of_ignored_options(ignored: Sequence[str], name: str) -> None:
+    """Print the result of `ignored_options` for the DataLoader that messages call `name`."""
+    if ignored:
+        logger.warning(f"warning: {name} is a DataLoader with options that are ignored: {'; '.join(ignored)}")
+
+
+def startup_options(options: LoaderOptions, data: Any, *, has_collate: bool = False) -> LoaderOptions:
+    """Return the options of a data set's `StartupProcess`, which has no use unless reading runs the user's code."""
+    if isinstance(data, StreamReader):
+        return IN_PROCESS
+    if is_only_stored(data) and not has_collate and options.worker_init_fn is None:
+        return IN_PROCESS
+    return options
 
 
 def open_samples(data: Any, *, name: str, seed: int, split: int) -> Loaded:

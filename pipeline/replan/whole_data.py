@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import pickle
 import sys
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
 from typing_extensions import override
 
+from pipeline.loading.startup_process import StartupProcess
 from pipeline.models.sample_walker import SampleWalker, has_path_shape, is_path
 
 FORMAT = 1
@@ -249,24 +251,41 @@ def _is_table(value: Any, size: int) -> bool:
 
 
 @contextmanager
-def whole_fingerprints(data_sets: Mapping[str, Sequence[Any]]) -> Iterator[dict[str, WholeFingerprint]]:
+def whole_fingerprints(
+    data_sets: Mapping[str, Sequence[Any]], processes: Mapping[str, StartupProcess | None] | None = None
+) -> Iterator[dict[str, WholeFingerprint]]:
     """Yield the fingerprints of data sets by name; each is given in its parts, such as inputs and targets.
 
     The body reads some samples. A data set whose values change through that has a cache, and loses its fingerprint.
+
+    Args:
+        processes: by name, where a data set is read. Only there does it hold what it loads at its first read.
     """
-    fingerprints = {name: whole_fingerprint(*parts) for name, parts in data_sets.items()}
+
+    def fingerprint_of(name: str) -> WholeFingerprint:
+        process = (processes or {}).get(name) or StartupProcess()
+        try:
+            return process.call(whole_fingerprint, *_sources(data_sets[name]), is_long=True)
+        except (pickle.PicklingError, AttributeError, TypeError):  # a script's own wrapper cannot be sent there
+            return dict(_UNKNOWN)
+
+    fingerprints = {name: fingerprint_of(name) for name in data_sets}
     yield fingerprints
-    for name, parts in data_sets.items():
-        if fingerprints[name].get("has_attributes") and whole_fingerprint(*parts) != fingerprints[name]:
+    for name in data_sets:
+        if fingerprints[name].get("has_attributes") and fingerprint_of(name) != fingerprints[name]:
             fingerprints[name] = dict(_UNKNOWN)
+
+
+def _sources(parts: Sequence[Any]) -> list[Any]:
+    sources = [part.source_data if isinstance(part, HasSource) else part for part in parts]
+    return list({id(source): source for source in sources}.values())
 
 
 def whole_fingerprint(*parts: Any) -> WholeFingerprint:
     """Return the fingerprint of one data set; "is_whole" says whether it covers all that its samples are made of."""
     reader = _Reader()
-    sources = [part.source_data if isinstance(part, HasSource) else part for part in parts]
     try:
-        for source in {id(source): source for source in sources}.values():
+        for source in _sources(parts):
             reader.add_data_set(source)
     except Exception:  # a type of a library may fail in any way; the sampled comparison remains
         return dict(_UNKNOWN)

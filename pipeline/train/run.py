@@ -30,7 +30,9 @@ from pipeline.core.warnings_file import begin_file, record_error, recording_warn
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, TrainingDiverged, UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
+from pipeline.loading.startup_process import end_startup_processes
 from pipeline.placement import Place
 from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, Done, StaticCollectives
@@ -190,6 +192,7 @@ def train_rank(
             checkpoints.load()
         hooks.after_load(worker)
         position_stream(worker.plan, worker.task, collectives)
+        end_startup_processes()
         freeze_objects()  # else a collection scans all that was loaded in the middle of a step, and other ranks wait
         watched.callback(gc.unfreeze)  # the script may go on, and drop its model
         if is_switched_on(os.environ, TRIAL):  # only the first trial measures the blocks
@@ -305,6 +308,17 @@ def log_on_rank_zero(world: World) -> Callable[[str], None]:
 def deadline(settings: PlacementConfig) -> float:
     """Return the seconds to wait for a peer: --timeout, else the launcher's, else 300."""
     return settings.timeout or float(os.environ.get("HETURUN_TIMEOUT") or DEFAULT_TIMEOUT_S)
+
+
+def loader_options(settings: Settings, world: World, *, is_given: bool = True) -> LoaderOptions:
+    """Return what the job asks of the loader processes of a user's data; `is_given` as in `LoaderOptions`."""
+    return LoaderOptions(
+        workers=settings.workers or 0,
+        is_given=is_given,
+        timeout_s=world.timeout_s,
+        pipeline=world.pipeline,
+        pipelines=1 if world.identity.threads else world.num_pipelines,  # threads share one data set
+    )
 
 
 def use_threads(world: World) -> None:

@@ -78,5 +78,8 @@ def train_in_threads(
 
 def task_for_threads(model, data, settings, **arguments):
     """Return the task of `fit` for `train_in_threads`, on any number of stages."""
-    world = SimpleNamespace(placement=grid(2, 1), device=torch.device("cpu"), identity=SimpleNamespace(threads=True))
+    identity = SimpleNamespace(threads=True)
+    world = SimpleNamespace(
+        placement=grid(2, 1), device=torch.device("cpu"), identity=identity, pipeline=0, timeout_s=WAIT_S
+    )
     return make_task(model, data, settings, world, **arguments)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import logging
+import random
+import re
 import runpy
 from collections import Counter
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -138,8 +142,8 @@ def test_each_sample_is_read_once_and_the_update_is_that_of_a_plain_loop(schedul
     where = "loader" if workers else "here"
     assert reads_in(f"train {where}") == Counter(2 * [*range(92)])
     assert reads_in(f"val {where}") == Counter(2 * [*range(30)])
-    if workers:  # each start of loader processes reads one sample for its size
-        assert (reads_in("train here").total(), reads_in("val here").total()) == (2, 4)
+    if workers:
+        assert not reads_in("train here") + reads_in("val here")
 
     model = classifier()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -172,4 +176,87 @@ def test_pipeline_evaluates_each_sample_from_one_read():
     Noted.is_noting = True
     assert pipe.evaluate(rows) == pytest.approx(expected, abs=1e-6)
     assert reads_in("val loader") == Counter(range(30))
-    assert reads_in("val here").total() <= 2
+    assert not reads_in("val here")
+
+
+class Windows:
+    """Draws from a generator of its own, whatever the index."""
+
+    def __init__(self):
+        self.generator = torch.Generator().manual_seed(0)
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.randn(6, generator=self.generator), 0
+
+
+class Repeating(Windows):
+    def __getitem__(self, index):
+        return torch.ones(6), 0
+
+
+def seed_by_worker(number):
+    get_worker_info().dataset.generator.manual_seed(get_worker_info().seed)
+
+
+@contextmanager
+def warnings_about_data(pattern):
+    lines = []
+    handler = logging.Handler()
+    handler.emit = lambda record: lines.extend(re.findall(pattern, record.getMessage()))
+    logger = logging.getLogger("pipeline.train.checks.data")
+    logger.addHandler(handler)
+    try:
+        yield lines
+    finally:
+        logger.removeHandler(handler)
+
+
+@thorough(except_cases=["fit-own"])
+@scenario("2x2")
+@pytest.mark.parametrize("case", ["own", "own in loaders", "reseeded", "repeated rows"])
+@pytest.mark.parametrize("entry", ["fit", "loop"])
+def test_pipelines_that_would_train_copies_are_warned(entry, case):
+    loader = DataLoader(
+        Repeating() if case == "repeated rows" else Windows(),
+        4,
+        num_workers=0 if case == "own" else 1,
+        worker_init_fn=seed_by_worker if case == "reseeded" else None,
+    )
+    model = classifier()
+    with warnings_about_data("pipelines .* read the same samples") as lines:
+        if entry == "fit":
+            steps = fit(model, loader, epochs=1, no_plots=True).steps
+        else:
+            with Pipeline(model, torch.optim.SGD(model.parameters(), 0.1)) as pipe:
+                steps = len([pipe.step(batch) for batch in pipe.batches(loader)])
+    assert steps == 2
+    if is_first_rank():
+        assert lines == (["pipelines 0 and 1 read the same samples"] if case.startswith("own") else [])
+
+
+class Unseeded(NotedStream):
+    def __iter__(self):
+        order = list(range(len(self.rows)))
+        random.Random().shuffle(order)
+        return map(self.rows.__getitem__, order)
+
+
+@thorough
+@scenario("2x1")
+def test_a_single_pipeline_trains_its_first_stages_stream_although_it_is_unseeded():
+    rows = Noted("train", 40)
+    with warnings_about_data("other samples on rank 1, .* detshuffle") as lines:
+        fit_noted(classifier(), Unseeded(rows), accumulate=10)  # an update is an epoch, whatever its order
+    if not is_first_rank():
+        return
+    assert len(lines) == 1
+    model = classifier()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for features, labels in 2 * [*DataLoader(rows, 40)]:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(features), labels).backward()
+        optimizer.step()
+    torch.testing.assert_close(load_file("weights.safetensors"), dict(model.state_dict()), atol=1e-6, rtol=0)

@@ -67,7 +67,7 @@ LAYERS: dict[str, str] = {
     "path_options": "core checkpointing precedence",
     "compat": "*",
     "zoo": "core models",
-    "replan": "core placement settings cluster schedules models stage checkpointing replicas planning",
+    "replan": "core placement settings cluster schedules models stage loading checkpointing replicas planning",
 }
 # The only imports of an extra by the core, as (importer, imported), but for RENAMING. DESIGN.md names them too.
 EXTRAS_OF_THE_CORE = {("train", "replan"), ("train", "hetero"), ("settings", "hetero")}

@@ -38,6 +38,10 @@ class FlatBatch(NamedTuple):
     tensors: Tensors
 
 
+def _no_batch(size: int) -> None:
+    return None
+
+
 class BatchFormat:
     """Converts batches to flat tensors and back.
 
@@ -60,7 +64,7 @@ class BatchFormat:
         self._tree = described.tree
         self._paths = described.paths
         self._text = json.dumps(described.tree)  # unlike the tree, it tells 1 from 1.0 and True
-        self._read: Callable[[int], Any] = lambda size: None
+        self._read: Callable[[int], Any] = _no_batch
         self._singles: Callable[[], Iterable[Any]] = tuple
         self._samples: dict[int, Tensors] = {}
         self._longest: int | None = None
@@ -78,6 +82,10 @@ class BatchFormat:
         twin._samples = {}
         twin._longest = None
         return twin
+
+    def without_samples(self) -> BatchFormat:
+        """Return this format without a data set behind it."""
+        return self.with_samples(_no_batch)
 
     @property
     def longest(self) -> int:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -22,6 +22,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
+from pipeline.core.rank_reads import size_read
 from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
@@ -50,9 +51,9 @@ _REMEDY = (
     "divide them by rank"
 )
 _STREAM_REMEDY = (
-    "all ranks need the same stream, since heturun divides its samples: seed what shuffles it, and do not divide it by "
-    "rank, as split_dataset_by_node does; to read only a share on each pipeline, give the batches of your own loader "
-    "to Pipeline.step"
+    "all ranks need the same stream, since heturun divides its samples: seed what shuffles it (for WebDataset, give "
+    "seed= to the data set and to .shuffle, or use detshuffle), and do not divide it by rank, as split_dataset_by_node "
+    "does; to read only a share on each pipeline, give the batches of your own loader to Pipeline.step"
 )
 _trained: dict[str, list[StoredFingerprint]] = {}  # by run id, the data that this process has trained it on
 
@@ -152,13 +153,40 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     report: dict[str, Any] = {"rank": world.rank, "host": world.host}
     for name, split in splits.items():
         report[name] = list(fingerprint(split))
-    reference = collectives.reference_value(report)
-    difference = _difference(reference, report, only_sizes=collectives.joined_late, has_stream=stream is not None)
+    draws = getattr(task.train, "draws", None)
+    of_draws = {} if draws is None else {"draws": [world.pipeline, draws]}
+    reference = collectives.reference_value(report | of_draws)
+    # One pipeline trains its first stage's stream, whatever the others have, unless the script has divided it.
+    may_differ = stream is not None and world.num_pipelines == 1 and not world.uses_script_group and not size_read()
+    only_sizes = ["training"] if may_differ else []
+    if collectives.joined_late:
+        only_sizes = list(splits)
+    difference = _difference(reference, report, only_sizes=only_sizes, has_stream=stream is not None)
     problem = collectives.first_problem(difference)
     if problem is not None:
         raise UserError(problem)
     if stream is not None:
-        _warn_of_other_inputs(glimpse, collectives)
+        labels = DataFingerprint(*reference["training"]), DataFingerprint(*report["training"])
+        _warn_of_other_samples(glimpse, collectives, has_other_labels=may_differ and not same_labels(*labels))
+    if "draws" in reference:  # on all ranks
+        _warn_of_copies(draws, *reference["draws"], collectives=collectives)
+
+
+def _warn_of_copies(draws: int | None, other_pipeline: int, other_draws: int, *, collectives: Collectives) -> None:
+    """Warn if two pipelines have drawn the same samples under different indices; see `loading/copies.py`."""
+    pipeline = collectives.world.pipeline
+    warning = None
+    if draws == other_draws and pipeline != other_pipeline:
+        first, second = sorted((pipeline, other_pipeline))
+        warning = (
+            f"warning: pipelines {first} and {second} read the same samples under different indices, so they repeat "
+            "each other's work; the data set seems to draw from a generator of its own, which starts alike on all "
+            "ranks; draw from the global generators of torch, numpy.random or random, or seed it from "
+            "get_worker_info().seed in a DataLoader's worker_init_fn"
+        )
+    warning = collectives.first_problem(warning)
+    if warning is not None and collectives.is_leader:
+        logger.warning(warning)
 
 
 def _glimpse(stream: Split) -> list[list[float]]:
@@ -172,10 +200,13 @@ def _glimpse(stream: Split) -> list[list[float]]:
     return glimpse
 
 
-def _warn_of_other_inputs(glimpse: list[list[float]], collectives: Collectives) -> None:
+def _warn_of_other_samples(glimpse: list[list[float]], collectives: Collectives, *, has_other_labels: bool) -> None:
     """Warn if ranks have other inputs for the same labels, as two shares of a stream that is sorted by class do.
 
     It is no error, since a stream may augment its samples with a generator of its own.
+
+    Args:
+        has_other_labels: whether even those differ, which only the stages of a single pipeline may.
     """
     warning = None
     for mine, theirs in zip(glimpse, collectives.reference_value(glimpse), strict=False):
@@ -185,15 +216,25 @@ def _warn_of_other_inputs(glimpse: list[list[float]], collectives: Collectives) 
                 f"warning: the training stream begins with other inputs on rank {collectives.world.rank}, though with "
                 f"the same labels; unless it only augments them at random, samples are missed; {_STREAM_REMEDY}"
             )
+    if has_other_labels:
+        warning = (
+            f"warning: the training stream begins with other samples on rank {collectives.world.rank}, and only the "
+            "first stage's are trained; if it only shuffles without a seed, a resume repeats and misses samples, and "
+            f"several pipelines would refuse it; {_STREAM_REMEDY}"
+        )
     warning = collectives.first_problem(warning)
     if warning is not None and collectives.is_leader:
         logger.warning(warning)
 
 
 def _difference(
-    reference: dict[str, Any], mine: dict[str, Any], *, only_sizes: bool = False, has_stream: bool = False
+    reference: dict[str, Any], mine: dict[str, Any], *, only_sizes: Container[str] = (), has_stream: bool = False
 ) -> str | None:
-    """Describe the first split in which two ranks' reports differ; None if they agree."""
+    """Describe the first split in which two ranks' reports differ; None if they agree.
+
+    Args:
+        only_sizes: the splits whose labels are not compared.
+    """
     first_report, second_report = sorted((reference, mine), key=lambda report: report["rank"])
     first = f"rank {first_report['rank']} ({first_report['host']})"
     second = f"rank {second_report['rank']} ({second_report['host']})"
@@ -208,7 +249,7 @@ def _difference(
         remedy = _STREAM_REMEDY if has_stream and name == "training" else _REMEDY
         if one.size != other.size:
             return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {remedy}"
-        if not only_sizes and not same_labels(one, other):
+        if name not in only_sizes and not same_labels(one, other):
             return f"the data differ: {first} and {second} have different labels for the same {name} samples; {remedy}"
     return None
 

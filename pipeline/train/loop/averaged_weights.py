@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from pipeline.loading.loader import Samples
+from pipeline.loading.loader_options import LoaderOptions
 from pipeline.stage.stage import Stage
 from pipeline.stage.weight_average import WeightAverage, average_rate
 from pipeline.train.plan import RunPlan
@@ -23,6 +24,7 @@ class ForAverage:
     inputs: Samples
     targets: Samples
     size: int
+    loader_options: LoaderOptions | None = None
 
 
 def _rate(plan: RunPlan) -> float:

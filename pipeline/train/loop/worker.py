@@ -38,6 +38,7 @@ from pipeline.loading.loader import (
     MicrobatchSampler,
     is_read_with_inputs,
 )
+from pipeline.loading.loader_options import loader_options_of
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.sent_targets import SentTargets, Updates
@@ -277,11 +278,19 @@ class Worker(ABC):
             # Every pipeline reads the whole of a stream. A smaller share shortens only its processes' `collate`.
             shrinks_with_share = not is_stream(data) or self._workers > 0
             on_read = self.live_stats.read if data is self.task.train and shrinks_with_share else None
+            options = loader_options_of(data)
+            workers = self._workers if options is None else options.workers
             feed = make_feed(
-                inputs, workers=self._workers, targets=targets if sent else None, is_held=is_held, on_read=on_read
+                inputs,
+                workers=workers,
+                options=options and replace(options, pipeline=world.pipeline),  # threads share the options
+                targets=targets if sent else None,
+                is_held=is_held,
+                on_read=on_read,
             )
-            if self._workers:
-                feed = self._feeds.first_of(data.inputs, data.targets, feed, is_held=is_held)
+            if workers:
+                kept_feeds: KeptFeeds = getattr(data, "kept_feeds", None) or self._feeds
+                feed = kept_feeds.first_of(data.inputs, data.targets, feed, is_held=is_held)
                 feed.follow(sampler, start, stop)
             feeds.inputs = sent.inputs(feed) if sent else iter(feed)
             feeds.answered = sent.confirm if sent else None

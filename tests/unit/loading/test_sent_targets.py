@@ -165,7 +165,7 @@ def test_loader_processes_stay_an_update_ahead_within_the_bound(requested, fitti
         if microbatch == 39:  # the second update ends
             assert max(requested) // 2 == microbatch + min(20, fitting) + 2 * 2 - 1
     assert len(requested) == 80 * reads
-    assert rows.reads.total() == 1, "this process has read one sample, for its size"
+    assert not rows.reads, "this process has read nothing"
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.integration)])

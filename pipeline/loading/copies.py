@@ -1,0 +1,104 @@
+"""Notice a data set that gives all pipelines the same samples, whatever their indices.
+
+Such a data set draws from a generator of its own, which starts alike on all ranks. Batches would hide that, through
+masks and unequal shares, so the ranks compare samples that have not been collated.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from typing import Any
+
+import numpy as np
+import torch
+from PIL.Image import Image
+from torch import Tensor
+from typing_extensions import override
+
+from pipeline.core.log import get_logger
+from pipeline.loading.loader_options import LoaderOptions
+from pipeline.loading.sample_reader import SampleReader
+from pipeline.loading.startup_process import StartupProcess
+from pipeline.loading.user_data import is_only_stored
+from pipeline.models.checksums import fast_checksum
+from pipeline.models.sample_walker import SampleWalker
+
+logger = get_logger(__name__)
+
+REPEATED_READS = 3  # of one index
+_MAX_OBJECTS = 64  # in a sample, whose attributes are looked into
+
+
+def sample_digest(sample: Any) -> int | None:
+    """Return a checksum of a sample in any format, the same in every process; None if no content of it can be read.
+
+    >>> sample_digest({"a": [1, 2], "b": "text"}) == sample_digest({"b": "text", "a": [1, 2]})
+    True
+    >>> sample_digest([1, 2]) == sample_digest([2, 1]), sample_digest(object())
+    (False, None)
+    """
+    walker = _Digest()
+    walker.add(sample)
+    return walker.crc
+
+
+class _Digest(SampleWalker):
+    crc: int | None = None
+    _objects = 0
+
+    def _add_bytes(self, data: bytes) -> None:
+        self.crc = zlib.crc32(data, zlib.crc32(b"%d:" % len(data), self.crc or 0))
+
+    @override
+    def add_sequence(self, values: Sequence[Any], column: str) -> None:
+        if values and set(map(type, values)) <= {int, float}:
+            self._add_bytes(repr(values).encode())
+        else:
+            super().add_sequence(values, column)
+
+    @override
+    def add_tensor(self, tensor: Tensor, column: str) -> None:
+        if tensor.layout is torch.strided and not tensor.is_nested and not tensor.is_meta:
+            self._add_bytes(b"%d" % fast_checksum(tensor))
+
+    @override
+    def add_other(self, value: Any, column: str) -> None:
+        if isinstance(value, np.ndarray) and value.dtype.hasobject:
+            self.add(value.tolist())
+        elif isinstance(value, Image | np.ndarray | np.generic):
+            self._add_bytes(value.tobytes())
+        elif isinstance(value, bytes):
+            self._add_bytes(value)
+        elif isinstance(value, str | int | float):
+            self._add_bytes(repr(value).encode(errors="replace"))
+        elif isinstance(getattr(value, "__dict__", None), Mapping) and self._objects < _MAX_OBJECTS:
+            self._objects += 1
+            self.add(vars(value))
+
+
+def digest_of_draws(samples: SampleReader, options: LoaderOptions) -> int | None:
+    """Return a checksum of what this pipeline draws first from the data set's own state; None if it draws nothing.
+
+    Each pipeline reads another index, so equal checksums mean copies. An index that always gives the same sample has
+    no checksum, since a data set may well repeat its rows. Call this before any other read: ranks make unequal numbers
+    of those.
+    """
+    size = len(samples)
+    if not 1 < options.pipelines <= size or is_only_stored(samples.data):
+        return None
+    key = (0, size * options.pipeline // options.pipelines)
+    try:
+        # A process of its own has this pipeline's seed, as those of the training will.
+        with closing(StartupProcess(options, [samples], seed=options.worker_seed(key))) as process:
+            digests = process.call(_digests, samples, key)
+    except Exception as error:  # the reads that follow report it
+        logger.debug("sample %d cannot be compared between the pipelines: %r", key[1], error)
+        return None
+    return sample_digest(digests) if len(set(digests)) > 1 else None
+
+
+def _digests(samples: SampleReader, key: tuple[int, int]) -> list[int | None]:
+    read = samples.whole if samples.gives_whole_batches else lambda keys: samples.one(key)
+    return [sample_digest(read([key])) for _ in range(REPEATED_READS)]
