@@ -49,10 +49,14 @@ def warn_if_untested(library: str, version: str) -> None:
 
 
 def warn_if_untested_for(model: Any) -> None:
-    """Likewise for the libraries that a model runs on: torch, and peft if the model has adapters."""
+    """Likewise for the libraries that a module or a `LayeredModel` runs on: torch, and peft if it has adapters."""
     warn_if_untested("torch", str(sys.modules["torch"].__version__))
     peft = sys.modules.get("peft")  # transformers may import it unasked
-    if peft is not None and any(type(module).__module__.startswith("peft.") for module in model.modules()):
+    if hasattr(model, "recipe") and not hasattr(model, "modules"):  # it was cut from the user's module
+        model = model.recipe.template
+    if peft is None or not hasattr(model, "modules"):
+        return
+    if any(type(module).__module__.startswith("peft.") for module in model.modules()):
         warn_if_untested("peft", peft.__version__)
 
 

@@ -18,7 +18,7 @@ OLDEST_VERSIONS = {
     "transformers": (5, 15),
     "accelerate": (1, 4),
     "peft": (0, 18),
-    "trl": (1, 20),
+    "trl": (1, 21),
     "bitsandbytes": (0, 50),
 }
 _TRAINER = ("transformers", "accelerate")
