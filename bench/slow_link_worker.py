@@ -38,7 +38,7 @@ UPDATE_S = BATCH_SIZE * ACCUMULATE * SAMPLE_S
 WARM_UP = 2  # updates; DDP rebuilds its buckets after the first, and its PowerSGD starts after the second
 TIMEOUT_S = 1200
 STOCK = ("alone", "ddp", "ddp-bf16", "ddp-powersgd")
-HOOKED = ("ddp-int8", "ddp-shares", "ddp-int8-shares")  # DDP with heturun's hook
+HOOKED = ("ddp-int8", "ddp-shares", "ddp-int8-shares")  # DDP with heturun's hook or sampler
 DDP_BUCKET_MIB = 25  # its default
 HIDDEN_GAP_S = 0.002  # as on a GPU, so short a piece of the host's work between two layers costs nothing
 LEARNING_RATE = 0.01
@@ -133,9 +133,8 @@ def train_with_ddp(model: Model, setting: str, updates: int, slowdown: float) ->
     if setting.endswith("shares"):
         sampler = ShareSampler(data, shares_of(dist.get_world_size(), slowdown))
         loader = DataLoader(data, sampler.batch_size, sampler=sampler)
-    if setting in HOOKED:
-        compressor = "int8" if "int8" in setting else "none"
-        ddp.register_comm_hook(HookState(ddp, compressor=compressor, sampler=sampler), comm_hook)
+    if "int8" in setting:
+        ddp.register_comm_hook(HookState(ddp), comm_hook)
 
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
     batches = iter(loader)
@@ -144,6 +143,8 @@ def train_with_ddp(model: Model, setting: str, updates: int, slowdown: float) ->
             exchanges = number == ACCUMULATE and setting != "alone"
             with nullcontext() if exchanges else ddp.no_sync():
                 loss = nn.functional.cross_entropy(ddp(ids), ids) / ACCUMULATE
+                if sampler is not None:
+                    loss = sampler.weigh(loss, len(ids))
                 loss.backward()
         optimizer.step()
         optimizer.zero_grad()

@@ -5,7 +5,8 @@ Importing this package imports no torch; the API (`pipeline.api`) is loaded when
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from heturun.name_clash import exit_if_library_is_hidden
 
@@ -14,10 +15,11 @@ exit_if_library_is_hidden()
 # ruff: noqa: E402
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.lazy_import import exports
-from pipeline.core.python_command import SPLIT_ENTRY
+from pipeline.core.python_command import DDP_ENTRY, SPLIT_ENTRY
 from pipeline.core.version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from heturun import ddp as ddp
     from pipeline.api.fit import fit
     from pipeline.api.loop import Pipeline
     from pipeline.api.quantize import quantize
@@ -42,7 +44,7 @@ __all__ = [
     "recipe_task",
     "run_recipe",
 ]
-__getattr__ = exports(
+_find_export = exports(
     __name__,
     {
         "EvalPrediction": "pipeline.train.evaluation.evaluator",
@@ -60,14 +62,25 @@ __getattr__ = exports(
     },
 )
 
+
+def __getattr__(name: str) -> Any:
+    # Not imported above, since a worker that has imported it is taken for a DDP program.
+    return import_module("heturun.ddp") if name == "ddp" else _find_export(name)
+
+
 _is_srun_task = os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 _is_worker = _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}
 _is_split = SPLIT_ENTRY in sys.orig_argv  # its program sees no job
-if _is_worker and not _is_split:
+if _is_worker and not _is_split and DDP_ENTRY not in sys.orig_argv:
     from pipeline.cluster.early_device import is_importing_hook, select_gpu_early
 
     if not is_importing_hook():  # a DDP program chooses its own GPU, and needs all ranks
         select_gpu_early()  # a worker of any launcher, whose script may load its model next
+        from pipeline.core.rank_reads import note_reads
+        from pipeline.unchanged.accelerate_state import note_prepared_loaders
+
+        note_reads()
+        note_prepared_loaders()
         if STARTED_FOR in os.environ and "RANK" in os.environ:  # its script may build TrainingArguments next
             from pipeline.unchanged.accelerate_state import prepare_worker
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -50,6 +50,7 @@ __all__ = [
     "allgather_options",
     "are_functorch_transforms_active",
     "backward_retains_graph",
+    "count_collectives",
     "count_storage_users",
     "default_store",
     "empty_host_cache",
@@ -80,10 +81,12 @@ __all__ = [
     "tree_map_only",
     "tree_unflatten",
     "unset_fake_temporarily",
+    "without_dynamo",
     "without_mode",
 ]
 
 _C: Any = torch._C  # its stubs are incomplete, and differ between releases
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 # --- dispatch
 
@@ -175,6 +178,11 @@ def import_dynamo() -> Any:
     return import_module("torch._dynamo")
 
 
+def without_dynamo(function: _Function) -> _Function:
+    """As `torch.compiler.disable`, but TorchDynamo is imported only when the function is called."""
+    return cast(_Function, torch._disable_dynamo(function))
+
+
 def forcing_eager() -> AbstractContextManager[object]:
     """Return a context in which compiled code runs uncompiled. Enter it at once: it takes effect when it is made."""
     if "torch._dynamo" not in sys.modules:  # nothing is compiled
@@ -205,6 +213,14 @@ def group_timeout(group: Any, device: torch.device) -> timedelta | None:
     """Return how long a process group's collectives on this device may wait; None if its backend does not tell."""
     options = getattr(group._get_backend(device), "options", None)
     return getattr(options, "_timeout", None)
+
+
+def count_collectives(group: Any, device: torch.device) -> int | None:
+    """Return how many collectives a process group has launched on this device; None if its backend does not count."""
+    try:
+        return int(group._get_backend(device)._get_sequence_number_for_group())
+    except RuntimeError:
+        return None
 
 
 def default_store() -> Any:

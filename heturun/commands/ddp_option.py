@@ -1,18 +1,20 @@
-"""What `--ddp` changes in a launch: the command stays as it was typed, and every worker gets torchrun's variables."""
+"""What `--ddp` changes in a launch: every worker gets torchrun's variables, and --compressor adds an entry module."""
 
 from __future__ import annotations
 
 import os
 import secrets
 import shutil
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pipeline.cluster.slurm_env import in_job
+from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.extra_arguments import STARTED_FOR
-from pipeline.core.python_command import launcher_in, with_plain_module_option
+from pipeline.core.python_command import DDP_ENTRY, launcher_in, with_entry, with_plain_module_option
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -21,6 +23,10 @@ if TYPE_CHECKING:
 RUN_ID = "TORCHELASTIC_RUN_ID"  # by which torch and Lightning recognise a worker of torchrun
 
 _FOR_FIXED_RANKS = ("invite", "replan", "replan_after", "wait_for_hosts", "listen", "relay", "min_replicas")
+_ACCELERATE_SETTINGS = (
+    ". Accelerate then reads no config file, so give its settings as ACCELERATE_* variables, such as "
+    "--env ACCELERATE_MIXED_PRECISION=bf16"
+)
 
 
 def apply_ddp(options: Namespace) -> None:
@@ -31,6 +37,9 @@ def apply_ddp(options: Namespace) -> None:
     """
     _check_options(options)
     _check_command(options.command)
+    if options.compressor is not None:
+        python = "python3" if options.print == "k8s" else sys.executable  # other hosts have it at the same path
+        options.command = with_entry(options.command, DDP_ENTRY, python=python)
     if options.print == "k8s":  # the pods set the variables of each rank
         options.env = [f"{RUN_ID}=heturun", *options.env]
     if options.launcher == "auto" and not options.print and not in_job(os.environ):
@@ -48,6 +57,10 @@ def _check_options(options: Namespace) -> None:
                 f"--{name.replace('_', '-')} with --ddp, whose program needs all its ranks from start to end; leave it "
                 "out, or use heturun.fit or --trainer in place of --ddp"
             )
+    if options.compressor not in (None, INT8):
+        raise UserError(
+            f"--compressor {options.compressor} with --ddp, which has only int8; give that, or leave it out"
+        )
     if options.servers is not None:
         raise UserError("--servers with --ddp, whose program uses no parameter server; leave it out")
     if options.max_restarts and options.print != "k8s":
@@ -63,9 +76,10 @@ def _check_command(command: Sequence[str]) -> None:
         return
     launcher = launcher_in(with_plain_module_option(command))
     if launcher is not None:
+        settings = _ACCELERATE_SETTINGS if launcher.startswith("accelerate") else ""
         raise UserError(
             f"--ddp: the command starts a launcher of its own ({launcher}), but heturun starts the ranks; give it the "
-            "program, as in heturun -w 2 --ddp python3 train.py"
+            f"program, as in heturun -w 2 --ddp python3 train.py{settings}"
         )
     if command[0].endswith(".py") and shutil.which(command[0]) is None:  # as torchrun would take it
         raise UserError(f"--ddp: {command[0]} is not an executable on PATH; write python3 {command[0]}")

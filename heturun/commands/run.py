@@ -87,6 +87,7 @@ def parser() -> Parser:
     add_trainer_option(result)
     add("--split", action="store_true", help="COMMAND is an unchanged one-device PyTorch program: split its model")
     add("--ddp", action="store_true", help="COMMAND is a program for torchrun: start a rank of it on every worker")
+    add("--compressor", metavar="int8", help="with --ddp: send gradients between hosts as int8, and name a slow rank")
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
@@ -260,6 +261,8 @@ def _launcher_options(argv: Sequence[str]) -> argparse.Namespace:
     if options.ddp:
         options.command = list(without_dashes(options.command))
         apply_ddp(options)
+    elif options.compressor is not None:
+        raise UserError("--compressor before the command needs --ddp; for any other job, put it after the script")
     else:
         options = _with_worker_command(options, launcher_flags=argv[: len(argv) - len(options.command)])
 

@@ -17,12 +17,14 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 
 from heturun.agent.main import explain_spawn_error
+from heturun.worker.program import check_interpreter
 from pipeline.cluster.exit_handler import ERROR_STATUS, USER_STATUS
 from pipeline.cluster.interfaces import choose_address, networks, set_interface
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.secure.channel import join_address, split_address
 from pipeline.cluster.tunnel import bind_to_tunnel
 from pipeline.core.limits import MAX_TIMEOUT_S
+from pipeline.core.python_command import DDP_ENTRY, is_python, module_of
 from pipeline.errors import UserError
 
 MEETING = "ddp store"  # key: MASTER_ADDR and MASTER_PORT
@@ -36,6 +38,8 @@ def main() -> int:
     """Replace this process by the command in its arguments; return an exit status only if that fails."""
     command = sys.argv[1:]
     try:
+        if is_python(command[0]) and module_of(command) == DDP_ENTRY:
+            check_interpreter(command[0], DDP_ENTRY)
         _meet(os.environ)
     except (UserError, ConnectionError) as error:
         print(f"heturun: {error}", file=sys.stderr)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import runpy
 import shutil
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,8 +14,10 @@ from pathlib import Path
 
 from heturun.name_clash import exit_if_library_is_hidden
 from pipeline.core.frame_stack import with_room_for_callees
-from pipeline.core.python_command import EXECUTABLE, SPLIT_ENTRY, TRAINER_ENTRY, interpreter_of, is_this_python
+from pipeline.core.python_command import EXECUTABLE, OPTION_OF_ENTRY, TRAINER_ENTRY, interpreter_of, is_this_python
 from pipeline.errors import UserError
+
+PROBE_S = 120  # for an interpreter on a slow network file system
 
 
 @dataclass(frozen=True)
@@ -95,6 +98,18 @@ def find_program(words: Sequence[str], entry: str = TRAINER_ENTRY) -> Program:
     return _executable(words[0], words[1:], entry)
 
 
+def check_interpreter(name: str, entry: str) -> None:
+    """Raise `UserError` if this Python lacks the module `entry`. One that cannot start is left to fail by itself."""
+    python = shutil.which(name)
+    if python is None or is_this_python(python):
+        return
+    probe = [python, "-c", f"import importlib.util; assert importlib.util.find_spec({entry!r})"]
+    if subprocess.run(probe, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S).returncode:
+        raise UserError(
+            f"{OPTION_OF_ENTRY[entry]}: {python} cannot import {entry}; install this version of heturun for that Python"
+        )
+
+
 def _executable(name: str, arguments: Sequence[str], entry: str) -> Program:
     path = shutil.which(name)
     if path is None and Path(name).is_file():
@@ -103,7 +118,7 @@ def _executable(name: str, arguments: Sequence[str], entry: str) -> Program:
         raise UserError(f"cannot start {name!r}: no such script or program; check the path, on every host")
     interpreter = interpreter_of(path)
     if not interpreter:
-        flag = "--split" if entry == SPLIT_ENTRY else "--trainer"
+        flag = OPTION_OF_ENTRY[entry]
         raise UserError(
             f"{flag}: {name} is not a Python program; give the Python command that it runs, or leave out {flag} "
             f"and write python3 -m {entry} SCRIPT in that command"

@@ -2,7 +2,7 @@
 
     the epoch's order    | rank 0: 48 | rank 1: 16 | rank 0: 48 | rank 1: 16 | ... | rank 0: 30 | rank 1: 10 |
 
-DDP weights all ranks equally, so unequal shares need the hook of `ddp_hook.py`. The sampler checks that they get it.
+DDP weights all ranks equally, so a mean over a rank's samples needs a weight. The sampler checks that it gets one.
 """
 
 from __future__ import annotations
@@ -10,72 +10,94 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import count
 from numbers import Integral
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch import Tensor
 from torch.utils.data import BatchSampler, DistributedSampler
-from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
+from pipeline.api.ddp_steps import STEPS, values_of_ranks
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.torch_internals import without_dynamo
 
 logger = get_logger(__name__)
 
 _LOADER_MODULES = (BatchSampler.__module__, "accelerate.data_loader")
 _PREPARED_LOADERS = ("DataLoaderShard", "DataLoaderDispatcher", "BatchSamplerShard")  # Accelerate's classes
 _REMEDY = (
-    "call model.register_comm_hook(HookState(model, sampler=sampler), comm_hook); without CUDA, Lightning registers no "
-    "hook, so do that in on_train_start"
+    "write loss = sampler.weigh(loss, len(labels)) for a mean over the rank's samples, or give ShareSampler "
+    'reduction="sum" for a sum or a loss that is divided by a count over all ranks'
 )
+_TWO_WEIGHTS = "HookState's sampler= would weight a loss that has its weight already, or needs none; leave out sampler="
+MAX_READ_AHEAD = 256  # batches by which a loader may have begun the next pass while the last one is still trained
+
+_numbers = count()
 
 
 class ShareSampler(DistributedSampler[int]):
     """Divides each global batch between the ranks, which all get the same number of batches.
 
-    Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and give it to `HookState`. It may be made
-    before the process group. If `set_epoch` is never called, a pass that follows training has a new order.
+    Load it with `DataLoader(dataset, sampler.batch_size, sampler=sampler)`, and pass each loss through `weigh`. It may
+    be made before the process group. If `set_epoch` is never called, a pass that follows training has a new order.
 
     Args:
         batch_sizes: that of each rank, the same list on all ranks.
         drop_last: whether to leave out a short last batch. Otherwise it is divided in proportion, and a rank whose
-            part would be empty repeats one sample, whose weight is zero if each batch is one update.
+            part would be empty repeats one sample, to which `weigh` gives a weight of zero.
+        reduction: "mean" if the loss is a mean over the rank's samples. "sum" declares that it needs no weight, since
+            it is a sum, or is divided by a count over all ranks.
 
     Raises:
         UserError: the sizes do not fit the ranks or the loader, Accelerate has prepared the loader, or an optimiser
-            steps on unequal shares that no hook has weighted.
+            steps on unequal shares whose mean has not been weighted.
     """
 
-    _has_served_a_hook: ClassVar[bool] = False  # any sampler of this process; the others may be for validation
-
     def __init__(
-        self, dataset: Any, batch_sizes: Sequence[int], *, shuffle: bool = True, seed: int = 0, drop_last: bool = False
+        self,
+        dataset: Any,
+        batch_sizes: Sequence[int],
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+        reduction: str = "mean",
     ) -> None:
         # The base class's constructor would need the process group.
         is_list = isinstance(batch_sizes, Sequence) and len(batch_sizes) > 0
         if not is_list or not all(isinstance(size, Integral) and size > 0 for size in batch_sizes):
             raise UserError(f"ShareSampler got {batch_sizes!r}; give a positive batch size per rank, such as [48, 16]")
+        if reduction not in ("mean", "sum"):
+            raise UserError(f'ShareSampler got reduction={reduction!r}; give "mean" or "sum"')
         self.dataset = dataset
         self.batch_sizes = tuple(map(int, batch_sizes))
         self.num_replicas = len(batch_sizes)
         self.shuffle = shuffle
         self.seed = seed
         self.drop_last = drop_last
+        self.reduction = reduction
         self.epoch = 0
         self.passes = 0  # that have begun
         self._size = len(dataset)
         self._whole_batches, rest = divmod(self._size, sum(self.batch_sizes))
-        self._last_sizes = _divide(rest, self.batch_sizes) if rest and not drop_last else ()
+        self._last_sizes = divide_batch(rest, self.batch_sizes) if rest and not drop_last else ()
         self._has_epochs = False  # whether the program sets them
-        self._weights_taken = 0
+        self._number = next(_numbers)  # the same on all ranks
+        self._first_step = STEPS.count
+        self._weights_taken = 0  # for gradients
+        self._has_hook = False  # that applies the weights
+        self._whole_passes = 0  # with gradients enabled
         self._is_reading = False
         self._has_read_last = False  # the short batch of this pass
-        self._needs_weights = len(set(self.batch_sizes)) > 1  # and has not been asked for them yet
-        self._guard: RemovableHandle | None = None
+        self._is_far_from_last = False  # whether the program cannot be at a short batch
+        self._is_checked = False
         self._has_warned = False
+        STEPS.follow(self)
 
     @property
     @override
@@ -97,6 +119,15 @@ class ShareSampler(DistributedSampler[int]):
     def batch_size(self) -> int:
         """This rank's batch size."""
         return self.batch_sizes[self.rank]
+
+    @property
+    def global_batch_size(self) -> int:
+        """The samples of all ranks in one batch. Derive a learning rate from this."""
+        return sum(self.batch_sizes)
+
+    @property
+    def is_unequal(self) -> bool:
+        return len(set(self.batch_sizes)) > 1
 
     @property
     @override
@@ -125,51 +156,128 @@ class ShareSampler(DistributedSampler[int]):
     @override
     def __iter__(self) -> Iterator[int]:
         self._check_loader()
-        if self._needs_weights and torch.is_grad_enabled():
-            self._guard_weights()
+        STEPS.follow(self)  # it may have been unpickled
+        may_train = torch.is_grad_enabled()
+        if may_train and not self._is_checked:
+            STEPS.check_next(self)
+            if self._lacks_weights and self._whole_passes and STEPS.count == self._first_step and not self._has_hook:
+                self._warn_of_weights()  # the program may have no optimiser of torch's
         self.passes += 1
         whole_batches, last_batch = self._indices()
+        early = MAX_READ_AHEAD * self.batch_size
         self._is_reading = True
         self._has_read_last = False
         try:
-            yield from whole_batches
+            yield from whole_batches[:early]
+            self._is_far_from_last = True
+            yield from whole_batches[early:]
+            self._is_far_from_last = False
             self._has_read_last = bool(last_batch)
             yield from last_batch
+            self._whole_passes += may_train
         finally:
             self._is_reading = False
+            self._is_far_from_last = False
 
     def _indices(self) -> tuple[list[int], list[int]]:
         """Return this rank's samples in the whole batches, and in the short last one."""
         order = torch.arange(self._size, device="cpu")
         if self.shuffle:
-            # All ranks have taken as many weights. Their passes may differ, as when one alone looks at the data.
-            offset = self.epoch if self._has_epochs else self._weights_taken
+            # All ranks have trained as much. Their passes may differ, as when one alone looks at the data.
+            progress = STEPS.count - self._first_step if self.reduction == "sum" else self._weights_taken
+            offset = self.epoch if self._has_epochs else progress
             generator = torch.Generator().manual_seed(self.seed + offset)
             order = torch.randperm(self._size, generator=generator, device="cpu")
-        global_size = sum(self.batch_sizes)
-        whole_size = self._whole_batches * global_size
-        batches = order[:whole_size].view(self._whole_batches, global_size)
+        whole_size = self._whole_batches * self.global_batch_size
+        batches = order[:whole_size].view(self._whole_batches, self.global_batch_size)
         indices: list[int] = torch.split(batches, list(self.batch_sizes), dim=1)[self.rank].flatten().tolist()
         if not self._last_sizes:
             return indices, []
         last = torch.split(order[whole_size:], list(self._last_sizes))[self.rank]
         return indices, last.tolist() or [int(order[0])]
 
+    @without_dynamo
+    def weigh(self, loss: Tensor, samples: int) -> Tensor:
+        """Return a loss with the weight that makes DDP's average over the ranks a mean over the global batch.
+
+        All ranks call this equally often. Under `reduction="sum"` the weight is 1, or 0 for a repeated sample.
+
+        Args:
+            loss: a mean over this rank's batch.
+            samples: the length of that batch.
+
+        Raises:
+            UserError: that is neither this rank's share nor its part of the last batch, or `HookState` has the sampler.
+        """
+        if self._has_hook:
+            raise UserError(_TWO_WEIGHTS)
+        rank = self.rank
+        batches = [self.batch_sizes] if self._whole_batches else []
+        if self._last_sizes:
+            batches.append(self._last_sizes)
+        lengths = [max(1, sizes[rank]) for sizes in batches]
+        if not isinstance(loss, Tensor) or not isinstance(samples, Integral):
+            kinds = f"a {type(loss).__name__} and a {type(samples).__name__}"
+            raise UserError(f"weigh got {kinds}; give it a tensor and a number, as in weigh(loss, len(labels))")
+        if samples not in lengths:
+            expected = " or ".join(map(str, dict.fromkeys(lengths)))
+            raise UserError(
+                f"weigh got {samples} samples, but a batch of rank {rank} has {expected}; give it the mean over one "
+                "whole batch of this sampler, and that batch's length"
+            )
+        self._weights_taken += loss.requires_grad
+        weights = [self._weight(sizes, rank) for sizes in batches if max(1, sizes[rank]) == samples]
+        if self._hides_last_batch:
+            return self._weigh_together(loss, int(samples), weights)
+        return loss * weights[0]
+
+    def _weight(self, sizes: Sequence[int], rank: int) -> float:
+        """Return a rank's weight in a batch with these parts."""
+        if self.reduction == "sum":
+            return min(1, sizes[rank])
+        return sizes[rank] * self.num_replicas / sum(sizes)
+
+    @cached_property
+    def _hides_last_batch(self) -> bool:
+        """Whether some rank's part of the last batch is as long as its share, but needs another weight."""
+        if not self._whole_batches:
+            return False
+        for rank, last_size in enumerate(self._last_sizes):
+            looks_whole = max(1, last_size) == self.batch_sizes[rank]
+            if looks_whole and self._weight(self._last_sizes, rank) != self._weight(self.batch_sizes, rank):
+                return True
+        return False
+
+    def _weigh_together(self, loss: Tensor, samples: int, weights: Sequence[float]) -> Tensor:
+        """Add up the ranks' samples. Only a rank that is in doubt waits for the sum, and never on the host of a GPU.
+
+        Counting would not tell the last batch, since loaders read ahead, and a batch may have several losses.
+        """
+        if max(self.batch_sizes) == 1:
+            raise UserError("with batches of 1, weigh cannot tell a repeated sample; give ShareSampler drop_last=True")
+        total = torch.full((1,), samples, device=loss.device)
+        work: Any = dist.all_reduce(total, async_op=True)
+        if len(weights) == 1 or self._is_far_from_last:
+            return loss * weights[0]
+        work.wait()
+        return torch.where(total[0] == self.global_batch_size, loss * weights[0], loss * weights[1])
+
+    def leave_weights_to_hook(self) -> None:
+        """Note that a hook is going to call `take_weight`, and refuse a second weight."""
+        if self.reduction == "sum" or (self._weights_taken and not self._has_hook):
+            raise UserError(_TWO_WEIGHTS)
+        self._has_hook = True
+
     def take_weight(self, update: int) -> float:
         """Return the hook's factor on this rank's gradient in an update of the current pass, counted from 0.
 
         The hook cannot see which batches an update has. With one each, the count tells when the short one has come.
         """
-        ShareSampler._has_served_a_hook = True
         self._weights_taken += 1
-        self._needs_weights = False
-        if self._guard is not None:
-            self._guard.remove()
-            self._guard = None
         sizes = self.batch_sizes
         if self._has_read_last and update == self._whole_batches:
             sizes = self._last_sizes
-        return sizes[self.rank] * self.num_replicas / sum(sizes)
+        return self._weight(sizes, self.rank)
 
     def _check_loader(self) -> None:
         """Refuse a loader that would not yield this rank's batches. Only the call stack leads to it."""
@@ -196,33 +304,65 @@ class ShareSampler(DistributedSampler[int]):
         if batcher.drop_last and len(has_full_batch) > 1:
             raise UserError("the loader would drop the last batch on only some ranks; give ShareSampler drop_last=True")
 
-    def _guard_weights(self) -> None:
-        """Check the next optimiser step. A count of batches would not do, since loaders read ahead."""
-        if self._guard is None:
-            self._guard = register_optimizer_step_post_hook(
-                self._complain
-            )  # a closure has its backward inside the step
-        elif self.passes > 1:  # the program may have no optimiser of torch's
-            self._complain()
+    @property
+    def _lacks_weights(self) -> bool:
+        return self.is_unequal and self.reduction == "mean" and not self._weights_taken
 
-    def _complain(self, *_: object) -> None:
-        problem = f"no hook weights the gradients of the unequal shares {list(self.batch_sizes)}"
-        if self._is_reading and not ShareSampler._has_served_a_hook:
-            raise UserError(f"{problem}; {_REMEDY}")
-        if not self._has_warned:  # the pass may be a validation
+    @property
+    def _is_training(self) -> bool:
+        """Whether the optimiser's step under way follows from these samples, as far as that is known."""
+        return self._weights_taken > 0 or (self.reduction == "sum" and self._is_reading)
+
+    def check_step(self, samplers: Sequence[ShareSampler], *, is_resumed: bool) -> None:
+        """Check the first optimiser step of a pass. A count of batches would not do, since loaders read ahead.
+
+        Args:
+            samplers: all of this process.
+            is_resumed: whether the optimiser had a state before its first step.
+        """
+        if self._lacks_weights:
+            if self._is_reading and not any(other._weights_taken for other in samplers):
+                raise UserError(f"{self._missing_weights()}; {_REMEDY}")
+            if self._is_reading or not any(other._is_training for other in samplers):  # else it was a validation
+                self._warn_of_weights()
+        if not self._is_training:
+            return
+
+        self._is_checked = True
+        descriptions = values_of_ranks(f"sampler/{self._number}/{self._size}", self.describe())
+        for rank, other in enumerate(descriptions):
+            if other != descriptions[0]:
+                raise UserError(f"rank 0's sampler has {descriptions[0]}, but rank {rank}'s {other}; give all the same")
+        if is_resumed and self.shuffle and not self._has_epochs and self.rank == 0:
+            logger.warning(
+                "warning: the optimiser has been resumed, but ShareSampler has the order of a first epoch; call "
+                "sampler.set_epoch(epoch) before every epoch, or a resume within a later one misses samples"
+            )
+        if 0 in self._last_sizes and not self._weights_taken and self.rank == 0:
+            logger.warning(
+                f"warning: an epoch's last batch has {sum(self._last_sizes)} sample(s) for {self.num_replicas} ranks, "
+                "so a repeated one counts too; pass the loss through sampler.weigh, or give ShareSampler drop_last=True"
+            )
+
+    def _missing_weights(self) -> str:
+        problem = f"nothing weights the loss of the unequal shares {list(self.batch_sizes)}"
+        return f"{problem}, since the hook that has the sampler is not registered" if self._has_hook else problem
+
+    def _warn_of_weights(self) -> None:
+        if not self._has_warned:
             self._has_warned = True
-            logger.warning(f"warning: {problem}; if you train on them, {_REMEDY}")
+            logger.warning(f"warning: {self._missing_weights()}; if you train on them, {_REMEDY}")
 
 
-def _divide(samples: int, batch_sizes: Sequence[int]) -> tuple[int, ...]:
-    """Divide a short batch in proportion to the batch sizes, but first give every rank one sample.
+def divide_batch(samples: int, batch_sizes: Sequence[float]) -> tuple[int, ...]:
+    """Divide a batch in proportion to the batch sizes, but first give every rank one sample.
 
-    >>> _divide(40, [48, 16]), _divide(2, [48, 16]), _divide(1, [16, 48])
+    >>> divide_batch(40, [48, 16]), divide_batch(2, [48, 16]), divide_batch(1, [16, 48])
     ((30, 10), (1, 1), (0, 1))
     """
     sizes = [0] * len(batch_sizes)
 
-    def claim(rank: int) -> tuple[float, int]:
+    def claim(rank: int) -> tuple[float, float]:
         return batch_sizes[rank] / sizes[rank] if sizes[rank] else math.inf, batch_sizes[rank]
 
     for _ in range(samples):

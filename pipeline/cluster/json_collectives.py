@@ -164,7 +164,9 @@ def _tensor(data: bytes, device: torch.device) -> Tensor:
 
 
 def _bytes(tensor: Tensor) -> bytes:
-    return tensor.cpu().numpy().tobytes()
+    data = bytearray(tensor.numel())  # without numpy, which the hook for DDP does not need
+    torch.frombuffer(data, dtype=torch.uint8).copy_(tensor.flatten())
+    return bytes(data)
 
 
 def _checked(length: int, rank: int) -> int:

@@ -21,6 +21,8 @@ from pipeline.errors import UserError
 TRAINER_ENTRY = "heturun.trainer"
 SPLIT_ENTRY = "heturun.split"
 PRELOAD_ENTRY = "heturun.preload"
+DDP_ENTRY = "heturun.ddp_int8"
+OPTION_OF_ENTRY = {TRAINER_ENTRY: "--trainer", SPLIT_ENTRY: "--split", DDP_ENTRY: "--compressor"}
 EXECUTABLE = "--executable"  # the program is looked up on each host's PATH, and names its own interpreter
 
 _HEADER_BYTES = 8192
@@ -92,30 +94,37 @@ def module_of(command: Sequence[str]) -> str | None:
     return command[start + 1]
 
 
-def with_trainer_entry(command: Sequence[str], *, python: str, option: str = "--trainer") -> list[str]:
-    """Return the command that `heturun --trainer` runs. `python` starts one that names no interpreter.
-
-    Args:
-        option: the one that the user has given, for errors.
+def with_entry(command: Sequence[str], entry: str, *, python: str) -> list[str]:
+    """Return a command whose program is run by the module `entry`. `python` starts one that names no interpreter.
 
     Raises:
-        UserError: the command is a launcher, or gives Python neither a script nor a module.
+        UserError: the command gives Python neither a script nor a module.
     """
     command = with_plain_module_option(command)
-    launcher = launcher_in(command)
-    if launcher is not None:
-        raise own_launcher(launcher)
-    if not command or module_of(command) == TRAINER_ENTRY:
+    if not command or module_of(command) == entry:
         return list(command)
     start = program_start(command)
     if start is None:
-        return [python, "-m", TRAINER_ENTRY, EXECUTABLE, *command]
+        return [python, "-m", entry, EXECUTABLE, *command]
     program = list(command[start:])
     if program in ([], ["-m"]) or program[0] == "-c":
         raise UserError(
-            f"{option}: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m MODULE"
+            f"{OPTION_OF_ENTRY[entry]}: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m "
+            "MODULE"
         )
-    return [*command[:start], "-m", TRAINER_ENTRY, *program]
+    return [*command[:start], "-m", entry, *program]
+
+
+def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
+    """Return the command that `heturun --trainer` runs.
+
+    Raises:
+        UserError: the command is a launcher, or as `with_entry`.
+    """
+    launcher = launcher_in(with_plain_module_option(command))
+    if launcher is not None:
+        raise own_launcher(launcher)
+    return with_entry(command, TRAINER_ENTRY, python=python)
 
 
 def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
@@ -135,9 +144,9 @@ def with_split_entry(command: Sequence[str], *, python: str) -> list[str]:
             f"--split: the command starts a launcher of its own ({launcher}), but heturun starts the stages; give it "
             "the program as it runs on one device, as in heturun -w 2 --split python3 train.py"
         )
-    words = with_trainer_entry(command, python=python, option="--split")
-    position = words.index(TRAINER_ENTRY)
-    return [*words[:position], SPLIT_ENTRY, shlex.join(words[position + 1 :])]
+    words = with_entry(command, SPLIT_ENTRY, python=python)
+    start = words.index(SPLIT_ENTRY) + 1
+    return [*words[:start], shlex.join(words[start:])]
 
 
 def with_plain_module_option(command: Sequence[str]) -> Sequence[str]:

@@ -53,6 +53,11 @@ def largest_quantised(specs: Sequence[BucketSpec]) -> int:
     return max((spec.numel for spec in specs if spec.codec == INT8), default=0)
 
 
+def largest_part(groups: HostGroups) -> int:
+    """Return the most elements that are exchanged at once."""
+    return round_up(MAX_BLOCKS, groups.hosts * groups.owners) * BLOCK
+
+
 def exchange_stream(device: torch.device) -> torch.cuda.Stream:
     """Return a new side stream. At normal priority, each small kernel would queue behind the backward's."""
     return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
@@ -74,34 +79,38 @@ class Int8Exchange:
         self._hosts = groups.hosts
         self._replicas = groups.replicas
         self._owners = groups.owners
-        shards = groups.hosts * groups.owners
-        self._part_blocks = min(largest // BLOCK, round_up(MAX_BLOCKS, shards))
+        self._part_blocks = min(largest, largest_part(groups)) // BLOCK
         self._scratch = torch.empty(self._part_blocks, BLOCK, dtype=torch.float32, device=device)
         self._rows = torch.empty(2 * self._part_blocks, ROW_BYTES, dtype=torch.int8, device=device)
 
-    def average(self, bucket: Tensor, codec: str | None) -> None:
-        """Replace a bucket by its mean over the replicas; exactly, unless its codec is int8."""
+    def average(self, bucket: Tensor, codec: str | None, *, is_divided: bool = False) -> None:
+        """Replace a bucket by its mean over the replicas; exactly, unless its codec is int8.
+
+        Args:
+            is_divided: whether the caller has divided it by their number already.
+        """
+        divisor = 1 if is_divided else self._replicas
         if codec != INT8:
-            self._average_exactly(bucket)
+            self._average_exactly(bucket, divisor)
             return
         for blocks in torch.split(bucket.view(-1, BLOCK), self._part_blocks):
-            self._average_blocks(blocks)
+            self._average_blocks(blocks, divisor)
 
-    def _average_exactly(self, bucket: Tensor) -> None:
+    def _average_exactly(self, bucket: Tensor, divisor: int) -> None:
         whole = bucket.unsqueeze(0)
         self._add_inside(whole)
         if self._between is not None and self._local_rank == 0:
-            bucket.div_(self._replicas)  # before the sum, since devices round a division differently
+            bucket.div_(divisor)  # before the sum, since devices round a division differently
             dist.all_reduce(bucket, group=self._between())
         self._pass_on_inside(whole)
 
-    def _average_blocks(self, blocks: Tensor) -> None:
+    def _average_blocks(self, blocks: Tensor, divisor: int) -> None:
         shards = blocks.view(self._owners, -1, BLOCK)
         messages = self._rows[: len(blocks)].view(self._owners, -1, ROW_BYTES)
         self._add_inside(shards)
         if self._between is not None:
             exchange = self._swap if self._hosts == 2 else self._add_in_pieces
-            exchange(shards[self._local_rank], messages[self._local_rank], self._between())
+            exchange(shards[self._local_rank], messages[self._local_rank], self._between(), divisor)
         self._pass_on_inside(messages)
         decode_sum([messages], shards, self._scratch)
 
@@ -123,23 +132,23 @@ class Int8Exchange:
         else:
             _all_gather(shards, self._local_rank, self._inside())
 
-    def _swap(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None) -> None:
+    def _swap(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None, divisor: int) -> None:
         """Fill `message` with the sum of both hosts' messages.
 
         Both get the same bits, since both encode on CPUs or on one vendor's GPUs. Passing both messages on instead
         would spare a rounding, but double the last phase, which is slow over PCIe.
         """
         both = self._rows[-2 * len(shard) :].view(2, -1, ROW_BYTES)
-        encode(shard, both[self._host], self._scratch, divisor=self._replicas)
+        encode(shard, both[self._host], self._scratch, divisor=divisor)
         _all_gather(both, self._host, group)
         decode_sum(both.unbind(), shard, self._scratch)
         encode(shard, message, self._scratch)
 
-    def _add_in_pieces(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None) -> None:
+    def _add_in_pieces(self, shard: Tensor, message: Tensor, group: dist.ProcessGroup | None, divisor: int) -> None:
         """Fill `message` with the sum of all hosts' messages."""
         pieces = message.view(self._hosts, -1, ROW_BYTES)
         received = self._rows[-len(shard) :].view_as(pieces)
-        encode(shard, message, self._scratch, divisor=self._replicas)
+        encode(shard, message, self._scratch, divisor=divisor)
         dist.all_to_all_single(received.view(-1), pieces.view(-1), group=group)
 
         piece_sum = shard[: pieces.shape[1]]

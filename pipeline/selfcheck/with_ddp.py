@@ -50,10 +50,10 @@ class DdpHook(Experiment):
             model = self._build()
             data = self._data()
             sampler = ShareSampler(data, self._shares, shuffle=False)
-            state = HookState(model, sampler=sampler)
+            state = HookState(model)
             ddp = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
             ddp.register_comm_hook(state, comm_hook)
-            updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler))
+            updates = self._train(model, ddp, DataLoader(data, sampler.batch_size, sampler=sampler), sampler)
         # Pretending divides at most one real host in two.
         exact_bytes = STEPS * 2 * hosts * sum(parameter.nbytes for parameter in model.parameters())
         is_compressed = 0 < state.bytes_between_hosts <= LARGEST_SHARE * exact_bytes
@@ -93,13 +93,21 @@ class DdpHook(Experiment):
         inputs = torch.randn(STEPS * sum(self._shares), WIDTH, generator=torch.Generator().manual_seed(0))
         return TensorDataset(inputs, inputs[:, :CLASSES].argmax(dim=1))
 
-    def _train(self, model: nn.Module, wrapped: nn.Module, batches: Iterable[Sequence[Tensor]]) -> dict[str, Tensor]:
+    def _train(
+        self,
+        model: nn.Module,
+        wrapped: nn.Module,
+        batches: Iterable[Sequence[Tensor]],
+        sampler: ShareSampler | None = None,
+    ) -> dict[str, Tensor]:
         """Return the updates."""
         initial = trained_weights(model)
         optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
         for inputs, labels in batches:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(wrapped(inputs.to(self.device)), labels.to(self.device))
+            if sampler is not None:
+                loss = sampler.weigh(loss, len(labels))
             torch.autograd.backward(loss)
             optimizer.step()
         return updates_between(initial, trained_weights(model))

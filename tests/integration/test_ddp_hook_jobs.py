@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import math
 import os
 import subprocess
@@ -20,7 +21,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from heturun.ddp import HookState, ShareSampler, comm_hook
+from pipeline.core.patching import Patch
 from pipeline.errors import UserError
+from pipeline.replicas import int8_mean
+from pipeline.replicas.int8_mean import Int8Exchange
 from pipeline.replicas.rounding_watch import WINDOW
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
@@ -29,7 +33,7 @@ from tests.helpers.netns import two_hosts
 from tests.helpers.plugins.scenarios import scenario
 from tests.helpers.references.codecs import SHAPES, assert_is_mean, gradients_of
 from tests.helpers.scripts import ddp_programs
-from tests.helpers.scripts.ddp_programs import EPOCHS, SAMPLES, Model, make_data, one_process, sgd
+from tests.helpers.scripts.ddp_programs import EPOCHS, SAMPLES, Model, make_data, one_process, relative_error, sgd
 
 RANKS = 4
 
@@ -131,33 +135,111 @@ def test_one_host_gets_the_bits_of_ddp_and_sparse_gradients_are_exact_between_ho
 
 
 @scenario("2x2")
-@pytest.mark.parametrize("shares", [[48, 16, 7, 1], [100, 100, 100, 25]], ids=["long tail", "tail of two"])
-def test_unequal_shares_equal_one_process_on_each_sample_once(shares):
+@pytest.mark.parametrize(("hosts", "dtype"), [("aabb", torch.float32), ("abcc", torch.float64)])
+def test_a_large_bucket_is_copied_in_pieces_which_changes_no_bit(hosts, dtype):
+    shapes = {"first": (301, 211), "vector": (5000,), "second": (299, 203), "head": (3, 5)}
+    with process_group(hosts) as rank:
+        generator = torch.Generator().manual_seed(rank)
+        gradients = {name: torch.randn(shape, generator=generator).round().to(dtype) for name, shape in shapes.items()}
+        means = []
+        for blocks in (int8_mean.MAX_BLOCKS, 12):
+            model = GivenGradients(shapes).to(dtype)
+            with (
+                mock.patch.object(int8_mean, "MAX_BLOCKS", blocks),
+                mock.patch.object(Int8Exchange, "average", autospec=True, side_effect=Int8Exchange.average) as average,
+            ):
+                wrapped = hooked(model)
+                wrapped(gradients).backward()
+            means.append(model.take_gradients())
+    assert max(call.args[1].untyped_storage().nbytes() for call in average.call_args_list) == 12 * 256 * dtype.itemsize
+    torch.testing.assert_close(*means, rtol=0, atol=0)
+
+
+@scenario("2x2")
+def test_fp16_gradients_whose_sum_would_overflow_have_their_mean():
+    shapes = {"matrix": (512, 256), "bias": (7,)}
     with process_group("aabb"):
+        model = GivenGradients(shapes).half()
+        wrapped = hooked(model)
+        wrapped({name: torch.full(shape, 40_000).half() for name, shape in shapes.items()}).backward()
+    for mean in model.take_gradients().values():
+        torch.testing.assert_close(mean, torch.full_like(mean, 40_000), rtol=0.002, atol=0)
+
+
+@scenario("2x2")
+@pytest.mark.parametrize("given", ["wrapper", "model before", "model after", "container"])
+def test_the_ranks_connect_in_the_first_training_forward_and_a_sub_group_is_refused(given):
+    def wrap(**options):
+        model = Model()
+        state = HookState(model) if given == "model before" else None
+        wrapped = DistributedDataParallel(model, **options)
+        argument = {"wrapper": wrapped, "container": nn.Sequential(wrapped)}.get(given, model)
+        wrapped.register_comm_hook(state or HookState(argument), comm_hook)
+        return wrapped
+
+    with process_group("aabb") as rank, logged_lines() as lines, mock.patch.object(Patch, "check") as patching:
+        batch = make_data()[:2]
+        wrapped = wrap()
+        if rank == 0:
+            with torch.no_grad():
+                wrapped(*batch)
+        assert not lines
+        loss = wrapped(*batch)
+        assert ("heturun's hook sends int8 between 2 hosts" in lines) == (rank == 0)
+        loss.backward()
+        assert not patching.called
+
+        half, _ = dist.new_subgroups(2)
+        with pytest.raises(UserError, match="give DDP no process_group of only some"):
+            wrap(process_group=half)(*batch)
+        with pytest.raises(UserError, match="give DDP no process_group of only some"):
+            wrapped = wrap(process_group=half)
+            wrapped.forward(*batch).backward()
+
+
+@scenario("2x2")
+def test_containers_of_one_name_are_told_apart_by_their_node_rank():
+    with process_group([""] * RANKS) as rank, logged_lines() as lines:
+        os.environ["NODE_RANK"] = str(rank // 2)  # until the group ends
+        hooked(Model())(*make_data()[:2])
+    assert rank or "heturun's hook sends int8 between 2 hosts" in lines
+
+
+@scenario("2x2")
+@pytest.mark.parametrize(
+    ("shares", "compressor"),
+    [([48, 16, 7, 1], "none"), ([100, 100, 100, 25], "none"), ([48, 16, 7, 1], "int8")],
+    ids=["long tail", "tail of two", "int8"],
+)
+def test_unequal_shares_equal_one_process_on_each_sample_once(shares, compressor):
+    with process_group("aabb") as rank, logged_lines() as lines:
         data = make_data()
         sampler = ShareSampler(data, shares, shuffle=False)
         model = Model()
-        wrapped = hooked(model, sampler=sampler, compressor="none")
+        wrapped = hooked(model, sampler=sampler, compressor=compressor)
         optimizer = sgd(model)
         for _ in range(EPOCHS):
             for batch in DataLoader(data, sampler.batch_size, sampler=sampler):
                 optimizer.zero_grad()
                 wrapped(*batch).backward()
                 optimizer.step()
-    torch.testing.assert_close(model.state_dict(), one_process(torch.arange(SAMPLES).split(sum(shares)) * EPOCHS))
+    warnings = [line for line in lines if line.startswith("warning")]
+    assert ["assumes that the loss is a mean" in line for line in warnings] == [True] * (rank == 0)
+    expected = one_process(torch.arange(SAMPLES).split(sum(shares)) * EPOCHS)
+    assert relative_error(model.state_dict(), expected) < (0.02 if compressor == "int8" else 1e-4)
 
 
 @scenario("2x2")
 def test_shares_that_no_hook_weights_or_that_differ_between_ranks_are_refused():
-    as_in_a_new_process = mock.patch.object(ShareSampler, "_has_served_a_hook", False)
-    with process_group("aabb") as rank, as_in_a_new_process:
+    gc.collect()  # the samplers of earlier scenarios
+    with process_group("aabb") as rank:
         data = make_data()
         sampler = ShareSampler(data, [6, 2, 2, 2])
         model = Model()
         state = HookState(model, sampler=sampler)
         batches = iter(DataLoader(data, sampler.batch_size, sampler=sampler))
         DistributedDataParallel(model)(*next(batches)).backward()
-        with pytest.raises(UserError, match=r"no hook weights the gradients of the unequal shares \[6, 2, 2, 2\]"):
+        with pytest.raises(UserError, match=r"unequal shares \[6, 2, 2, 2\], since the hook .* is not registered"):
             sgd(model).step()
 
         wrapped = DistributedDataParallel(model)
@@ -186,8 +268,7 @@ def test_ddp_accelerate_and_lightning_train_with_the_hook_and_the_sampler_on_two
             agents.append(agent)
         assert all(agent.wait(600) == 0 for agent in agents), (tmp_path / "log").read_text()[-6000:]
 
-    initial = Model().state_dict()
-    gradient_bytes = sum(weight.nbytes for weight in initial.values())
+    gradient_bytes = sum(weight.nbytes for weight in Model().parameters())
     for program in ddp_programs.PROGRAMS:
         for compressor, share in {"int8": 0.26, "none": 1}.items():
             print(program, compressor)
@@ -203,6 +284,4 @@ def test_ddp_accelerate_and_lightning_train_with_the_hook_and_the_sampler_on_two
             sent = large["sent_bytes"]
             assert (sent[-1] - sent[1]) / (len(sent) - 2) / gradient_bytes == pytest.approx(share, rel=0.15)
             torch.testing.assert_close(large["weights"], small["weights"], rtol=0, atol=0)
-            for name, expected in one_process(batches).items():
-                error = (large["weights"][name] - expected).norm() / (expected - initial[name]).norm()
-                assert error < (0.02 if compressor == "int8" else 1e-4), name
+            assert relative_error(large["weights"], one_process(batches)) < (0.02 if compressor == "int8" else 1e-4)

@@ -22,7 +22,7 @@ FUNCTION_MAKERS = ("partial", "partialmethod", "MethodType", "property", "static
 # File -> attributes that only look like patches.
 NO_PATCHES = {
     # of heturun's own objects
-    "api/ddp_sampler.py": "_has_served_a_hook",
+    "api/ddp_speeds.py": "_has_reported",
     "hf_trainer/batches.py": "*",
     "hf_trainer/checks.py": "*",
     "hf_trainer/evaluation_steps.py": "*",

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from pipeline.core.all_reduce_codecs import BLOCK
-from pipeline.sync.compression.int8 import MAX_LEVEL
+
+MAX_LEVEL = 127  # not taken from `int8.py`, since the hook for DDP must import without numpy
 
 
 def is_quantised(shape: Sequence[int], dtype: torch.dtype, exact_limit: int = 0) -> bool:

@@ -61,6 +61,12 @@ def one_process(batches):
     return model.state_dict()
 
 
+def relative_error(weights, expected):
+    """Return the largest error of a parameter, as a share of how far it has moved."""
+    initial = Model().state_dict()
+    return max((weights[name] - value).norm() / (value - initial[name]).norm() for name, value in expected.items())
+
+
 def with_ddp(model, data, compressor):
     model = nn.parallel.DistributedDataParallel(model)
     sampler = ShareSampler(data, SHARES)

@@ -1,6 +1,9 @@
 """`ShareSampler` and the arguments of `HookState`, with torch's fake process group."""
 
+import copy
+import gc
 import pickle
+import threading
 from contextlib import contextmanager
 from itertools import chain
 
@@ -9,11 +12,20 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.testing._internal.distributed.fake_pg import FakeStore
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+import heturun
 from heturun.ddp import HookState, ShareSampler, comm_hook
+from pipeline.api.ddp_steps import STEPS
 from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
+
+
+@pytest.fixture(autouse=True)
+def _without_earlier_samplers():
+    """A sampler that has trained tells the others that they may be for validation, for as long as it exists."""
+    if STEPS._samplers:
+        gc.collect()
 
 
 @contextmanager
@@ -85,18 +97,122 @@ def test_a_loader_that_would_give_the_ranks_unequal_numbers_of_batches_is_refuse
         assert len(batches_of(ShareSampler(range(12), [6, 2]), drop_last=True)) == 1
 
 
-def test_shares_without_weights_that_may_have_served_a_validation_get_one_warning():
-    optimizer = torch.optim.SGD(nn.Linear(2, 2).parameters())
+def train(sampler, optimizer, *, weighs=True):
+    """Return the batches of a pass with a step after each."""
+    (parameter,) = optimizer.param_groups[0]["params"]
+    batches = []
+    for batch in DataLoader(sampler.dataset, sampler.batch_size, sampler=sampler):
+        loss = sampler.weigh(parameter.sum(), len(batch)) if weighs else parameter.sum()
+        loss.backward()
+        optimizer.step()
+        batches.append(batch.tolist())
+    return batches
+
+
+def make_optimizer(kind=torch.optim.SGD, **options):
+    return kind([nn.Parameter(torch.zeros(1))], **options)
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+def test_epochs_reshuffle_without_a_hook_and_alike_on_a_rank_that_looks_at_the_data(reduction):
+    epochs = [[], []]
+    for rank in range(2):
+        sampler = ShareSampler(range(64), [6, 2], reduction=reduction)
+        optimizer = make_optimizer()
+        with as_rank(rank), logged_lines() as lines:
+            for epoch in epochs:
+                looks = [iter(sampler) for _ in range(2 * rank)]
+                assert all(next(look) < 64 for look in looks)
+                epoch += chain(*train(sampler, optimizer, weighs=reduction == "mean"))
+        assert not lines
+    assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(64))
+    assert epochs[0] != epochs[1]
+
+
+def test_shares_without_weights_raise_but_get_one_warning_if_they_may_have_served_a_validation():
+    optimizer = make_optimizer()
     sampler = ShareSampler(range(16), [6, 2])
     with as_rank(0), logged_lines() as lines:
         batches_of(sampler)
         optimizer.step()
         assert not lines
-        list(sampler)
-        optimizer.step()
-        optimizer.step()
-        sampler.take_weight(0)
-    assert len(lines) == 1 and "no hook weights the gradients of the unequal shares [6, 2]" in lines[0]
+        for _ in range(2):
+            list(sampler)
+            optimizer.step()
+        with pytest.raises(UserError, match=r"nothing weights the loss .* sampler.weigh.* reduction="):
+            train(sampler, optimizer, weighs=False)
+    assert len(lines) == 1 and "nothing weights the loss of the unequal shares [6, 2]" in lines[0]
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+def test_a_validation_with_gradients_enabled_between_the_epochs_gets_no_warning(reduction):
+    optimizer = make_optimizer()
+    training = ShareSampler(range(16), [6, 2], reduction=reduction)
+    validation = ShareSampler(range(8), [6, 2])
+    with as_rank(0), logged_lines() as lines:
+        for _ in range(3):
+            list(validation)
+            train(training, optimizer, weighs=reduction == "mean")
+    assert not lines
+
+
+@pytest.mark.parametrize("options", [{"kind": torch.optim.Adam}, {"momentum": 0.9}], ids=["Adam", "SGD"])
+@pytest.mark.parametrize("sets_epoch", [False, True])
+def test_a_resume_without_set_epoch_gets_a_warning(options, sets_epoch):
+    first = make_optimizer(**options)
+    resumed = make_optimizer(**options)
+    with as_rank(0), logged_lines() as lines:
+        train(ShareSampler(range(16), [6, 2]), first)
+        resumed.load_state_dict(first.state_dict())
+        sampler = ShareSampler(range(16), [6, 2])
+        if sets_epoch:
+            sampler.set_epoch(1)
+        train(sampler, resumed)
+    assert ["call sampler.set_epoch" in line for line in lines] == [True] * (not sets_epoch)
+
+
+@pytest.mark.parametrize("weighs", [False, True])
+def test_a_sum_that_would_count_a_repeated_sample_gets_a_warning(weighs):
+    with as_rank(0), logged_lines() as lines:
+        train(ShareSampler(range(17), [6, 2], reduction="sum"), make_optimizer(), weighs=weighs)
+    assert ["a repeated one counts too" in line for line in lines] == [True] * (not weighs)
+
+
+def test_a_loss_cannot_get_the_weight_of_both_the_sampler_and_the_hook():
+    loss = torch.ones((), requires_grad=True)
+    hooked, weighed = (ShareSampler(range(16), [6, 2]) for _ in range(2))
+    with as_rank(0):
+        state = HookState(nn.ReLU(), sampler=hooked)
+        with pytest.raises(UserError, match="leave out sampler="):
+            hooked.weigh(loss, 6)
+        assert weighed.weigh(loss, 6) == 1.5
+        for other in (weighed, ShareSampler(range(16), [6, 2], reduction="sum")):
+            with pytest.raises(UserError, match="leave out sampler="):
+                state.sampler = other
+
+
+def test_a_copy_of_the_model_holds_no_data():
+    data = TensorDataset(torch.zeros(100_000))
+    with as_rank(0):
+        model = nn.parallel.DistributedDataParallel(nn.Linear(2, 2), init_sync=False)
+        model.register_comm_hook(HookState(model, sampler=ShareSampler(data, [6, 2])), comm_hook)
+        data.lock = threading.Lock()  # it cannot be copied
+        assert len(pickle.dumps(model)) < 20_000
+        assert torch.equal(copy.deepcopy(model).module.weight, model.module.weight)
+
+
+def test_the_optimisers_lose_their_hooks_with_the_last_sampler():
+    sampler = ShareSampler(range(16), [6, 2])
+    before = STEPS.count
+    make_optimizer().step()
+    del sampler
+    make_optimizer().step()
+    assert STEPS.count == before + 1
+
+
+def test_the_module_is_an_attribute_of_the_package(monkeypatch):
+    monkeypatch.delattr(heturun, "ddp")
+    assert heturun.ddp.ShareSampler is ShareSampler
 
 
 @pytest.mark.parametrize(
@@ -107,6 +223,11 @@ def test_shares_without_weights_that_may_have_served_a_validation_get_one_warnin
         (lambda: ShareSampler(range(8), [4, 0]), "a positive batch size per rank"),
         (lambda: ShareSampler(range(8), [0.75, 0.25]), "a positive batch size per rank"),
         (lambda: ShareSampler(range(8), [3, 2, 1]).batch_size, "3 batch sizes for 2 ranks"),
+        (lambda: ShareSampler(range(8), [3, 2], reduction="none"), 'give "mean" or "sum"'),
+        (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), 8), "8 samples, but .* rank 0 has 6 or 3"),
+        (lambda: ShareSampler(range(12), [6, 2]).weigh(torch.ones(()), torch.ones(6)), "a tensor and a number"),
+        (lambda: ShareSampler(range(3), [1, 1]).weigh(torch.ones(()), 1), "cannot tell a repeated sample"),
+        (lambda: comm_hook(HookState(nn.ReLU()), (None, None)), "python_reducer"),
         (lambda: HookState(None), "give it the model"),
         (lambda: HookState(nn.ReLU(), compressor="bf16"), 'give "int8", or "none"'),
         (lambda: HookState(nn.ReLU(), sampler=DistributedSampler(range(8))), "give a ShareSampler"),

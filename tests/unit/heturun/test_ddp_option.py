@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 
 import pytest
 import yaml
@@ -65,6 +66,9 @@ def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys)
         ("--launcher threads python3 train.py", "one for every rank"),
         ("torchrun train.py", r"launcher of its own \(torchrun\)"),
         ("accelerate launch train.py", r"launcher of its own \(accelerate launch\)"),
+        ("accelerate launch train.py", "--env ACCELERATE_MIXED_PRECISION=bf16"),
+        ("--compressor bf16 python3 train.py", "has only int8"),
+        ("--compressor int8 python3 -c pass", "--compressor: python3 is given no script or module"),
         ("train.py", "write python3 train.py"),
         ("", "nothing to run"),
     ],
@@ -72,6 +76,27 @@ def test_a_batch_script_and_a_manifest_start_the_program_as_it_was_typed(capsys)
 def test_what_does_not_go_with_it_is_refused(words, message):
     with pytest.raises(UserError, match=message):
         planned(["-w", "2", "--ddp", *words.split()])
+
+
+@pytest.mark.parametrize(
+    ("typed", "run"),
+    [
+        ("python3 -u train.py --compressor x", "python3 -u -m heturun.ddp_int8 train.py --compressor x"),
+        ("env A=1 python3 train.py", "env A=1 python3 -m heturun.ddp_int8 train.py"),
+        ("python3 -mtuning.train", "python3 -m heturun.ddp_int8 -m tuning.train"),
+        ("tune a=1", f"{sys.executable} -m heturun.ddp_int8 --executable tune a=1"),
+    ],
+)
+def test_the_compressor_puts_its_module_before_the_program(typed, run, capsys):
+    words = ["-c", "cluster.yml", "--ddp", "--compressor", "int8", *typed.split()]
+    assert " ".join(planned(words)[1].command) == run
+    assert main(["--print", "slurm", *words]) == 0
+    assert f" --ddp {run} &" in capsys.readouterr().out
+
+
+def test_the_compressor_of_another_job_belongs_after_its_script():
+    with pytest.raises(UserError, match="needs --ddp; for any other job, put it after the script"):
+        planned(["-w", "2", "--compressor", "int8", "python3", "train.py"])
 
 
 def test_torchs_error_about_the_missing_address_is_recognised(monkeypatch):

@@ -1,0 +1,38 @@
+"""Finds the `DistributedDataParallel` objects of a program, and reads their state. Nothing here patches torch."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+
+def existing_wrappers() -> list[DistributedDataParallel]:
+    """Return all of this process. A model has no reference to its wrapper, so this looks at every object."""
+    wrappers = [each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel)]
+    return [wrapper for wrapper in wrappers if hasattr(wrapper, "reducer")]
+
+
+def when_wrapping(callback: Callable[[DistributedDataParallel, nn.Module], None]) -> RemovableHandle:
+    """Call `callback` with each later wrapper and its model. The wrapper has its group by then, but no reducer."""
+
+    def on_registration(parent: nn.Module, name: str, child: nn.Module) -> None:
+        if isinstance(parent, DistributedDataParallel) and name == "module" and not hasattr(parent, "reducer"):
+            callback(parent, child)
+
+    return register_module_module_registration_hook(on_registration)
+
+
+def hook_name(wrapper: DistributedDataParallel) -> str | None:
+    """Return the name of its communication hook. Its own list lacks built-in ones, and in a copy has the original's."""
+    name: str | None = wrapper._get_ddp_logging_data().get("comm_hook")  # type: ignore[no-untyped-call]
+    return name
+
+
+def may_join(wrapper: DistributedDataParallel) -> bool:
+    """Return whether a rank that has run out of data may follow the others' backward passes without a forward pass."""
+    return bool(wrapper._join_config.enable)
