@@ -29,8 +29,9 @@ the metrics after the release has resumed the job and run it to its end. `stoppe
 the same images, and also leave the weights at that end, in finished.safetensors. Their mid_epoch/ has the journal.
 b7731d82/torch_2_16 holds the last checkpoint of `stopped_zb_h1` and its export, from a resume under torch 2.16.
 
-The runs `tally_stream`, `tally_trainer` and `tally_int8` of tally_script.py get SIGTERM too. They leave mid_epoch/, and
-finished.safetensors from the release's own resume.
+The runs `tally_KIND` of tally_script.py get SIGTERM too. They leave mid_epoch/, and finished.safetensors from the
+release's own resume. The launcher of `tally_replan` is killed instead, so the snapshots in state/ are newer than
+the checkpoint in mid_epoch/, which also has replan-job.json.
 
 `half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials.
 
@@ -107,7 +108,9 @@ PRESET_JOBS = {
     ),
 }
 TALLY_SCRIPT = "tally_script.py"
+LINK = "mid_epoch/replan-job.json"
 TALLY_VARIABLES = {"HETURUN_ARGS": "--placement 1x2", "HETURUN_PRETEND_HOSTS": "2"}
+TALLY_REPLAN_FLAGS = "--placement 1x2 --checkpoint mid_epoch --resume --snapshot-every 1s"
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -161,6 +164,7 @@ TRAININGS = {
     "3738643f": {},
     "b7731d82": {},
     "adca23ca": {},
+    "be493c85": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
@@ -170,6 +174,7 @@ OTHER_STOPPED_RUNS = {
     "3738643f": ("stopped_preset",),
     "b7731d82": ("stopped_zb_h1", "stopped_powersgd"),
     "adca23ca": ("tally_stream", "tally_trainer", "tally_int8", "half_compare"),
+    "be493c85": ("tally_predict", "tally_overlap", "tally_replan"),
 }
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
@@ -208,6 +213,7 @@ OTHERS = {
     "3738643f": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "b7731d82": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "adca23ca": {},
+    "be493c85": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -222,7 +228,14 @@ def preset_command(name: str, python: str = "python3") -> list[str]:
 
 def tally_command(kind: str, python: str = "python3") -> list[str]:
     """Return the words behind `heturun` that start or continue a job of tally_script.py."""
-    return ["-w", "2", "--launcher", "local", python, TALLY_SCRIPT, kind]
+    replan = ["--replan"] if kind == "replan" else []
+    return ["-w", "2", "--launcher", "local", *replan, python, TALLY_SCRIPT, kind]
+
+
+def tally_variables(kind: str) -> dict[str, str]:
+    """Return the environment of a job of tally_script.py."""
+    flags = {"predict": "--placement 2x1", "overlap": "--placement 1x2 --preduce", "replan": TALLY_REPLAN_FLAGS}
+    return {"HETURUN_ARGS": flags[kind]} if kind in flags else TALLY_VARIABLES
 
 
 def check_out(release: str, folder: Path) -> None:
@@ -355,10 +368,34 @@ class Release:
     def stop_tally(self, kind: str, target: Path) -> None:
         """Stop a job of tally_script.py, keep its checkpoint, and resume it for the weights at its end."""
         held = self.checkout / "held"
-        self.stop_when(held.exists, *tally_command(kind), **TALLY_VARIABLES)
+        self.stop_when(held.exists, *tally_command(kind), **tally_variables(kind))
         held.unlink()
         shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch", ignore=shutil.ignore_patterns(".*lock*"))
-        self.heturun(*tally_command(kind), **TALLY_VARIABLES)
+        self.heturun(*tally_command(kind), **tally_variables(kind))
+        shutil.move(self.checkout / "finished.safetensors", target)
+        shutil.rmtree(self.checkout / "mid_epoch")
+
+    def kill_replanned_tally(self, target: Path) -> None:
+        """Kill the launcher of a job that has taken snapshots, keep what it has left, and resume it."""
+        hold = self.checkout / "hold"
+        held = self.checkout / "held"
+        hold.touch()
+        with tempfile.TemporaryDirectory() as temporary:
+            variables = {"TMPDIR": temporary, **tally_variables("replan")}
+            launcher = self.start(*tally_command("replan"), **variables)
+            while launcher.poll() is None and not (held.exists() and Path(self.checkout, LINK).exists()):
+                time.sleep(0.01)
+            time.sleep(1)  # for the last snapshot to be written
+            launcher.kill()
+            launcher.wait()
+            time.sleep(5)  # for its service to exit
+            hold.unlink()
+            held.unlink()
+            (stored_job,) = Path(temporary).rglob("job.json")
+            needless = shutil.ignore_patterns("*lock*")
+            shutil.copytree(stored_job.parent, target / "state", ignore=needless)
+            shutil.copytree(self.checkout / "mid_epoch", target / "mid_epoch", ignore=needless)
+            self.heturun(*tally_command("replan"), **variables)
         shutil.move(self.checkout / "finished.safetensors", target)
         shutil.rmtree(self.checkout / "mid_epoch")
 
@@ -417,6 +454,8 @@ def main() -> None:
                 release.train_on_parquet(target)
             elif name == "half_compare":
                 release.stop_comparison(target)
+            elif name == "tally_replan":
+                release.kill_replanned_tally(target)
             elif name.startswith("tally_"):
                 release.stop_tally(name.removeprefix("tally_"), target)
             elif name in PRESET_JOBS:

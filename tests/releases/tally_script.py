@@ -1,6 +1,6 @@
 """A user's script whose weights show which sample each update has trained, for make_fixtures.py and its tests.
 
-    python tally_script.py stream|trainer|int8      heturun's flags go into HETURUN_ARGS
+    python tally_script.py stream|trainer|int8|predict|overlap|replan      heturun's flags go into HETURUN_ARGS
 
 An update adds a share of its learning rate to the `tally` of each of its samples, and no two updates have the same
 rate. The script saves to mid_epoch/, resumes from there, and exports to finished.safetensors. From its forward pass
@@ -73,6 +73,12 @@ def fit(model, data, **options):
     result.export("finished.safetensors")
 
 
+def fit_slowly(model, data, **options):
+    """Train for long enough that snapshots are taken before the job is held."""
+    model.register_forward_hook(lambda *_: time.sleep(0.2 if Path("hold").exists() else 0))
+    fit(model, data, **options)
+
+
 def train_with_trainer():
     import transformers
 
@@ -97,6 +103,13 @@ def main(kind):
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
         fit(Tallying(160), ROWS, batch_size=BATCH_SIZE, compressor="int8")  # too large to travel exactly
+    elif kind == "predict":
+        options = {"pipeline": "pipedream", "predict_weights": True, "accumulate": 2}
+        fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, **options)
+    elif kind == "overlap":
+        fit(Tallying(8), ROWS, batch_size=BATCH_SIZE, overlap_sync=True)
+    elif kind == "replan":
+        fit_slowly(Tallying(8), ROWS, batch_size=BATCH_SIZE)
     else:
         train_with_trainer()
 
