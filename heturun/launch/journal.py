@@ -118,16 +118,22 @@ class Journal:
         last_command = ""
         has_ended = True
         known_saves = set()
+        continued = False  # before another command that has not trained
         for entry in filter(None, map(Entry.from_line, lines)):
             self._remember(entry)
             if entry.topic is Topic.COMMAND:
                 last_command = entry.text
+                continued = self.continues
             elif entry.topic in (Topic.SAVE, Topic.RESUME):
                 known_saves.add(Path(entry.text).name)
             if last_command != command or (entry.topic is Topic.END and not INTERRUPTED.match(entry.text)):
                 self.continues = False
             elif entry.topic is Topic.TRAINING:
                 self.continues = True
+            if entry.topic is Topic.TRAINING:
+                continued = False
+            elif entry.topic is Topic.END and last_command != command:  # it was refused, and has changed nothing
+                self.continues = continued
             has_ended = entry.topic is Topic.END
             reached = REACHED.search(entry.text)
             if reached is not None:
@@ -141,6 +147,11 @@ class Journal:
             if self._step:
                 text += f"; training had reached step {self._step}"
             self.add(Topic.FAULT, text)
+
+    @property
+    def reached_step(self) -> int:
+        """The last step that the job has made, also under an earlier launcher; 0 if that is unknown."""
+        return self._step
 
     def kept_checkpoint(self, directory: str | Path) -> str | None:
         """Return the last checkpoint of a job that runs in `directory`, unless somebody has removed it."""

@@ -11,7 +11,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
@@ -56,6 +56,7 @@ class ScriptOptions:
         resume_from: that directory.
         outputs: the path of each of `OUTPUT_FLAGS` that is given.
         preset: the file of --preset, whose flags count here unless others override them.
+        flags: all that are in effect, as `flag_values` gives them.
     """
 
     placement: str | None
@@ -76,6 +77,7 @@ class ScriptOptions:
     outputs: Mapping[str, str]
     requires_encryption: bool
     preset: Preset | None = None
+    flags: Mapping[str, str | None] = field(default_factory=dict)
 
     @classmethod
     def parse(
@@ -125,6 +127,7 @@ class ScriptOptions:
             outputs={name: path for name in OUTPUT_FLAGS if (path := flags.get(name)) is not None},
             requires_encryption="--require-encryption" in flags,
             preset=preset,
+            flags=flags,
         )
 
 
@@ -132,13 +135,13 @@ def _kvstore(flags: Mapping[str, str | None]) -> str | None:
     return next((flags[name] for name in STORE_OPTIONS if flags.get(name) is not None), None)
 
 
-def _value_of(flags: Mapping[str, str | None], field: str) -> str | bool | None:
+def _value_of(flags: Mapping[str, str | None], name: str) -> str | bool | None:
     """Return the value of an option that may choose the synchroniser."""
-    if field in SWITCHES:
-        return option(field) in flags
-    if field == "kvstore":
+    if name in SWITCHES:
+        return option(name) in flags
+    if name == "kvstore":
         return _kvstore(flags)
-    return flags.get(option(field))
+    return flags.get(option(name))
 
 
 def _preset_of(command: Sequence[str], name: str | None, env: Mapping[str, str | None]) -> Preset | None:

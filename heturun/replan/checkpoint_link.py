@@ -1,49 +1,53 @@
-"""How the same command finds its unfinished job without a key file: the --checkpoint directory names it.
+"""How a command finds its unfinished job without a key file: the --checkpoint directory names it.
 
     DIR/replan-job.json ── the key's digest ──► this host's private state directory ──► the key, and the job's record
 
     the first that applies                                 the launcher
     another launcher or its services still run             begins a job under a new key
-    DIR is a copy, or this host has no state of that job   likewise
-    no --resume, or --start-afresh                         begins a job under the same key
-    the version, the command or the hosts differ           likewise
+    DIR is a copy                                          likewise
+    --start-afresh                                         begins a job under the same key
     DIR's newest checkpoint is not the job's last          likewise
     the command rolls back, and has not saved since        likewise
+    this host has no record of the job                     resumes the checkpoint, or refuses if there is none
+    no --resume, or it names another run                   refuses, unless the checkpoint is as new as the snapshots
     otherwise                                              continues the job
 
-The workers compare the model, the data and the options, as at any relaunch. If those differ, a job begins under the
-same key too. Such a job leaves the earlier snapshots alone until it has finished, and then deletes them with its own.
+The workers of a continued job resume its snapshot by the rules of a checkpoint (`pipeline/checkpointing/resume.py`), so
+options may change. A new job leaves the earlier snapshots alone until it has finished, and then deletes them too.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from heturun.launch.journal import Journal
 from heturun.launch.journal_file import JournalFile
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.script_options import ScriptOptions, uses_api
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.state import KEY_FILE, SavedState, saved_states
-from heturun.replan.host.stored_job import StoredJob, job_name, job_to_continue
-from pipeline.checkpointing.directory import find_latest
+from heturun.replan.host.stored_job import LINK_FILE, StoredJob, job_name, job_to_continue
+from pipeline.checkpointing.directory import find_latest, head_of
 from pipeline.cluster.version_check import version_info
+from pipeline.core.attempt import OPTIONS_OF_HOST
 from pipeline.core.deadlines import DEADLINES
-from pipeline.core.extra_arguments import ADDED_ARGS, TRIAL, USER_ARGS, arguments_in, is_switched_on
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 
-NAME = "replan-job.json"
 ENDING_S = DEADLINES.member_silent_s + 5.0  # for the services of a lost launcher to notice that, and to exit
 POLL_S = 0.2
 DISK_S = 3.0  # the launcher waits no longer for a disk that hangs
+AFRESH = "or give --start-afresh to train without them"
 
 
 class LinkFile(NamedTuple):
@@ -52,72 +56,100 @@ class LinkFile(NamedTuple):
     Attributes:
         key_digest, run: name the job.
         directory: the real path of the --checkpoint directory.
-        command: a digest of the command, its layout and its hosts.
         checkpoint: the name of the directory's newest one when the file was written; "" if it had none.
+        origin: the real path that the job's first command gave to --resume, or ""; None if release 0.8.0 wrote it.
     """
 
     key_digest: str
     run: str
     directory: str
-    command: str
     checkpoint: str
+    origin: str | None = None
+
+
+def options_of(plan: ProcessPlan) -> ScriptOptions | None:
+    """Return the options of a job that trains with --checkpoint. A Trainer and a trial resume by their own rules."""
+    script = plan.training_script
+    if (script is not None and script.uses_trainer) or is_switched_on(plan.env, TRIAL):
+        return None
+    call = script.api_call() if script is not None and uses_api(plan.command) else None
+    options = ScriptOptions.parse(plan.command, plan.env, call=call)
+    if options.checkpoint is None or "--evaluate" in options.flags:
+        return None
+    return options
+
+
+def planning_inputs(plan: ProcessPlan, options: ScriptOptions) -> dict[str, Any]:
+    """Return all of a command that may shape its layout, as JSON values."""
+    assert plan.placement is not None
+    ignored = {"--resume", *map(option, OPTIONS_OF_HOST)}
+    flags = {}
+    for name, value in options.flags.items():
+        is_switch = value is None or value.startswith("--")
+        if name not in ignored:
+            flags[name] = None if is_switch else value
+    hosts = [[node.host, node.workers] for node in plan.cluster.nodes]
+    return {"flags": flags, "placement": plan.placement.to_json(), "hosts": hosts}
+
+
+def newest_checkpoint(directory: Path) -> Path | None:
+    """Return the newest checkpoint in a directory; None if it has none, or cannot be read."""
+    with suppress(OSError):  # the workers report that
+        return find_latest(directory)
+    return None
 
 
 class CheckpointLink:
     """Finds the job that a --checkpoint directory names, and names the running one there. `note` prints a line.
 
     Attributes:
+        directory: the real path of the --checkpoint directory.
+        inputs: the command's `planning_inputs`.
         resumes: whether the command has --resume.
+        rolls_back: whether that names a checkpoint inside the directory.
         key: that of an earlier job in the directory, once `find` has found one that has stopped.
         job: that job, if it is to be continued.
+        keeps_plan: whether the layout and the speeds that it has stored hold for this command.
         is_written: whether the directory names the running job.
     """
 
-    def __init__(self, directory: Path, command: str, options: ScriptOptions, note: Callable[[str], object]) -> None:
-        self._directory = directory.resolve()
-        self._command = command
+    def __init__(self, plan: ProcessPlan, options: ScriptOptions, note: Callable[[str], object]) -> None:
+        assert options.checkpoint is not None
+        self.directory = Path(plan.directory, options.checkpoint).resolve()
+        self.inputs = planning_inputs(plan, options)
         self._note = note
-        self._rolls_back = options.resume_from is not None and (
-            Path(options.resume_from).resolve().parent == self._directory
-        )
+        origin = self.directory
+        if options.resume_from is not None:
+            origin = Path(plan.directory, options.resume_from).resolve()
+        self._origin = "" if origin == self.directory else str(origin)
         self._name = ""  # of the earlier job
+        self._step = 0  # of its newest snapshot; 0 if that is unknown
         self.resumes = options.resumes
+        self.rolls_back = origin.parent == self.directory
         self.key: bytes | None = None
         self.job: StoredJob | None = None
+        self.keeps_plan = False
         self.is_written = False
 
     @staticmethod
     def of(plan: ProcessPlan, note: Callable[[str], object]) -> CheckpointLink | None:
-        """Return the link of a job with --checkpoint. A Trainer resumes by its own rules, and so does a trial."""
-        script = plan.training_script
-        if (script is not None and script.uses_trainer) or is_switched_on(plan.env, TRIAL):
-            return None
-        call = script.api_call() if script is not None and uses_api(plan.command) else None
-        options = ScriptOptions.parse(plan.command, plan.env, call=call)
-        if options.checkpoint is None:
-            return None
-
-        words = [*plan.command, *arguments_in(plan.env, USER_ARGS), *arguments_in(plan.env, ADDED_ARGS)]
-        if call is not None:
-            for keyword_words in call.keywords.values():
-                words += keyword_words
-        words = [word for word in words if word != "--resume"]  # the first start need not have had it
-        assert plan.placement is not None
-        hosts = [(node.host, node.workers) for node in plan.cluster.nodes]
-        command = hashlib.sha256(json.dumps([words, plan.placement.to_json(), hosts]).encode()).hexdigest()
-        return CheckpointLink(Path(plan.directory, options.checkpoint), command, options, note)
+        """Return the link of a job that trains with --checkpoint."""
+        options = options_of(plan)
+        return None if options is None else CheckpointLink(plan, options, note)
 
     # --- the earlier job
 
-    def find(self, journal: JournalFile, *, afresh: bool) -> None:
-        """Apply the module's table, and set `key` and `job`."""
+    def find(self, journal: Journal, *, afresh: bool) -> None:
+        """Apply the module's table, and set `key`, `job` and `keeps_plan`.
+
+        Raises:
+            UserError: the command would give up snapshots that are newer than the checkpoint.
+        """
         link = self._read()
-        if link is None or link.directory != str(self._directory):
+        if link is None or link.directory != str(self.directory):
             return
         self._name = job_name(link.key_digest, link.run)
-        is_wanted = self.resumes and not afresh
-        patience_s = ENDING_S if is_wanted and link.command == self._command else 0.0
-        if not self._has_stopped(link, journal, within_s=patience_s):
+        if not self._has_stopped(link, journal.file, within_s=0.0 if afresh else ENDING_S):
             self._note(f"job {self._name} still runs with this --checkpoint directory, and is not taken over")
             return
 
@@ -125,38 +157,70 @@ class CheckpointLink:
         for state in states:
             with suppress(UserError):  # another directory may have it
                 self.key = read_key(state.path / KEY_FILE, remedy="")
-        if not is_wanted:
+        if afresh:
             return
-        job = job_to_continue(state.job for state in states if state.job is not None and state.run == link.run)
+        states = [state for state in states if state.run == link.run]
+        job = job_to_continue(state.job for state in states if state.job is not None)
         if job is None or self.key is None:
-            self.give_up("this host has no record of it")
+            self._do_without_record(link, journal.reached_step)
             return
-        obstacle = self._obstacle(link, job)
-        if obstacle:
-            self.give_up(obstacle)
+        self._step = max([job.step, *(state.snapshot.step for state in states if state.snapshot is not None)])
+        superseded = self._why_superseded(link, job)
+        if superseded:
+            self.give_up(superseded)
+        elif not self.resumes:
+            self._refuse_if_newer("this command has no --resume", "add that to continue them")
+        elif self._origin and link.origin not in (None, self._origin):
+            self._refuse_if_newer(f"--resume names {self._origin}", "give --resume alone to continue them")
         else:
-            self.job = job
+            self.job = replace(job, step=self._step)
             self.is_written = True
+            is_same_version = job.version == version_info()["edition"]
+            self.keeps_plan = is_same_version and (job.description or {}).get("inputs") == self.inputs
 
     def give_up(self, why: str) -> None:
         """Say why the earlier job is not continued."""
         self.job = None
         self.is_written = False
-        self._note(f"the snapshots of job {self._name} are not used, since {why}; resuming the checkpoint, if any")
+        self._note(f"{self._snapshots()} are not used, since {why}")
 
-    def newest_checkpoint(self) -> Path | None:
-        with suppress(OSError):  # the workers report that
-            return find_latest(self._directory)
-        return None
+    def _snapshots(self) -> str:
+        step = f" of step {self._step}" if self._step else ""
+        return f"job {self._name}'s snapshots{step}"
+
+    def _refuse_if_newer(self, difference: str, remedy: str) -> None:
+        newest = newest_checkpoint(self.directory)
+        if newest is None or head_of(newest).step != self._step:
+            raise UserError(
+                f"{self._snapshots()} are the newest state of --checkpoint {self.directory}, but {difference}; "
+                f"{remedy}, {AFRESH}"
+            )
+
+    def _do_without_record(self, link: LinkFile, reached: int) -> None:
+        """Fall back to the checkpoint, since the job's key is on other hosts, or lost; it had `reached` this step."""
+        newest = newest_checkpoint(self.directory)
+        if newest is None and not link.checkpoint:
+            raise UserError(
+                f"--checkpoint {self.directory} has no checkpoint, and this host has none of {self._snapshots()}; run "
+                f"the command on a host of that job, {AFRESH}"
+            )
+        why = "this host has no record of them"
+        if newest is not None and self.resumes and not self._origin:
+            step = head_of(newest).step
+            repeated = f"steps {step + 1} to {reached}" if reached > step else f"any steps after {step}"
+            why += f"; resuming the checkpoint costs {repeated}"
+        self.give_up(why)
 
     def _newest_name(self) -> str:
-        newest = self.newest_checkpoint()
+        newest = newest_checkpoint(self.directory)
         return "" if newest is None else newest.name
 
     def _read(self) -> LinkFile | None:
-        with suppress(OSError, KeyError, TypeError, ValueError):  # there is none, or it is damaged
-            values = parse_json((self._directory / NAME).read_bytes())
-            return LinkFile(*(str(values[field]) for field in LinkFile._fields))
+        with suppress(OSError, AttributeError, KeyError, TypeError, ValueError):  # there is none, or it is damaged
+            values = parse_json((self.directory / LINK_FILE).read_bytes())
+            origin = values.get("origin")
+            required = (str(values[field]) for field in ("key_digest", "run", "directory", "checkpoint"))
+            return LinkFile(*required)._replace(origin=None if origin is None else str(origin))
         return None
 
     def _has_stopped(self, link: LinkFile, journal: JournalFile, *, within_s: float) -> bool:
@@ -169,18 +233,14 @@ class CheckpointLink:
                 return False
             time.sleep(POLL_S)
 
-    def _obstacle(self, link: LinkFile, job: StoredJob) -> str:
-        """Return why this command does not continue a job that has stopped, or ""."""
-        if job.version != version_info()["edition"]:
-            return "another version of heturun has written them"
-        if link.command != self._command:
-            return "the command's options or hosts differ"
+    def _why_superseded(self, link: LinkFile, job: StoredJob) -> str:
+        """Return why the user has chosen a checkpoint over the snapshots of a job that has stopped, or ""."""
         last_written = (job.description or {}).get("checkpoint")
-        if self._rolls_back and last_written is None:
+        if self.rolls_back and (last_written is None or link.origin != self._origin):
             return "--resume goes back to an earlier checkpoint"
         last_name = link.checkpoint if last_written is None else Path(str(last_written)).name
         if last_name != self._newest_name():
-            return f"the checkpoints in {self._directory} have changed"
+            return f"the checkpoints in {self.directory} have changed"
         return ""
 
     # --- the running job
@@ -189,10 +249,10 @@ class CheckpointLink:
         """Name a job that has taken its first snapshot. Any program may have a --checkpoint, so none is created."""
 
         def write() -> None:
-            if not self._directory.is_dir():
+            if not self.directory.is_dir():
                 return
-            path = self._directory / NAME
-            link = LinkFile(key_digest, run, str(self._directory), self._command, self._newest_name())
+            path = self.directory / LINK_FILE
+            link = LinkFile(key_digest, run, str(self.directory), self._newest_name(), self._origin)
             try:
                 with atomic_replace(str(path), path) as temporary:
                     write_bytes(temporary, json.dumps(link._asdict()).encode())
@@ -207,7 +267,7 @@ class CheckpointLink:
 
         def remove() -> None:
             with suppress(OSError):  # it leads to no state any more
-                (self._directory / NAME).unlink()
+                (self.directory / LINK_FILE).unlink()
 
         if self.is_written or self.key is not None:
             _call_briefly(remove)

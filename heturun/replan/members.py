@@ -35,7 +35,7 @@ from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.recovery import HEALTHY_S, UNREACHABLE
 from heturun.replan import admission
 from heturun.replan.admission import Member, in_parallel
-from heturun.replan.checkpoint_link import CheckpointLink
+from heturun.replan.checkpoint_link import CheckpointLink, newest_checkpoint
 from heturun.replan.host import requests, state, stored_job
 from heturun.replan.host.agents import EXIT_S
 from heturun.replan.host.assignment import Assignment, JobShape, name
@@ -71,6 +71,8 @@ class Members:
         link: what a job without that file has found in its --checkpoint directory.
         relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
+        may_change: the command may differ from the key's unfinished job, as far as a checkpoint allows.
+        resumed: the directory that the command names by --resume.
         has_trained: the command has, under an earlier launcher, so a host that does not answer is no mistake in it.
         identity: the private key for ssh.
         timeout_s: for the services of the cluster's hosts to start.
@@ -80,6 +82,7 @@ class Members:
         relay_host: the launcher's host under --relay, else None.
         on_change: called on any thread when a host is admitted, is lost or wants to leave, or `superseded` is set.
         adopted: what a lost launcher has passed to `remember`, if this one continues its job.
+        starts_over: that job's layout does not hold for this command, so the first attempt has the user's.
         superseded: a launcher with a higher attempt number has the hosts.
         finished: set it once the final weights are written; the hosts then delete their snapshots.
         paused: set it if the job is only interrupted; the hosts that have joined then wait for a new launcher.
@@ -96,6 +99,8 @@ class Members:
         timeout_s: float,
         note: Callable[[str], object],
         afresh: bool = False,
+        may_change: bool = False,
+        resumed: Path | None = None,
         has_trained: bool = False,
         relay: bool = False,
         invited_at: str | None = None,
@@ -130,6 +135,8 @@ class Members:
         else:
             self.network = DirectNetwork(self._key)
         self._afresh = afresh
+        self._may_change = may_change
+        self._resumed = resumed
         self._has_trained = has_trained
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
@@ -154,6 +161,7 @@ class Members:
         self._members: dict[str, Member] = {}
         self._connected: set[Member] = set()  # also those that are not admitted yet
         self._job: StoredJob | None = None  # None until it is known whether an earlier job is continued
+        self._earlier: StoredJob | None = None  # that job's record, as it was found
         self._failures: dict[str, str] = {}  # why the service of a cluster's host has ended
         self._pauses: dict[str, float | None] = {}  # before a released host is started again; None: never
         self._has_begun = False
@@ -161,6 +169,7 @@ class Members:
         self._is_open = False
         self.on_change: Callable[[], object] = lambda: None
         self.adopted: Mapping[str, Any] | None = None
+        self.starts_over = False
         self.superseded = False
         self.finished = False
         self.paused = False
@@ -185,7 +194,8 @@ class Members:
         root = None
         linked_job = None if self.link is None else self.link.job
         if linked_job is not None:
-            self._continue(linked_job)
+            assert self.link is not None
+            self._continue(linked_job, self.link)
         elif self._afresh or self.link is not None:
             self._begin_job()
         elif self._had_key:
@@ -215,15 +225,33 @@ class Members:
 
     def _begin_job(self) -> None:
         with self._changed:
-            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time(), is_linked=self.link is not None)
+            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time())
+            if self.link is not None:
+                self._job = replace(self._job, is_linked=True, directory=str(self.link.directory))
             self._update()
 
-    def _continue(self, job: StoredJob) -> None:
-        """Go on with a job that has stopped. It has no services to call, and its workers will compare the command."""
+    def _continue(self, job: StoredJob, link: CheckpointLink) -> None:
+        """Go on with a job that has stopped, and so has no services to call.
+
+        It publishes a new identity. Only a planned layout and a repeated roll-back need the earlier one's options.
+        """
+        self._earlier = job
+        self.starts_over = not link.keeps_plan
+        has_planned_layout = link.keeps_plan and not (job.description or {}).get("has_users_layout")
+        if has_planned_layout or link.rolls_back:
+            job = _for_version(job, self._version["edition"])
+        else:
+            job = replace(job, reference=None, version="")
         with self._changed:
-            self._job = replace(job, attempt=_outranking(job.attempt))
+            self._job = replace(job, attempt=_outranking(job.attempt), directory=str(link.directory))
             self.adopted = job.description
             self._update()
+
+    def restore(self) -> None:
+        """Give a continued job its earlier record back, since this command has been refused."""
+        earlier = self._earlier
+        if earlier is not None:
+            self._update(reference=earlier.reference, version=earlier.version, description=earlier.description)
 
     def _start_services(self, own_root: str | None) -> dict[str, str]:
         """Start the services of the cluster's hosts, and return why those that have not answered are missing."""
@@ -241,7 +269,10 @@ class Members:
         job_name = stored_job.job_name(self._digest, self._job.run)
         if not is_new:
             self._note(f"adopted the job {job_name} of an earlier launcher, with {', '.join(self._members)}")
-        if is_new and self._has_trained:
+        checkpoint = None if self._resumed is None else newest_checkpoint(self._resumed)
+        if checkpoint is not None and not self._job.saved:
+            self._note(f"job {job_name} continues from a checkpoint")
+        elif is_new and self._has_trained:
             self._note(f"job {job_name} continues from the last checkpoint, if there is one")
         elif not self._job.saved:
             reason = "is new" if is_new else "has no snapshot"
@@ -283,6 +314,7 @@ class Members:
         job = stored_job.job_to_continue(records)
         if self._job is not None or job is None:
             return
+        self._earlier = job
         job = _for_version(job, self._version["edition"])
         if job.reference is not None and any(node.workers for node in self._nodes.values()):
             shape = {**job.reference["shape"], "switches": []}  # this launcher's own must be the job's
@@ -291,10 +323,10 @@ class Members:
             try:
                 probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
             except UserError as error:
-                other = (
-                    f"{self._key_option} {self._key_file} is that of an unfinished job, which this host cannot continue"
-                )
-                raise UserError(f"{other}: {error}; for a new job, give a new key file or --start-afresh") from None
+                if not self._may_change:
+                    raise UserError(self._why_not_continued(job, error)) from None
+                job = replace(job, reference=None, version="")  # the workers judge it as they resume
+                self.starts_over = True
         with self._changed:
             self._job = replace(job, attempt=_outranking(job.attempt))
             self.adopted = job.description
@@ -307,6 +339,13 @@ class Members:
             self._wait_for_members(job)
         else:
             self._call_members(job)
+
+    def _why_not_continued(self, job: StoredJob, error: UserError) -> str:
+        step = f" at step {job.step}" if job.step else ""
+        return (
+            f"{self._key_option} {self._key_file} is that of an unfinished job{step}, which this host cannot continue: "
+            f"{error}; for a new job, give a new key file or --start-afresh"
+        )
 
     def _wait_for_members(self, job: StoredJob) -> None:
         """Give the members of an adopted job time to dial, and to be admitted. They keep trying this port."""
@@ -570,12 +609,18 @@ class Members:
         """Whether the job has ever taken a snapshot, under this launcher or another."""
         return self._job is not None and self._job.saved
 
-    def mark_saved(self) -> None:
+    @property
+    def saved_step(self) -> int:
+        """The step of the job's newest snapshot, as its record has it; 0 if that is unknown."""
+        return 0 if self._job is None else self._job.step
+
+    def mark_saved(self, step: int = 0) -> None:
         """Record that the job has a snapshot, so that no later launcher starts without it."""
-        if not self.has_saved:
-            self._update(saved=True)
-            if self.link is not None and self._job is not None:
-                self.link.write(self._digest, self._job.run)
+        is_first = not self.has_saved
+        if is_first or step != self.saved_step:
+            self._update(saved=True, step=step)
+        if is_first and self.link is not None and self._job is not None:
+            self.link.write(self._digest, self._job.run)
 
     def observe(self, event: JobEvent, plan: ProcessPlan) -> None:
         """Learn the job's model, data and options from the first attempt that publishes them under this version."""

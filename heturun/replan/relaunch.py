@@ -39,9 +39,10 @@ from heturun.launch.supervisor.job import End, fault_policy, open_journal, repea
 from heturun.launch.supervisor.job_report import ALL_WORKERS, LISTED
 from heturun.launch.supervisor.job_view import HostView, JobView, with_journal
 from heturun.launch.supervisor.recovery import JOB
+from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.status_server import serve_status
 from heturun.replan.admission import Member
-from heturun.replan.checkpoint_link import CheckpointLink
+from heturun.replan.checkpoint_link import AFRESH, CheckpointLink, newest_checkpoint, options_of
 from heturun.replan.export_delivery import ExportDelivery
 from heturun.replan.findings import Findings
 from heturun.replan.host_pool import HostPool
@@ -77,7 +78,7 @@ UNKNOWN_PROGRAM_S = 120.0  # until a note says that the program has used none of
 
 
 class EarlierJobDiffers(Exception):
-    """The workers have found another model, other data or other options than those of the job that was to continue."""
+    """The script differs from that of a continued job, whose planned layout or roll-back thus does not hold."""
 
 
 class Pause(NamedTuple):
@@ -148,7 +149,8 @@ class Relauncher:
         self._pause = Pause("", None if self._plans_first else self._replanner.launch)  # before the next one
         self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._warn_at = time.monotonic() + UNKNOWN_PROGRAM_S
-        self._is_continued = False  # whether the job was found through its --checkpoint directory
+        self._is_continued = False  # whether the command resumes a stopped job, as it would a checkpoint
+        self._is_compared = members.link is not None and members.identity is not None  # with that job's identity
         self._doing = "starting"  # while no attempt runs
 
     def run(self) -> int:
@@ -176,7 +178,8 @@ class Relauncher:
         """Continue the job of a lost launcher, if the hosts have one."""
         record = self._members.adopted
         link = self._members.link
-        if record is None or link is not None:
+        is_resumed = link is not None or self._members.starts_over
+        if record is None or is_resumed:
             self._console.note(*self._first.notes)
             if self._first.options.resumes and self._console.journal.continues:
                 self._state = self._state.continuing()
@@ -185,13 +188,14 @@ class Relauncher:
             return
         try:
             self._attempt = Attempt.from_json(record["attempt"])
-            self._replanner.adopt(record)
+            if not self._members.starts_over:
+                self._replanner.adopt(record)
             self._findings = Findings(record.get("findings", {}))
             checkpoint = record.get("checkpoint")
             if checkpoint is not None and os.path.isdir(checkpoint):  # so a requeue on other hosts need not wait
                 self._saves.last_checkpoint = checkpoint
-            if link is not None:
-                self._continue(link, record)
+            if is_resumed:
+                self._continue(record)
                 return
         except (KeyError, TypeError, ValueError) as error:
             raise UserError(f"the hosts' record of the job cannot be read ({error}); give --start-afresh") from None
@@ -199,14 +203,19 @@ class Relauncher:
             self._state = self._state.continuing()
         self._pause = Pause("this launcher continues the job")
 
-    def _continue(self, link: CheckpointLink, record: Mapping[str, Any]) -> None:
-        """Start as the same command has: with the user's layout or, if the job had left that, with a planned one."""
+    def _continue(self, record: Mapping[str, Any]) -> None:
+        """Start with the user's layout or, if the same command had left that, with a planned one."""
         self._is_continued = True
         self._attempt = replace(self._attempt, relaunches=0)
-        self._replanner.restore_speeds(record["speeds"])
-        newest = link.newest_checkpoint()
+        link = self._members.link
+        newest = None if link is None else newest_checkpoint(link.directory)
         if newest is not None:  # it stands in for a snapshot whose hosts are away
             self._saves.last_checkpoint = str(newest)
+        if self._members.starts_over:
+            self._attempt = replace(self._attempt, first_pipelines=self._users_launch.placement.num_pipelines)
+            self._guessed |= any(not member.starter for member in self._members.alive())  # it lacks joined hosts
+            return
+        self._replanner.restore_speeds(record["speeds"])
         if not record["has_users_layout"]:
             self._pause = Pause("")
         if record["planned"] is not None:  # the planner then leaves the workers in their places
@@ -222,6 +231,8 @@ class Relauncher:
             "has_users_layout": launch.placement is self._first.placement,
             "planned": launch.to_values() if launch.placement.name == NAME and launch.layout is not None else None,
         }
+        if self._members.link is not None:
+            record["inputs"] = self._members.link.inputs
         self._members.remember(record | self._replanner.to_values())
 
     # --- between two attempts
@@ -253,7 +264,8 @@ class Relauncher:
                 waiting = f"waiting up to {wait_s:g} s for hosts"
                 self._console.note(f"{reason}; {obstacle}; {waiting}; {self._saves.describe()}", topic=Topic.WAIT)
             elif step is WaitStep.GIVE_UP:
-                raise JobEnds(1, f"{reason}; {obstacle}")
+                is_refused = self._is_continued and self._members.awaits_snapshots
+                raise JobEnds(USER_STATUS if is_refused else 1, f"{reason}; {obstacle}")
             elif step is WaitStep.TIME_OUT:
                 raise JobEnds(1, f"{obstacle}, and no more came within --wait-for-hosts {wait_s:g}")
 
@@ -330,6 +342,8 @@ class Relauncher:
         saved = self._saves.last_checkpoint is not None
         preparing = in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved))
         if self._waiter.wait_for(preparing, "the hosts are checking their snapshots"):
+            if self._is_continued and self._job is None and (steps := self._saves.repeated_steps()):
+                self._console.note(f"parts of the snapshots are lost, which costs steps {steps[0]} to {steps[-1]}")
             return ""
         self._members.awaits_snapshots = self._job is None
         return f"{self._hosts.describe()} have no complete snapshot"
@@ -478,9 +492,10 @@ class Relauncher:
 
         now = time.monotonic()
         failure = job.failure(end)
-        if failure is not None and self._is_continued and self._trained is None:
+        is_starting = self._is_continued and self._trained is None and job.job_state.began_at is None
+        if failure is not None and is_starting and self._is_compared:
             verdict, fault = failure
-            if fault.cause is Cause.HOST_DIFFERS and job.job_state.began_at is None:
+            if fault.cause is Cause.HOST_DIFFERS:
                 difference, _, _ = (verdict.message or "").partition("; ")
                 raise EarlierJobDiffers(difference)
         launch = self._replanner.launch
@@ -532,10 +547,24 @@ class Relauncher:
             raise JobEnds(1, f"gave up, since {decision.reason}: {reason}")
         if decision.reason:
             return job.give_up(failure[0], decision.reason, summary=self._summary())
+        if is_starting and cause is Cause.USAGE_ERROR:
+            return self._refuse(job, failure[0])
         closing = []
-        if self._has_begun:
+        if self._has_begun and cause is not Cause.USAGE_ERROR:
             closing.append(f"heturun: the script has failed by itself, so the job ends; {self._saves.describe()}")
+        elif self._keeper.newest is not None or self._saves.last_checkpoint is not None:
+            closing.append(f"heturun: the job ends; {self._saves.describe()}")
         return job.conclude(failure[0], summary=self._summary(), closing=closing)
+
+    def _refuse(self, job: ReplannedJob, verdict: RootCause) -> int:
+        """End a command whose workers cannot resume the job's state, and leave the job as it was."""
+        self._members.restore()
+        self._members.paused = True
+        newest = self._keeper.newest
+        if newest is None:
+            return job.conclude(verdict)
+        kept = f"the job's snapshots of step {newest.step} are kept; correct the command to continue them, {AFRESH}"
+        return job.conclude(verdict, closing=[f"heturun: {kept}"])
 
     def _act_on_host(self, step: Step, member: Member, cause: Cause, reason: str) -> Pause | None:
         """Carry out a step that concerns the host which has failed; return None for any other."""
@@ -660,6 +689,12 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     link = None
     if options.key_file is None:
         link = CheckpointLink.of(plan, console.note)
+    script_options = options_of(plan)
+    resumed = None  # the directory whose checkpoint the command resumes
+    may_change = False
+    if script_options is not None and script_options.resumes:
+        resumed = Path(plan.directory, script_options.resume_from or str(script_options.checkpoint))
+        may_change = script_options.resume_from is None and not journal.file.is_held_by_another()
 
     def run(signals: Signals) -> int:
         members = Members(
@@ -671,6 +706,8 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
             timeout_s=faults.start_s,
             note=console.note,
             afresh=options.start_afresh,
+            may_change=may_change,
+            resumed=resumed,
             has_trained=plan.options.resumes and journal.continues,
             invited_at=options.public_address,
             link=link,
@@ -689,9 +726,15 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     with handling_signals() as signals:
         if link is None:
             return run(signals)
-        link.find(journal.file, afresh=options.start_afresh)
+        with _recording_refusal(journal):
+            link.find(journal, afresh=options.start_afresh)
         try:
             return run(signals)
         except EarlierJobDiffers as difference:
-            link.give_up(str(difference))
+            link.find(journal, afresh=False)  # for the attempt's number
+            link.keeps_plan = False
+            if link.rolls_back:
+                link.give_up(f"--resume goes back to an earlier checkpoint, and {difference}")
+            else:
+                console.note(f"the job starts again with the command's own layout, since {difference}")
         return run(signals)

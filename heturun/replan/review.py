@@ -291,7 +291,7 @@ class Review:
     def _watch_loading(
         self, job: ReplannedJob, forecast: Forecast, compute_s: Mapping[int, float], loading: Mapping[int, Loading]
     ) -> None:
-        """Advise once if loading holds back every pipeline, since no layout helps against that."""
+        """Advise once if loading holds back every pipeline, since other shares can at best even that out."""
         if not loading:
             return
         factors = []
@@ -307,7 +307,7 @@ class Review:
         if monitor.is_full and self._loads_slowly >= len(monitor.window):
             problem = f"every replica loads its data slowly, and takes at least {least:.1f} times its compute time"
             remedy = "give more loader processes (--workers), or use faster storage"
-            job.console.advise("--workers for all", f"{problem}; a relaunch cannot mend that, so {remedy}")
+            job.console.advise("--workers for all", f"{problem}; {remedy}")
 
     def _advise_partial_reduce(self, job: ReplannedJob) -> None:
         script = job.plan.training_script

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from heturun.replan.members import Members
 from heturun.replan.snapshot_keeper import SnapshotKeeper
+from pipeline.checkpointing.directory import head_of
 
 
 class Saves:
@@ -17,8 +20,18 @@ class Saves:
 
     def record_snapshot(self) -> None:
         """Note in the job's record if a snapshot exists, so that a later launcher waits for its hosts."""
+        newest = self._keeper.newest
+        if newest is not None:
+            self._members.mark_saved(newest.step)
+
+    def repeated_steps(self) -> range:
+        """Return the steps that a continued job had saved, and whose snapshots are lost."""
+        resumed_step = 0
         if self._keeper.newest is not None:
-            self._members.mark_saved()
+            resumed_step = self._keeper.newest.step
+        if self.last_checkpoint is not None:
+            resumed_step = max(resumed_step, head_of(Path(self.last_checkpoint)).step)
+        return range(resumed_step + 1, self._members.saved_step + 1)
 
     def highest_snapshot_step(self) -> int:
         """Return how far the job's snapshots have ever got."""
@@ -36,5 +49,9 @@ class Saves:
         if self.last_checkpoint is not None:
             saves.append(f"last checkpoint: {self.last_checkpoint}")
         if not saves and self._members.has_saved:
-            return "run heturun join on the hosts that have its snapshots, or give --start-afresh for a new job"
+            snapshots = "its snapshots"
+            if self._members.saved_step:
+                snapshots += f" of step {self._members.saved_step}"
+            remedy = "run heturun join on" if self._members.admits_hosts else "give the job"
+            return f"{remedy} the hosts that have {snapshots}, or give --start-afresh for a new job"
         return "; ".join(saves) or "nothing is saved"

@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from pipeline.checkpointing.migrations import migrate_settings
+from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.epochs import DataPosition
@@ -147,7 +148,10 @@ def find_resume_state(
 
     folder = dcp.latest(directory)
     values = migrate_checkpoint_values(dcp.read_values(folder))
-    check_same(values, settings, samples=samples, folder=str(folder), pipelines=pipelines, batching=batching)
+    name = str(folder)
+    if local_snapshot(folder):
+        name = f"the snapshot of step {values['updates']}"
+    check_same(values, settings, samples=samples, folder=name, pipelines=pipelines, batching=batching)
     return ResumeState(str(folder), DataPosition.of(**values["position"]), values["updates"], values["settings"])
 
 

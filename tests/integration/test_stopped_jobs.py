@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
 import re
@@ -21,7 +22,16 @@ from safetensors.torch import load_file
 from pipeline.checkpointing import dcp
 from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
-from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
+from tests.helpers.local_hosts import (
+    LIMIT_S,
+    RESUMED,
+    STOPPED,
+    Command,
+    LocalHosts,
+    local_hosts,
+    snapshot_steps,
+    wait_until,
+)
 from tests.helpers.scripts import replan_script, without_unpickling
 from tests.helpers.scripts.replan_script import FAST, FEWER_STEPS, GLOBAL_BATCH, plain_weights
 from tests.releases.stopped_jobs import copy_part, stopped_job
@@ -194,19 +204,74 @@ def test_the_same_command_keeps_the_shares_of_a_slow_replica(hosts: LocalHosts) 
 
 @thorough
 @pytest.mark.usefixtures("short_job")
-def test_the_same_command_resumes_only_the_checkpoint_after_an_edit_of_the_model(hosts: LocalHosts) -> None:
+def test_an_edited_script_resumes_the_snapshot_of_a_planned_layout(hosts: LocalHosts) -> None:
     script = Path(shutil.copy(replan_script.__file__, hosts.folder))
     hosts.script[1] = str(script)
-    first = same_command(hosts, "--placement", "1x1")
-    first.wait_for(TRAINS)
+    flags = ("--placement", "1x2", "--hetero", "slow:pipeline=1,factor=3", "--replan-after", "2")
+    first = same_command(hosts, *flags)
+    first.wait_for(r"(?s)relaunch 1: .*Batch \[")
     saved_step = stop(first)
 
     script.write_text(script.read_text().replace(".tanh()", ".relu()"))
     (hosts.folder / "fast").touch()
-    second = same_command(hosts, "--placement", "1x1")
-    second.wait_for(rf"(?s)are not used, since [^\n]*computes.*resumed from saved/\S+ after {saved_step} updates")
+    second = same_command(hosts, *flags)
+    second.wait_for(rf"(?s)own layout, since [^\n]*computes.*resumed from [^\n]* after {saved_step} updates")
     second.ends_with(0)
     assert hosts.states("home") == []
+
+
+def killed_after_a_snapshot(hosts: LocalHosts, launcher: Command) -> int:
+    """Switch off a job that has only snapshots, and return the step of one that is complete."""
+    wait_until(lambda: len(set(snapshot_steps(hosts.folder / "home/heturun"))) > 1)
+    step = min(snapshot_steps(hosts.folder / "home/heturun"))
+    wait_until((hosts.folder / "saved/replan-job.json").exists)
+    launcher.switch_off()
+    return step
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_refused_command_changes_nothing_and_changed_options_continue_the_snapshot(hosts: LocalHosts) -> None:
+    step = killed_after_a_snapshot(hosts, same_command(hosts, "--placement", "1x1"))
+    (state,) = hosts.states("home")
+    record = json.loads((state / "job.json").read_text())
+
+    same_command(hosts, "--placement", "1x1", "--seed", "7").ends_with(2, "--start-afresh")
+    refusal = (hosts.folder / "1-home.log").read_text()
+    assert "--seed" in refusal and re.search(r"snapshots of step \d+ are kept", refusal)
+    after = json.loads((state / "job.json").read_text())
+    assert (after["reference"], after["description"]) == (record["reference"], record["description"])
+
+    other = same_command(hosts, "--placement", "2x1", "--timeout", "600", "--pipeline", "gpipe")
+    assert int(other.wait_for(RESUMED)[1]) >= step
+    other.wait_for(r"--pipeline gpipe \(was ")
+    finish_like_a_plain_loop(hosts, other)
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_run_that_is_shortened_to_before_its_snapshot_keeps_that_as_a_checkpoint(hosts: LocalHosts) -> None:
+    step = killed_after_a_snapshot(hosts, same_command(hosts, "--placement", "1x1"))
+    shorter = same_command(hosts, "--placement", "1x1", "--max-steps", "1")
+    shorter.ends_with(0)
+    resumed = int(shorter.wait_for(RESUMED)[1])
+    assert dcp.read_values(dcp.latest(hosts.folder / "saved"))["updates"] == resumed >= step
+
+
+@thorough
+@pytest.mark.usefixtures("short_job")
+def test_a_job_with_a_key_file_resumes_with_other_options_and_refuses_a_host_with_the_old(hosts: LocalHosts) -> None:
+    hosts.script += ["--checkpoint", "saved", "--resume"]
+    first = hosts.launcher("home")
+    first.wait_for(TRAINS)
+    step = stop(first)
+
+    hosts.script += ["--recompute"]
+    second = hosts.launcher("home")
+    assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == step + 1
+    hosts.script.remove("--recompute")
+    hosts.join("guest").ends_with(2, "--recompute")
+    finish_like_a_plain_loop(hosts, second)
 
 
 @thorough

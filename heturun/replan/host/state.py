@@ -36,6 +36,7 @@ from heturun.replan.host.stored_job import (
     key_digest,
     read_record,
     record_beside,
+    remove_link,
     remove_record,
     write_record,
 )
@@ -127,11 +128,13 @@ class SavedState:
         return "its launcher or heturun join"
 
     def delete(self) -> None:
-        """Delete the directory and the record beside its key file; raises `OSError`, also if a service uses it."""
+        """Delete the directory and the files that name its job; raises `OSError`, also if a service uses it."""
         lock = _lock(self.path)
         if lock is None:
             raise OSError(errno.EBUSY, "a service uses it")
         remove_record(record_beside(self.key_file()), self.digest, self.run)
+        if self.job is not None:
+            remove_link(self.job)
         _remove(self.path, lock)
 
 

@@ -15,6 +15,8 @@ from pipeline.cluster.secure.channel import split_address
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.io.safe_parse import parse_json
 
+LINK_FILE = "replan-job.json"  # in the --checkpoint directory; see `checkpoint_link.py`
+
 
 @dataclass(frozen=True, kw_only=True)
 class StoredJob:
@@ -24,6 +26,7 @@ class StoredJob:
         run: a random name, which tells this job from another one with the same key.
         started_at: when the job began, in seconds since the epoch.
         saved: whether it has taken a snapshot, which a new launcher must wait for.
+        step: that of the newest one; 0 if it is unknown.
         attempt: the highest attempt number.
         port: the launcher's.
         members: the address of each member's service; under --relay, its name.
@@ -31,11 +34,13 @@ class StoredJob:
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
         is_linked: whether it has no key file, and is found through its --checkpoint directory (`checkpoint_link.py`).
+        directory: that directory, on the launcher's host.
     """
 
     run: str
     started_at: float = 0.0
     saved: bool = False
+    step: int = 0
     attempt: int = 0
     port: int = 0
     members: tuple[str, ...] = ()
@@ -43,6 +48,7 @@ class StoredJob:
     reference: Mapping[str, Any] | None = None
     version: str = ""
     is_linked: bool = False
+    directory: str = ""
 
     @property
     def is_relayed(self) -> bool:
@@ -69,6 +75,9 @@ class StoredJob:
             saved=values.get("saved") is True,
             version=str(values.get("version", "")),
             is_linked=values.get("is_linked") is True,  # since 0.8.0
+            # Since 0.9.0:
+            step=int(values.get("step", 0)),
+            directory=str(values.get("directory", "")),
         )
 
 
@@ -123,4 +132,14 @@ def remove_record(path: Path, digest: str, run: str) -> None:
     job = read_record(path, digest)
     if job is not None and job.run == run:
         with suppress(OSError):  # a launcher that still finds the record names the remedy
+            path.unlink()
+
+
+def remove_link(job: StoredJob) -> None:
+    """Remove the file in a job's --checkpoint directory, if it still names this job."""
+    if not job.directory:
+        return
+    path = Path(job.directory, LINK_FILE)
+    with suppress(OSError, KeyError, TypeError, ValueError):  # a launcher that still finds it names the remedy
+        if parse_json(path.read_bytes())["run"] == job.run:
             path.unlink()

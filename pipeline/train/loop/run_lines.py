@@ -7,6 +7,7 @@ import shlex
 
 from pipeline.checkpointing.changed_options import changed_options
 from pipeline.cluster.snapshots.store import local_snapshot
+from pipeline.core.attempt import current_attempt
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.report.duration import steps_line
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
@@ -19,13 +20,18 @@ Log = TrainingLog | NullTrainingLog
 
 
 def log_changed_options(log: Log, plan: RunPlan) -> None:
-    """List the options that differ from those of the resumed checkpoint; a snapshot is of this very job."""
-    if plan.resume is None or local_snapshot(plan.resume.folder):
+    """List the options that differ from those of the resumed checkpoint or snapshot, unless only the layout can."""
+    if plan.resume is None:
+        return
+    is_snapshot = local_snapshot(plan.resume.folder) is not None
+    attempt = current_attempt(os.environ)
+    if is_snapshot and attempt is not None and attempt.relaunches:
         return
     changes = changed_options(plan.resume.settings, plan.settings)
     if not changes:
         return
-    line = f"these options differ from the checkpoint's: {', '.join(changes)}"
+    origin = "snapshot" if is_snapshot else "checkpoint"
+    line = f"these options differ from the {origin}'s: {', '.join(changes)}"
     preset = plan.resume.settings["preset"]
     if preset is not None and plan.settings.preset is None:
         log.warning(f"warning: {line}; to continue the same training, give --preset {preset}")
