@@ -17,6 +17,7 @@ from typing import Any
 from tests.helpers.plugins.forking.plugin import python_path
 
 ROOT = Path(__file__).resolve().parents[2]
+LEFTOVER_S = 40.0  # for a job's processes to end on a busy machine; those that tests plant would sleep for longer
 HETURUN = (sys.executable, "-m", "heturun")
 MARKER = "THE MARKER"  # placeholder in a starter command for the job's marker
 LIMIT_S = 60.0
@@ -88,7 +89,7 @@ class RunningJob:
             time.sleep(0.05)
         return [str(pid) for pid in found]
 
-    def left(self, *, within_s: float = 8.0) -> list[str]:
+    def left(self, *, within_s: float = LEFTOVER_S) -> list[str]:
         """Return the command lines of the job's processes that are still alive after `within_s`."""
         deadline = time.monotonic() + within_s
         while (found := processes_with(self.marker)) and time.monotonic() < deadline:

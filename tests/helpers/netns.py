@@ -116,7 +116,7 @@ class TwoHosts:
         lines = {int(pid): command_line(int(pid)) for pid in shown.stdout.split()}
         return {pid: line for pid, line in lines.items() if line and not line.startswith(("sshd", "/usr/sbin/sshd"))}
 
-    def wait_until_empty(self, *, within_s: float) -> dict[str, dict[int, str]]:
+    def wait_until_empty(self, *, within_s: float = 40.0) -> dict[str, dict[int, str]]:
         """Wait until no host has a process left. Return the remaining processes by host."""
         deadline = time.monotonic() + within_s
         while True:

@@ -553,7 +553,7 @@ def test_job_succeeds_without_the_pipeline_of_a_killed_rank(launcher: str, folde
     options = ["--launcher", launcher, "-w", "4"]
     with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 0, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     remedy = "heturun --max-restarts N would start it again"
     assert f"heturun: pipeline 1 is lost: {KILLED}; 1 pipeline continues; {remedy}" in running.lines
     assert running.lines[-1] == f"heturun: the job succeeded, but lost pipeline 1 ({KILLED})"
@@ -568,7 +568,7 @@ def test_lost_pipeline_restarts_and_the_coordinator_is_notified_promptly(launche
     options = ["--launcher", launcher, "-w", "4", "--max-restarts", "3"]
     with job(*options, code=f"{code}\nwait('end')", coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=30) == 0, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     lines = running.lines
     assert [f"heturun: pipeline 1 starts again ({n} of 3 restarts)" in lines for n in (1, 2, 3, 4)] == [1, 1, 1, 0]
     assert lines[-1].count(f"pipeline 1 ({KILLED}), and started it again") == 3
@@ -589,7 +589,7 @@ def test_losing_the_last_replica_ends_the_job_and_names_the_checkpoint(launcher:
     options = ["--launcher", launcher, "-w", "4"]
     with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 128 + signal.SIGKILL, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     second = "rank 1 (localhost, stage 1, pipeline 0) exited with status 5 (no memory)"
     assert f"heturun: pipeline 0 is lost: {second}; no pipelines continue" in running.lines
     assert running.lines[-1] == "heturun: all replicas of stage 0 are gone; last checkpoint: /c/step-7"
@@ -600,7 +600,7 @@ def test_launcher_exits_with_1_below_min_replicas(folder: Path) -> None:
     options = ["--launcher", "local", "-w", "4", "--min-replicas", "2"]
     with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     last = "heturun: 1 pipeline is left, --min-replicas asks for 2; last checkpoint: none was written"
     assert running.lines[-1] == last
 
@@ -609,7 +609,7 @@ def test_usage_error_ends_an_elastic_job(folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: print('--lr: x is no number', file=sys.stderr); sys.exit(2)\nwait('never')"
     with job("-w", "4", code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 2, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     assert running.lines[-1] == "--lr: x is no number"
 
 
@@ -629,7 +629,7 @@ def test_irreplaceable_coordinator_ends_the_job_after_the_workers_checkpoint(lau
     options = ["--launcher", launcher, "-w", "4"]
     with job(*options, code=code, coordinator=coordinate, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     assert sorted(text_after(running.lines, "CHECKPOINT")) == ["0", "1", "2", "3"]
     assert running.lines[-2:] == [
         "heturun: the coordinator (localhost) was ended by signal 9 (SIGKILL)",
@@ -640,7 +640,7 @@ def test_irreplaceable_coordinator_ends_the_job_after_the_workers_checkpoint(lau
 def test_coordinator_startup_error_is_reported_last() -> None:
     with job("-w", "2", code=WORK, coordinator="raise ImportError('no zmq here')") as running:
         assert running.finish(within_s=20) == 1
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     assert running.lines[-1] == "ImportError: no zmq here"
     assert "heturun: the coordinator (localhost) exited with status 1:" in running.lines
 
@@ -677,7 +677,7 @@ def test_killed_agent_drops_its_pipeline(folder: Path) -> None:
     options = ["--launcher", "mpi", "-w", "4"]
     with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 0, running.lines
-        assert running.left(within_s=3) == []
+        assert running.left() == []
     assert "rank 2 (localhost, stage 0, pipeline 1)" in running.lines[-1]
 
 

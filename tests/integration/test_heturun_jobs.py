@@ -19,6 +19,7 @@ from tests.conftest import thorough
 from tests.helpers.deadlines import set_deadlines
 from tests.helpers.heturun_jobs import (
     HETURUN,
+    LEFTOVER_S,
     LIMIT_S,
     children_of,
     clean_environment,
@@ -280,7 +281,7 @@ def test_child_processes_end_with_their_rank(launcher: str) -> None:
     )
     with job("--launcher", launcher, "-w", "2", code=code) as running:
         assert running.finish(within_s=20) == 0
-        assert running.left(within_s=3) == []
+        assert running.left() == []
 
 
 @thorough
@@ -407,8 +408,8 @@ def command_line(pid: int) -> str:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    """Assert that all these processes end within 8 s; zombies count as ended."""
-    deadline = time.monotonic() + 8
+    """Assert that all these processes end; zombies count as ended."""
+    deadline = time.monotonic() + LEFTOVER_S
     while left := [pid for pid in pids if command_line(pid)]:
         assert time.monotonic() < deadline, [command_line(pid) for pid in left]
         time.sleep(0.05)

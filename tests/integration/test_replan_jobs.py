@@ -122,20 +122,27 @@ def test_a_failing_script_ends_the_job_after_its_restarts(tmp_path: Path) -> Non
     assert len(job.relaunches()) == 1 and "the script's own fault" in job.tail(4)
 
 
-@thorough(except_cases=["window:*"])
-@pytest.mark.parametrize(("hetero", "relaunches"), [("window:stage=1,factor=3,start=3,stop=1e9", 1), ("gc", 0)])
-def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: str, relaunches: int) -> None:
-    command = [*emulated(microbatches=12, ms=1.0), "--hetero", hetero]
+def test_a_stage_that_turns_slow_gets_fewer_blocks(tmp_path: Path) -> None:
+    """A busy machine may slow down a stage too. So test_slow_spells.py counts the relaunches, on a virtual clock."""
+    command = [*emulated(microbatches=12, ms=1.0), "--hetero", "window:stage=1,factor=3,start=3,stop=1e9"]
     with ReplanJob(tmp_path, command, [[HERE]] * 3, more=["--replan-after", "4"]) as job:
-        job.wait_for_training(relaunches, 30)  # at least three times the patience
+        job.wait_for_training(1)
         job.process.terminate()
         assert job.finish(within_s=LIMIT_S) == 128 + signal.SIGTERM, job.tail()
-    assert len(job.relaunches()) == relaunches, job.relaunches()
-    if relaunches:
-        assert "rank 1 " in job.relaunches()[0] and "layout 3x1" in job.relaunches()[0]
-        before, after = (job.numbers(r"blocks per stage \d+,(\d+),", attempt)[0] for attempt in (0, 1))
-        assert after < before  # by how many depends on measured times
-        assert job.numbers(BATCH, 1)[0] == job.numbers(BATCH, 0)[-1] + 1
+    assert "rank 1 " in job.relaunches()[0] and "layout 3x1" in job.relaunches()[0]
+    before, after = (job.numbers(r"blocks per stage \d+,(\d+),", attempt)[0] for attempt in (0, 1))
+    assert after < before  # by how many depends on measured times
+    assert job.numbers(BATCH, 1)[0] == job.numbers(BATCH, 0)[-1] + 1
+
+
+@thorough
+def test_pauses_for_garbage_collection_cause_no_relaunch(tmp_path: Path) -> None:
+    command = [*emulated(microbatches=12, ms=1.0), "--hetero", "gc"]
+    with ReplanJob(tmp_path, command, [[HERE]] * 3, more=["--replan-after", "4"]) as job:
+        job.wait_for_training(0, 30)  # at least three times the patience
+        job.process.terminate()
+        assert job.finish(within_s=LIMIT_S) == 128 + signal.SIGTERM, job.tail()
+    assert not job.relaunches()
 
 
 def replicas(batch_size: int, hetero: str, *flags: str) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from statistics import mean
 from unittest import mock
 
 import pytest
@@ -62,6 +61,10 @@ def test_long_rounds_have_young_corrections_and_replay_to_equal_weights(stages):
     last = len(events(0, 0, "update"))
     parts = [event for event in events(0, 0, "round") if event["step"] < last]
     first_round = [event for event in parts if event["round"] == parts[0]["round"]]
-    ages = [event["age"] for event in parts]
     assert first_round[-1]["applied"] - first_round[0]["step"] >= 2, "the link is slow"
-    assert 1 <= mean(ages) < 1.6
+    # A part is read only when its turn comes. By then, all but the two before it have returned, and are added with the
+    # next update at the latest. So a correction's age does not grow with the round, however busy the machine is.
+    for returned, later in zip(parts, parts[3:], strict=False):
+        if later["round"] == returned["round"]:
+            assert returned["applied"] <= later["step"] + 1
+    assert first_round[-1]["step"] > first_round[0]["step"]

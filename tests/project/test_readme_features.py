@@ -64,7 +64,7 @@ FEATURES = {
     "test_compare_runs_each_variant": ["heturun compare", "--run --out"],
     "test_the_new_launcher_resumes_at_the_step": ["heturun join", "snapshots", "--replan --listen --key-file"],
     "test_a_relayed_pipeline_across_three_hosts_equals_a_plain_loop": ["--relay --invite --public-address --export"],
-    "test_a_stage_that_turns_slow_gets_fewer_blocks_once": ["slows down", "--hetero"],
+    "test_a_stage_that_turns_slow_gets_fewer_blocks": ["slows down", "--hetero"],
     "test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit": ["spot instances", "checkpoints"],
     "test_all_reduce_job_restarts_from_its_checkpoint": ["--max-restarts"],
     "test_killed_stage_drops_its_pipeline_and_the_others_finish": ["the remaining pipelines continue"],

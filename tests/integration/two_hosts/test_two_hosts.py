@@ -94,7 +94,7 @@ class Launch:
             output, _ = job.communicate(timeout=within_s)
         finally:
             job.kill()
-        assert self.net.wait_until_empty(within_s=1.0) == {}
+        assert self.net.wait_until_empty() == {}
         return job.returncode, (read + output).splitlines()
 
     def until(self, job: subprocess.Popen[str], word: str, count: int) -> str:

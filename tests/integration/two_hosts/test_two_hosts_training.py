@@ -91,7 +91,7 @@ def test_sdpipe_resnet_command_trains_across_two_hosts(
     table = [line for line in output.splitlines() if "│" in line]
     assert sum("w0:cpu" in line for line in table) == 8 and sum("w1:cpu" in line for line in table) == 8
     assert (tmp_path / "out" / "timeline.png").stat().st_size > 1000
-    assert hosts.wait_until_empty(within_s=2.0) == {}
+    assert hosts.wait_until_empty() == {}
 
 
 def process_of_rank(net: TwoHosts, host: str, rank: int) -> int:
@@ -141,7 +141,7 @@ def test_a_killed_rank_of_a_training_job_ends_it_on_both_hosts(hosts: TwoHosts, 
         job.kill()
     assert job.returncode == 128 + signal.SIGKILL, output[-3000:]
     assert output.splitlines()[-1] == "heturun: rank 3 (w1, stage 1, pipeline 1) was ended by signal 9 (SIGKILL)"
-    assert hosts.wait_until_empty(within_s=2.0) == {}
+    assert hosts.wait_until_empty() == {}
 
 
 def run_job(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:

@@ -218,8 +218,16 @@ def test_exchanged_payloads_of_unequal_lengths_arrive_in_private_memory(hosts: s
 
 
 def test_size_mismatch_error_names_both_sizes() -> None:
-    with members_on("aa", timeout_s=1) as members, pytest.raises(ValueError, match="the replicas' models differ"):
-        averages(members.carriers, {0: torch.ones(2), 1: torch.ones(3)}, 0)
+    def average(p: int) -> Tensor:
+        try:
+            return members.carriers[p].average(torch.ones(2 + p), [0, 1], 0)
+        except ValueError:
+            members.lose(p, told=[1 - p])  # as when its process exits; the other member would wait for it
+            raise
+
+    sizes = r"(8 bytes, expected 12|12 bytes, expected 8): the replicas' models differ"
+    with members_on("aa") as members, pytest.raises(ValueError, match=sizes):
+        run_concurrently({p: partial(average, p) for p in range(2)})
 
 
 # --- fallbacks and memory

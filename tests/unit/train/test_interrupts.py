@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -54,13 +53,30 @@ def before_call(patch: pytest.MonkeyPatch, owner: Any, name: str, act: Callable[
     patch.setattr(owner, name, wrapper)
 
 
-def signal_at(call: int) -> Callable[[int], None]:
+def wait_for_a_cut(patch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Return a function that waits until the thread that watches signals and clocks has ended a segment early."""
+    is_cut = threading.Event()
+    cut = BatchGate.cut
+
+    def cut_and_tell(gate: BatchGate, agree: Callable[[int], int]) -> None:
+        cut(gate, agree)
+        is_cut.set()
+
+    def wait() -> None:
+        assert is_cut.wait(WAIT_S)
+
+    patch.setattr(BatchGate, "cut", cut_and_tell)
+    return wait
+
+
+def signal_at(patch: pytest.MonkeyPatch, call: int) -> Callable[[int], None]:
+    wait = wait_for_a_cut(patch)
+
     def act(number: int) -> None:
         if number == call:
             os.kill(os.getpid(), signal.SIGUSR1)
             os.kill(os.getpid(), signal.SIGUSR1)
-        if number >= call:
-            time.sleep(0.02)  # so that the run is not over before the signal is seen
+            wait()
 
     return act
 
@@ -83,7 +99,7 @@ def test_a_signalled_run_saves_restores_the_handler_and_resumes_bit_for_bit(
     options: dict[str, Any] = {"task": task, "resume": "", "accumulate": 2}
     run_here(tmp_path / "whole", checkpoint=str(tmp_path / "one"), **options)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Preempted) as stop:
-        before_call(patch, Stage, during, signal_at(3))
+        before_call(patch, Stage, during, signal_at(patch, 3))
         run_here(tmp_path / "parts", checkpoint=str(tmp_path / "two"), **options)
     assert stop.value.code == 128 + signal.SIGUSR1
     assert signal.getsignal(signal.SIGUSR1) is users_handler and signal.set_wakeup_fd(-1) == -1
@@ -100,7 +116,7 @@ def test_fit_saves_on_a_signal_and_restores_the_handler(
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 3))
     data = torch.utils.data.TensorDataset(torch.randn(800, 4), torch.arange(800) % 3)
     folders: dict[str, Any] = {name: str(tmp_path / name) for name in ("checkpoint", "out", "runs")}
-    before_call(monkeypatch, Stage, "update", signal_at(3))
+    before_call(monkeypatch, Stage, "update", signal_at(monkeypatch, 3))
     with pytest.raises(SystemExit) as stop:
         heturun.fit(model, data, batch_size=4, epochs=1, **folders)
     assert stop.value.code == 128 + signal.SIGUSR1 and signal.getsignal(signal.SIGUSR1) is users_handler
@@ -110,7 +126,8 @@ def test_fit_saves_on_a_signal_and_restores_the_handler(
 def test_timed_checkpoints_do_not_change_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options: dict[str, Any] = {"task": {"train_size": 8 * 40}, "epochs": 1, "keep": 100}
     run_here(tmp_path, checkpoint=str(tmp_path / "plain"), **options)
-    before_call(monkeypatch, Stage, "update", lambda number: time.sleep(0.02))
+    wait = wait_for_a_cut(monkeypatch)
+    before_call(monkeypatch, Stage, "update", lambda number: wait())
     run_here(tmp_path, checkpoint=str(tmp_path / "timed"), checkpoint_every="0.01s", **options)
     assert len(checkpoints(tmp_path / "timed")) > len(checkpoints(tmp_path / "plain")) == 1
     assert same_weights(tmp_path / "plain", tmp_path / "timed")
