@@ -82,7 +82,7 @@ class Slowdowns:
 
         rank = max(lasting, key=lambda each: summaries[each].median_s)
         factor = summaries[rank].median_s / fastest.median_s
-        others = f", and {len(lasting) - 1} more are slow" if len(lasting) > 1 else ""
+        others = f", and {len(lasting) - 1} more rank(s) are slow" if len(lasting) > 1 else ""
         return (
             f"warning: rank {rank} ({summaries[rank].place}) computes {factor:.1f} times as long as rank "
             f"{summaries.index(fastest)}{others}; {_suitable_shares(summaries)} would suit, with "

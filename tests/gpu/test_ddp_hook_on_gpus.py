@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import threading
+import time
 from unittest import mock
 
 import pytest
@@ -13,6 +15,8 @@ import torch.distributed as dist
 from torch import nn
 
 from heturun.ddp import HookState, comm_hook
+from pipeline.api.ddp_automatic import AutomaticHooks
+from pipeline.api.ddp_wrappers import when_wrapping
 from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from pipeline.replicas.int8_mean import Int8Exchange
 from pipeline.replicas.rounding_watch import WINDOW
@@ -150,3 +154,37 @@ def test_under_ddp_the_compute_stream_waits_for_the_exchange_and_the_host_does_n
         assert counts.nccl_launches >= 2 and counts.kernels < 150
         assert waits == is_int8
         assert sent == pytest.approx(is_int8 * 2 * 4 * 2048**2, rel=0.03)
+
+
+def time_on_the_stand_in():
+    """Return the warnings, the NCCL launches of the first forward pass, and the host's waits after the first update."""
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank)
+    dist.init_process_group("cpu:gloo,cuda:nccl")
+    when_wrapping(AutomaticHooks().watch)
+    model = nn.Linear(512, 512, device="cuda")
+    model.register_forward_hook(lambda *_: cuda_stand_in.occupy(0.06 if rank else 0.02))
+    wrapped = nn.parallel.DistributedDataParallel(model, init_sync=False, find_unused_parameters=True)
+    inputs = torch.zeros(32, 512, device="cuda")
+    before = cuda_stand_in.counts()
+    loss = wrapped(inputs).sum()
+    launches = cuda_stand_in.counts().since(before).nccl_launches
+    loss.backward()
+
+    before = cuda_stand_in.counts()
+    with logged_lines() as lines:
+        for _ in range(55):
+            wrapped(inputs).sum().backward()
+            time.sleep(0.08)  # for the device, which the host does not wait for
+            dist.all_reduce(torch.zeros(1))  # the stand-in's collectives do not hold a rank back
+    return lines, launches, cuda_stand_in.counts().since(before).synchronisations
+
+
+@pytest.mark.xdist_group("cuda_stand_in")
+def test_the_first_forward_connects_nccl_and_a_slow_gpu_is_named_without_a_wait_of_the_host():
+    lines, launches, waits = zip(
+        *cuda_stand_in.run_ranks(2, time_on_the_stand_in, env={PRETEND_HOSTS: "2"}), strict=True
+    )
+    assert all(launches) and waits == (0, 0)
+    (warning,) = [line for line in lines[0] + lines[1] if "computes" in line]
+    assert re.match(r"warning: rank 1 \(host .+, GPU 1, .+\) computes .* in place of \[32, 32\]", warning)

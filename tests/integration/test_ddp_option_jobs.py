@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 import heturun as api
+from pipeline.core.all_reduce_codecs import PRETEND_HOSTS
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, LIMIT_S, clean_environment, heturun, job, program
 from tests.helpers.log_capture import logged_lines
@@ -31,6 +32,13 @@ model(inputs[rank::size]).square().mean().backward()
 torch.testing.assert_close(model.module.weight.grad, plain.weight.grad)
 print("trained as", rank, "of", size, "with", *sys.argv[1:])
 dist.destroy_process_group()
+"""
+UNCHANGED_MODEL = """
+wide = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256))
+rows = torch.randn(size, 256)
+wide(rows[rank]).sum().backward()
+error = (wide.module.weight.grad - rows.mean(dim=0)).abs().max()
+assert 1e-4 < error < 0.05, error
 """
 FRAMEWORKS = """
 import os, heturun, torch, accelerate, lightning
@@ -64,9 +72,10 @@ time.sleep(600)
 
 
 def test_a_ddp_script_has_the_gradient_of_one_process(tmp_path):
-    (tmp_path / "ddp.py").write_text(DDP_SCRIPT)
-    arguments = ("--placement", "2x1", "--replan")
-    done = heturun("-w", "2", "--ddp", sys.executable, "ddp.py", *arguments, cwd=tmp_path, MASTER_ADDR="other.invalid")
+    (tmp_path / "ddp.py").write_text(DDP_SCRIPT.replace("dist.destroy", f"{UNCHANGED_MODEL}dist.destroy"))
+    command = (sys.executable, "ddp.py", "--placement", "2x1", "--replan")
+    options = ("-w", "2", "--ddp", "--compressor", "int8", "--env", f"{PRETEND_HOSTS}=2")
+    done = heturun(*options, *command, cwd=tmp_path, MASTER_ADDR="other.invalid")
     assert done.returncode == 0, done.stderr
     for rank in (0, 1):
         assert f"trained as {rank} of 2 with --placement 2x1 --replan" in done.stdout
