@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from types import SimpleNamespace
 
+import pytest
 import torch
 from torch import nn
 
@@ -66,6 +67,31 @@ def test_only_what_differs_is_sent_and_caches_of_other_shapes_stay():
     assert exchange(stages) == ([True, True], [32])
     assert values(stages[1]) == {"constant": [1] * 1000, "used": [True, False, True], "counts": [0, 0], "table": [0, 0]}
     assert exchange(stages) == ([True, True], [])
+
+
+CHANGES = {
+    "in place": lambda module: module.used.logical_not_(),
+    "one element, through .data": lambda module: module.constant.data[500:501].fill_(2),
+    "not persistent": lambda module: module.counts.add_(1),
+    "replaced": lambda module: setattr(module, "constant", torch.zeros(1000)),
+    "reshaped": lambda module: setattr(module, "constant", torch.ones(10, 100)),
+    "set to None": lambda module: setattr(module, "used", None),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_since_the_last_broadcast_is_noticed_until_the_next(change):
+    """Static replicas compare their buffers only if one of them says that its own have changed."""
+    stage = cut_stage(layer(0))
+    module = next(iter(stage.homes().values())).module
+    buffers = SharedBuffers(stage)
+    assert buffers.has_changed()  # nothing has been compared yet
+    buffers.broadcast(None, are_alike=True)
+    assert not buffers.has_changed()
+    CHANGES[change](module)
+    assert buffers.has_changed() and buffers.has_changed()
+    buffers.broadcast(None, are_alike=True)
+    assert not buffers.has_changed()
 
 
 def test_hand_written_blocks_keep_their_non_persistent_buffers():
