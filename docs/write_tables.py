@@ -24,9 +24,13 @@ from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.registry import as_markdown
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
+from pipeline.errors import UserError
+from pipeline.placement import load_placement
 from pipeline.schedules.orders import SCHEDULES
+from pipeline.settings import Settings
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.train.checks.unequal import check_unequal
 from pipeline.zoo.registry import MODELS
 
 DOCS = Path(__file__).resolve().parent
@@ -39,9 +43,27 @@ MEASURED_SYNCHRONISERS = {  # in the order of the table's rows
     "ef_sgd": "`ef_sgd` with `int8`",
     "powersgd": "PowerSGD, compressing about 7-fold",
     "preduce": "partial reduce",
+    "preduce-int8": "partial reduce with `int8`",
     "adpsgd": "AD-PSGD",
     "local_sgd": "local SGD",
     "hetpipe": "HetPipe",
+}
+CORE_METHODS = {
+    "all-reduce": {},
+    "partial reduce, `--preduce`": {"sync": "preduce"},
+    "AD-PSGD, `--adpsgd`": {"sync": "adpsgd"},
+    "local SGD, `--local-sgd`": {"sync": "local_sgd"},
+    "HetPipe, `--pipeline hetpipe`": {"sync": "hetpipe"},
+    "gradient compression, `--sync ef_sgd`": {"sync": "ef_sgd"},
+}
+COMBINED_OPTIONS = {
+    "`int8`, `bf16`": {"compressor": "int8"},
+    "other compressors": {"compressor": "top-k"},
+    "unequal pipelines": {"placement": "1+3"},
+    "unequal batches": {"batch_sizes": (8, 24), "batch_size": 24},
+    "1F1B, zero bubble": {"pipeline": "zb-h1"},
+    "PipeDream": {"pipeline": "pipedream"},
+    "`--predict-weights`": {"pipeline": "pipedream", "predict_weights": True},
 }
 
 
@@ -119,6 +141,36 @@ def synchronisers_as_markdown() -> str:
     return as_markdown("| `--sync` | algorithm |", SYNCHRONISERS.items())
 
 
+def works(options: Mapping[str, object]) -> bool:
+    """Return whether the checks of a job's options and of its layout pass."""
+    try:
+        settings = Settings(**{"placement": "2x2", **options})
+        check_unequal(settings, load_placement(settings.placement, directory=DOCS))
+    except UserError:
+        return False
+    return True
+
+
+def combination_cell(method: Mapping[str, object], option: Mapping[str, object]) -> str:
+    """Return whether a method takes an option: under all schedules that it has, only under 1F1B, or not at all."""
+    schedules = [name for name in ("1f1b", "pipedream") if works({"pipeline": name, **method})]
+    suited = [name for name in schedules if works({"pipeline": name, **method, **option})]
+    if suited == schedules:
+        return "yes"
+    if suited:
+        return "not under PipeDream"
+    return "no"
+
+
+def combinations_as_markdown() -> str:
+    """Return the table of the options that each core method takes."""
+    lines = [f"| method | {' | '.join(COMBINED_OPTIONS)} |", "|---" * (1 + len(COMBINED_OPTIONS)) + "|"]
+    for name, method in CORE_METHODS.items():
+        cells = [combination_cell(method, option) for option in COMBINED_OPTIONS.values()]
+        lines.append(f"| {name} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
 def memory_as_markdown() -> str:
     """Return the table of each synchroniser's memory, in copies of a stage's weights."""
     rows = (
@@ -164,7 +216,7 @@ def measured_synchroniser(row: Mapping[str, str]) -> str:
     length = row["updates_per_round"]
     if row["sync"] == "local_sgd":
         words.append(f"{length} steps")
-    elif row["sync"] == "preduce":
+    elif row["sync"] in ("preduce", "preduce-int8"):
         words.append({"0": "blocking", "1": "short rounds", "3": "long rounds"}[length])
     elif row["sync"] == "hetpipe":
         words.append(f"staleness {row['staleness']}")
@@ -192,6 +244,7 @@ def efficiencies_as_markdown() -> str:
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,
+    "combinations": combinations_as_markdown,
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
     "efficiency": efficiencies_as_markdown,

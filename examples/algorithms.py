@@ -8,6 +8,7 @@ generator: where it would wait for another worker, it yields the condition that 
     AllReduce        the replicas average their gradients; Int8BetweenHosts compresses them, as --compressor int8 does
     Int8             each replica compresses its own, with error feedback, as under --sync ef_sgd
     Averaging        the replicas average their weights, as partial_reduce, adpsgd or local_sgd arrange it
+    Int8Averaging    they send their weights as bytes, as --compressor int8 does under these
     HetPipe          the replicas push their updates to a server
 
 On a cluster, timing decides which pipeline takes a batch and who averages when. Here these decisions are data. So they
@@ -435,8 +436,33 @@ class Averaging(Synchroniser):
                 if earlier.part.start < average.part.stop and average.part.start < earlier.part.stop:
                     weights = weights.clone()
                     weights[earlier.part] += (yield from mean.wait()) - offer
-            offer = weights[average.part].clone()
+            offer = self.as_sent(worker, weights, average.part)
             travelling.append((average, offer, self.offer(worker, average.name, average.members, offer)))
+
+    def as_sent(self, worker: Worker, weights: Tensor, part: slice) -> Tensor:
+        return weights[part].clone()
+
+
+class Int8Averaging(Averaging):
+    """Each pipeline is on a host of its own, and rounds the matrices that it offers.
+
+    It adds the mean of the rounded offers minus its own rounded offer. These corrections still add up to zero, so the
+    rounding does not move the replicas' mean. Taking the rounded mean itself would add an error in every round.
+    """
+
+    def as_sent(self, worker: Worker, weights: Tensor, part: slice) -> Tensor:
+        sent = weights.clone()
+        stop = 0
+        for shape in self.shapes(worker):
+            start = stop
+            stop += shape.numel()
+            piece = sent[max(start, part.start) : min(stop, part.stop)]
+            if len(piece) and sum(size > 1 for size in shape) > 1:
+                piece.copy_(quantise(piece))
+        return sent[part]
+
+    def shapes(self, worker: Worker) -> Sequence[torch.Size]:
+        return [parameter.shape for parameter in worker.parameters]
 
 
 class HetPipe(Synchroniser):
@@ -516,7 +542,7 @@ class Cluster:
         """Return the pipelines that end an update at this tick."""
         return [pipeline for pipeline, slowdown in enumerate(self.slowdowns) if tick % slowdown == 0]
 
-    def averaging(self, rounds: Iterator[Round]) -> Averaging:
+    def averaging(self, rounds: Iterator[Round], kind: type[Averaging] = Averaging) -> Averaging:
         """Translate rounds from ticks into each worker's updates."""
         averages = defaultdict[tuple[int, int], list[Average]](list)
         for name, each in enumerate(rounds):
@@ -526,7 +552,7 @@ class Cluster:
                     read = each.start // self.slowdowns[pipeline]
                     added = math.ceil(each.end / self.slowdowns[pipeline])
                     averages[pipeline, stage].append(Average(name, len(each.members), part, read, added))
-        return Averaging(averages)
+        return kind(averages)
 
 
 class Round(NamedTuple):

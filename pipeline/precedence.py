@@ -7,8 +7,8 @@ Each source is a `Layer`, and `merge` applies them in order:
 1. An option overrides the same option of earlier layers, and those that it declares that it `replaces`. A choice of the
    synchroniser replaces any earlier choice.
 2. An option that depends on others is dropped if a later layer has changed what it needs. That of a preset is dropped
-   whenever it does not suit the command. By the same rule, all-reduce never inherits a compressor, from a preset or
-   from before the layer that chooses it: it is the exact baseline, unless it is asked to compress.
+   whenever it does not suit the command. By the same rule, a synchroniser that sends exact values by default, such as
+   all-reduce, never inherits a compressor, from a preset or from before the layer that chooses it.
 3. Any other conflict is an error, so an option is never dropped in favour of an earlier layer.
 
 This module does not import torch.
@@ -24,12 +24,12 @@ from pipeline.core.options.flags import Flag, as_typed, option
 from pipeline.errors import UserError
 from pipeline.schedules.config import SPLITTING
 from pipeline.settings import FLAGS
-from pipeline.sync.registry import ALLREDUCE, SWITCHES, SYNC_FIELDS, SYNCHRONISERS, chooses_synchroniser, chosen
+from pipeline.sync.config import synchroniser_name
+from pipeline.sync.registry import SWITCHES, SYNC_FIELDS, SYNCHRONISERS, chooses_synchroniser, chosen, takes_codecs
 
 T = TypeVar("T")
 FLAGS_BY_FIELD: Mapping[str, Flag] = {flag.field: flag for flag in FLAGS}
 SYNCHRONISER = "synchroniser"  # stands beside the fields for the one that they choose
-_STAYS_EXACT = "all-reduce is exact unless you give --compressor bf16 or int8 with it"
 
 
 class Layer(NamedTuple):
@@ -137,8 +137,10 @@ def merge(layers: Sequence[Layer], build: Callable[[Merged], T]) -> T:
     for layer in layers:
         merged.add(layer)
     while True:
-        if chosen(merged.values.get) == ALLREDUCE:
-            merged.settle(UserError(_STAYS_EXACT, options=("compressor", SYNCHRONISER)))
+        if takes_codecs(merged.values.get):
+            name = synchroniser_name(chosen(merged.values.get))
+            problem = f"{name} is exact unless you give --compressor bf16 or int8 with it"
+            merged.settle(UserError(problem, options=("compressor", SYNCHRONISER)))
         try:
             return build(merged)
         except UserError as error:

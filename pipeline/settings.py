@@ -108,7 +108,7 @@ _NEEDS_OF_OTHER_PACKAGES: Mapping[str, tuple[Need, ...]] = {  # which the option
             "synchroniser",
             lambda name: name not in SERVED,
             "--predict-weights with --sync {other}, whose weights come from servers",
-            "leave it out",
+            "leave it out, or choose --pipeline pipedream with --preduce",
         ),
     ),
     "compile": (

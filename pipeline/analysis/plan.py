@@ -28,7 +28,7 @@ from pipeline.analysis.simulate import (
 )
 from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
-from pipeline.core.all_reduce_codecs import CODECS
+from pipeline.core.all_reduce_codecs import CODECS, INT8
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import is_plugin
@@ -255,7 +255,7 @@ def _kept_rate(settings: Settings, proposal: Proposal) -> list[str]:
 
 
 def _with_codecs(settings: Settings, problem: Problem) -> Problem:
-    """Add all-reduce's codecs to the exact strategies, unless the links are too fast for one to earn its margin."""
+    """Add the codecs whose sample efficiency is measured, unless the links are too fast for one to earn its margin."""
     hosts = sorted({device.host for device, _ in problem.devices})[:MAX_PACKED]
     blocks = next(iter(problem.kinds[0].costs.values()))
     ring_bytes = 2 * sum(block.trained_bytes for block in blocks)
@@ -264,10 +264,9 @@ def _with_codecs(settings: Settings, problem: Problem) -> Problem:
     update_s = widest.accumulate * min(kind.batch_s for kind in widest.kinds)
     if exchange_s <= (CODEC_GAIN - 1) * update_s:
         return problem
-    compressed = [
-        _completed(settings, problem.devices, replace(strategy, codec=codec))
-        for codec, strategy in product(CODECS, filter(is_synchronous, problem.strategies))
-    ]
+    pairs = list(product(CODECS, filter(is_synchronous, problem.strategies)))
+    pairs += [(INT8, strategy) for strategy in problem.strategies if strategy.synchroniser == "preduce"]
+    compressed = [_completed(settings, problem.devices, replace(strategy, codec=codec)) for codec, strategy in pairs]
     return replace(problem, strategies=(*problem.strategies, *filter(None, compressed)))
 
 
@@ -406,7 +405,7 @@ def _chosen_flags(settings: Settings, fixed_flags: Collection[str]) -> set[str]:
         chosen.add("--pipeline")
     if has_chosen_sync(settings, fixed_flags):
         chosen.add("--sync")
-    if settings.all_reduce_codec:
+    if settings.codec:
         chosen.add("--compressor")
     return chosen
 

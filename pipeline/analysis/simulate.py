@@ -512,7 +512,7 @@ def build_job(
         waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),
         backend=_all_reduce_backend(placement, costs),
-        codec=settings.all_reduce_codec or "",
+        codec=settings.codec or "",
         recompute=costs.recompute,
         cores=costs.cores,
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),

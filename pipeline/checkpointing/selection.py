@@ -26,7 +26,6 @@ from pipeline.core.options.default import Default
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.sync.registry import ALLREDUCE
 
 # A roll-back in which one of these differs is another attempt, and not a requeued job.
 ATTEMPT_OPTIONS = ("learning_rate", "lr_schedule", "momentum", "weight_decay", "clip_grad_norm", "amp", "sync")
@@ -106,7 +105,7 @@ def _was_resumed_from(manifest: Manifest, path: Path) -> bool:
 
 def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
     """Return whether each of `ATTEMPT_OPTIONS` that the user has given has its stored value, as has the codec."""
-    if settings.synchroniser == ALLREDUCE and settings.compressor != stored.get("compressor"):  # also if left out
+    if settings.takes_codecs and settings.compressor != stored.get("compressor"):  # also if left out
         return False
     for name in ATTEMPT_OPTIONS:
         value = getattr(settings, name)

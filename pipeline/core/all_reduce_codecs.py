@@ -1,4 +1,7 @@
-"""The names and sizes of all-reduce's codecs, for jobs, plans and the simulator. Does not import torch."""
+"""The names and sizes of the codecs between hosts, for jobs, plans and the simulator. Does not import torch.
+
+All-reduce rounds gradients with them. Partial reduce, AD-PSGD and plain local SGD round weights.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 BF16 = "bf16"
 INT8 = "int8"
-CODECS = (BF16, INT8)  # the values of --compressor that all-reduce takes
+CODECS = (BF16, INT8)  # the values of --compressor that these take
 
 BLOCK = 256  # the gradients that share a scale under int8
 ROW_BYTES = BLOCK + 4  # their levels and their scale
@@ -56,23 +59,24 @@ def exact_limit(matrices: Iterable[tuple[int, int]]) -> int:
     return limit
 
 
-def describe_exact_limit(limit: int, sizes: Sequence[int]) -> str:
-    """Return the start-up line on what int8 spares, given the elements of each trained matrix."""
+def describe_exact_limit(limit: int, sizes: Sequence[int], *, codec: str = INT8, sent: str = "gradients") -> str:
+    """Return the start-up line on what a codec spares, given the elements of each trained matrix."""
     exact = sum(numel <= limit for numel in sizes)
     if exact == len(sizes):
-        return "int8: this model is so small that all its gradients travel exactly"
+        return f"{codec}: this model is so small that all its {sent} travel exactly"
     if not exact:
-        return f"int8: all {len(sizes)} matrices are rounded; vectors travel exactly"
-    return f"int8: vectors and the {exact} smallest of {len(sizes)} matrices (up to {limit:,} elements) travel exactly"
+        return f"{codec}: all {len(sizes)} matrices are rounded; vectors travel exactly"
+    smallest = f"the {exact} smallest of {len(sizes)} matrices (up to {limit:,} elements)"
+    return f"{codec}: vectors and {smallest} travel exactly"
 
 
-def describe_codec(codec: str, hosts_by_section: Sequence[int], *, nccl: bool) -> str:
+def describe_codec(codec: str, hosts_by_section: Sequence[int], *, nccl: bool, sender: str = "all-reduce") -> str:
     """Return the start-up line on what is compressed, given on how many hosts each section has its replicas."""
     compressed = [hosts for hosts in hosts_by_section if codec_in_effect(codec, hosts=hosts, nccl=nccl)]
     if not compressed:
         return f"--compressor {codec}: nothing is compressed, since all replicas of a stage share one host"
     where = "the GPUs" if codec == BF16 and nccl else f"{max(compressed)} hosts"
-    line = f"--compressor {codec}: all-reduce sends {codec} between {where}"
+    line = f"--compressor {codec}: {sender} sends {codec} between {where}"
     if len(compressed) < len(hosts_by_section):
         line += f", in {len(compressed)} of {len(hosts_by_section)} sections; the others' replicas share a host"
     return line

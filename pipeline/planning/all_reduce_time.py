@@ -98,9 +98,7 @@ def all_reduce_cost(
     """
     members = Counter(hosts)
     codec = codec_in_effect(codec, hosts=len(members), nccl=backend == "nccl") or ""
-    share = SENT_SHARES[codec]
-    if codec == INT8:
-        share += exact_share * (1 - share)
+    share = coded_share(codec, exact_share if codec == INT8 else 0.0)
     if backend == "shared memory":
         return _through_shared_memory(members, link_time, codec, share)
     if codec == INT8:
@@ -124,6 +122,12 @@ def all_reduce_cost(
         launch_s=CAST.kernels * KERNEL_LAUNCH_S / bucket_bytes,
         bucket_bytes=bucket_bytes,
     )
+
+
+def coded_share(codec: str, exact_share: float) -> float:
+    """Return the bytes that a codec sends, per byte of float32 values of which `exact_share` are not rounded."""
+    share = SENT_SHARES[codec]
+    return share + exact_share * (1 - share)
 
 
 def ring_share(members: int) -> float:

@@ -35,6 +35,7 @@ from pipeline.planning.all_reduce_time import (
     AllReduceCost,
     Backend,
     all_reduce_cost,
+    coded_share,
     exact_share_of,
     gradients_of,
     powersgd_s,
@@ -272,6 +273,10 @@ class CostTables:
         """Return the (i, j) bytes that each replica sends; in a ring all-reduce, 2 (P - 1) / P of what it trains."""
         return self.trained * self.strategy.sent_share(replicas)
 
+    def coded_share(self, hosts: Sequence[str]) -> float:
+        """Return the share of their weights' bytes that a codec leaves of what replicas on these hosts send."""
+        return coded_share(self.strategy.codec, self._exact_share) if len(set(hosts)) > 1 else 1.0
+
     def stage_times(self, assignment: Assignment) -> Floats:
         """Return (stage, i, j, pipeline) seconds per batch on the assigned devices, with their links."""
         return self._stage_times(assignment, distinct=False)
@@ -506,7 +511,7 @@ class CostTables:
         all_users = link_users([link for ring in rings for link in ring], relay_host)
         times = []
         for row, ring in zip(members, rings, strict=True):
-            stage_bytes = self._ring_bytes(len(row))
+            stage_bytes = self._ring_bytes(len(row)) * self.coded_share(row)
             if self.strategy.uses_servers and len(set(row)) > 1:  # each replica of another host pushes and pulls
                 wave = self.strategy.updates_per_wave(len(hosts), self.problem.accumulate)
                 stage_bytes = stage_bytes * len(hosts[0]) / wave
@@ -549,7 +554,8 @@ class CostTables:
     def _host_path_times(self, hosts: Sequence[str], stages: int) -> Floats:
         """Return (i, j) seconds per batch in which the replicas on these hosts copy, sum and encrypt their weights."""
         members = Counter(hosts)
-        sent_share = self.strategy.sent_share(len(members))
+        sent_share = self.strategy.sent_share(len(members)) * self.coded_share(hosts)
+        rounded_share = 1 - self._exact_share if self.strategy.codec and len(members) > 1 else 0.0
         sharing = members.values() if self.strategy.combines_hosts else [1]
         if self.strategy.uses_servers:  # a push, and then a pull
             sent_share = 2 * sent_share
@@ -557,7 +563,10 @@ class CostTables:
             sent_share = (
                 sent_share * EXPOSED_OF_A_WAVE / self.strategy.updates_per_wave(stages, self.problem.accumulate)
             )
-        per_byte_s = max(MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n) for n in sharing)
+        per_byte_s = max(
+            MEASURED_HOST_PATH.seconds(1, sent_bytes=sent_share, members=n, rounded_bytes=rounded_share)
+            for n in sharing
+        )
         return self.trained * per_byte_s * self.exchanges
 
     def line(self, source: str, to: str) -> tuple[float, float]:

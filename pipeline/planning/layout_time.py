@@ -344,7 +344,8 @@ class LayoutTimes:
         one_per_host = list({self.problem.host_of(device): device for device in devices}.values())
         ring = one_per_host if strategy.combines_hosts and len(one_per_host) > 1 else devices
         sent_bytes = 0.0 if strategy.compressed else float(self._costs.trained[i, j]) * strategy.sent_share(len(ring))
-        return self._ring_s(ring, sent_bytes)
+        coded_share = self._costs.coded_share([self.problem.host_of(device) for device in ring])
+        return self._ring_s(ring, sent_bytes * coded_share)
 
     def _all_reduce_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
         """Return how long an all-reduce occupies each link between hosts, and each device."""

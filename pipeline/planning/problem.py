@@ -70,7 +70,7 @@ class Strategy:
         footprint: the synchroniser's memory, if there are replicas.
         local_steps: the updates from one exchange between replicas to the next.
         compressed: the exchange sends so little that links do not limit it.
-        codec: that of all-reduce; "" if it is exact.
+        codec: how gradients or weights are rounded between hosts; "" if they travel exactly.
         min_stages: the fewest workers per pipeline that are worth trying.
         overlap: the updates that run during an exchange. All-reduce has none, but overlaps the last backward.
         in_background: no update waits for an exchange, which spans as many updates as it needs.

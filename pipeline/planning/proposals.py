@@ -99,7 +99,8 @@ def _is_alternative(problem: Problem, strategy: Strategy) -> bool:
 
 def _has_idle_codec(problem: Problem, proposal: Proposal) -> bool:
     """Return whether the planner has added a codec to replicas that share a host."""
-    is_added = bool(proposal.strategy.codec) and _is_alternative(problem, proposal.strategy)
+    strategy = proposal.strategy
+    is_added = bool(strategy.codec) and any(not other.codec for other in problem.strategies)
     return is_added and spread_of(problem, proposal.pipelines).replica_hosts == 1
 
 
@@ -170,10 +171,13 @@ def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
 
 def _with_other_codecs(problem: Problem, layouts: Iterable[Proposal]) -> Iterator[Proposal]:
     """Yield the layouts, and those of int8 also under bf16 if that is tried."""
-    with_bf16 = {(each.schedule, each.microbatches): each for each in problem.strategies if each.codec == BF16}
+    with_bf16 = {}
+    for each in problem.strategies:
+        if each.codec == BF16:
+            with_bf16[each.schedule, each.microbatches, each.synchroniser] = each
     for layout in layouts:
         yield layout
-        key = layout.strategy.schedule, layout.strategy.microbatches
+        key = layout.strategy.schedule, layout.strategy.microbatches, layout.strategy.synchroniser
         if layout.strategy.codec == INT8 and key in with_bf16:
             yield replace(layout, strategy=with_bf16[key])
 

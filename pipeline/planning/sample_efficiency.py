@@ -33,7 +33,7 @@ EXACT_SYNCHRONISERS = ("allreduce", "dist_sync")
 # compression, real models get far more, and a profile has no shapes from which to tell.
 POWERSGD = "powersgd"
 INEXACT_GAIN = 1.15  # in progress, that an inexact setting needs over an exact one, since the measurements are noisy
-CODEC_GAIN = 1.05  # the same for a codec of all-reduce that is nearly exact
+CODEC_GAIN = 1.05  # the same for a codec that is nearly exact, over the setting without it
 NEARLY_EXACT = 0.97
 LOW_EFFICIENCY = 0.45  # start-up warns below this
 LEAST_EFFICIENCY = 1 / 8  # of a row whose runs were worse than the shortest synchronous run
@@ -157,6 +157,8 @@ def estimate_efficiency(
     if strategy.has_outer_optimiser and setting.round_updates > STEPS_OF_OUTER_OPTIMISERS:
         setting = setting._replace(round_updates=STEPS_OF_OUTER_OPTIMISERS)
     estimate = _estimate(setting)
+    if strategy.codec and strategy.synchroniser != "allreduce" and spread.replica_hosts > 1:
+        estimate = estimate._replace(needed_gain=estimate.needed_gain * CODEC_GAIN)
 
     runs_variant = strategy.is_variant and (setting.replicas > 1 or strategy.uses_servers)
     has_unknown_delay = setting.delay > 0 and strategy.schedule not in SCHEDULES
@@ -186,9 +188,10 @@ def setting_of(
     if setting.delay and not setting.double_buffered:
         setting = setting._replace(stages=max(depths))
 
-    replicas = spread.replica_hosts if strategy.codec == INT8 else len(depths)
-    if strategy.codec and replicas > 1:
-        return setting._replace(synchroniser=strategy.codec, replicas=replicas)
+    codec = strategy.codec if strategy.synchroniser == "allreduce" else ""  # rounded weights cost no samples
+    replicas = spread.replica_hosts if codec == INT8 else len(depths)
+    if codec and replicas > 1:
+        return setting._replace(synchroniser=codec, replicas=replicas)
     averages_gradients = strategy.has_linear_updates and strategy.local_steps == 1 and not setting.delay
     if replicas == 1 or strategy.synchroniser in EXACT_SYNCHRONISERS or averages_gradients:
         return setting

@@ -62,6 +62,7 @@ class LiveParts(SlicedVector):
         now: Callable[[], float],
     ) -> None:
         super().__init__(shape, context.communicator.memory, count=count)
+        self.rounding = context.rounding
         self._weights = weights
         self._group = group
         self._pipeline = context.pipeline

@@ -43,6 +43,8 @@ from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.weights import Weights
+from pipeline.sync.compression.rounded_weights import WeightRounding
+from pipeline.sync.model_averaging.adpsgd import AdPsgd, RoundedAdPsgd
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import BaseSynchroniser, begin_anew, declares, pushes_early
 from pipeline.transport.protocol import Transport
@@ -74,6 +76,7 @@ class SectionParts:
         weights: those of the stage, with their gradients.
         vector: what the synchroniser mixes.
         copy_buffers: gives a group the buffers of its first member; returns False if a member was lost.
+        rounding: what the rounds between sync points round of the vector when it crosses hosts.
     """
 
     sync: BaseSynchroniser
@@ -82,6 +85,7 @@ class SectionParts:
     endpoint: Endpoint
     momentum: MomentumPolicy | None = None
     copy_buffers: Callable[[Group], bool] = lambda group: True
+    rounding: WeightRounding | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -263,6 +267,10 @@ class ReplicaBuilder:
         carrier = runtime.nccl_carrier(endpoint) if on_device else runtime.shared_memory_carrier(endpoint, name)
         return replace(context, carrier=carrier)
 
+    def _mixer_context(self, section: SectionParts, *, on_device: bool = False) -> CommContext:
+        context = self._comm_context(section.endpoint, "weights", on_device=on_device)
+        return replace(context, rounding=section.rounding)
+
     def _make_reducer(
         self, section: SectionParts, health: ReplicaHealth, mixer: WeightMixer, segments: Segments | OpenSegments
     ) -> Reducer:
@@ -301,7 +309,7 @@ class ReplicaBuilder:
         if sync.timing == "background" and declares(sync, "mix_is_mean"):
             return BackgroundMixer(
                 section.vector,
-                self._comm_context(section.endpoint, "weights"),
+                self._mixer_context(section),
                 guard=stage.guard,
                 background=self.runtime.background("mixing in the background"),
                 now=self.runtime.now,
@@ -309,6 +317,8 @@ class ReplicaBuilder:
                 event_log=self.group.event_log,
                 sections=len(self.sections),
             )
+        if isinstance(sync, AdPsgd) and section.rounding is not None:
+            sync = RoundedAdPsgd(seed=sync.seed, rounding=section.rounding, is_remote=section.endpoint.p2p.is_remote)
         on_device = mixes_on_device(self.options.replica_transport, sync)
         pushes = pushes_early(sync, norm=self.options.norm)
         waits = sync.timing == "blocking" and not self._receives and not pushes
@@ -329,7 +339,7 @@ class ReplicaBuilder:
         return make(
             section.vector,
             sync,
-            self._comm_context(section.endpoint, "weights", on_device=on_device),
+            self._mixer_context(section, on_device=on_device),
             guard=stage.guard,
             background=background,
             momentum=section.momentum,

@@ -50,7 +50,10 @@ class Carrier(Protocol):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> None:
-        """Write what `average` returns to `vector`, with buffers for only a few slices; for two or more members."""
+        """Write what `average` returns to `vector`, with buffers for only a few slices; for two or more members.
+
+        TCP and shared memory apply the vector's `rounding`. NCCL cannot, so the options refuse it with a codec.
+        """
 
     def broadcast_from(
         self,

@@ -105,7 +105,8 @@ class GroupMeanMixer(DirectMixer):
         """Replace x with the group's mean; if that raises, x is unchanged."""
         context = self._comm_context
         carrier = context.carrier
-        if isinstance(carrier, SharedMemoryCarrier) and x.nbytes <= context.min_slice_bytes:
+        travels_whole = x.nbytes <= context.min_slice_bytes and context.rounding is None
+        if isinstance(carrier, SharedMemoryCarrier) and travels_whole:
             carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
             return
         mean = context.average(group, x)

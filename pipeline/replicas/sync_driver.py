@@ -44,6 +44,7 @@ from pipeline.sync.comm_ops import (
     Request,
     WaveDone,
 )
+from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.parameter_server.client import fan_out
 
 T = TypeVar("T")
@@ -162,6 +163,7 @@ class CommContext:
         min_slice_bytes: a vector up to this size is averaged whole; the same on all replicas.
         overwrites: an average may put the mean into its input's memory, and leaves garbage there if it fails.
         prefetched: a vector that this round may average, and that is on its way to the host already.
+        rounding: what an average of the weights rounds between hosts. Only a mixer's context has one.
     """
 
     groups: Groups
@@ -178,6 +180,7 @@ class CommContext:
     overwrites: bool = False
     workers: tuple[tuple[int, ...], ...] = ()
     prefetched: SlicedVector | None = None
+    rounding: WeightRounding | None = None
 
     @property
     def replica_context(self) -> ReplicaContext:
@@ -239,7 +242,8 @@ class CommContext:
         carrier: Carrier = self.carrier or self.communicator
         vector = self.prefetched
         if vector is None or vector.x is not x:
-            if x.nbytes <= self.min_slice_bytes or x.dim() != 1 or len(group.members) == 1:
+            travels_whole = x.nbytes <= self.min_slice_bytes and self.rounding is None
+            if travels_whole or x.dim() != 1 or len(group.members) == 1:
                 return carrier.average(x, group.members, group.round, part=part, generations=group.generations)
             vector = self.sliced(x)
         with closing(vector):
@@ -251,8 +255,11 @@ class CommContext:
         p2p = self.communicator
         count = count_slices(x.nbytes, self.min_slice_bytes)
         if x.is_cpu:
-            return SlicedVector(x, p2p.memory, count=count, overwrites=self.overwrites)
-        return SlicedGpuVector(x, p2p.memory, p2p.copier, count=count, overwrites=self.overwrites)
+            vector = SlicedVector(x, p2p.memory, count=count, overwrites=self.overwrites)
+        else:
+            vector = SlicedGpuVector(x, p2p.memory, p2p.copier, count=count, overwrites=self.overwrites)
+        vector.rounding = self.rounding
+        return vector
 
     def _vector_like(self, x: Tensor) -> Tensor:
         return self.communicator.memory.like(x) if x.is_cpu else torch.empty_like(x)

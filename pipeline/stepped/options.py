@@ -7,7 +7,8 @@ from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.frontend.options import Options
 from pipeline.schedules.orders import schedule_of
-from pipeline.sync.registry import STEPPED
+from pipeline.sync.config import any_of
+from pipeline.sync.registry import STEPPED, nearest
 
 _LOGS = "log what pipe.step returns"
 _COMPARES = "compare pipe.metrics after pipe.evaluate"
@@ -42,8 +43,8 @@ def check_loop_options(options: Options) -> None:
         )
     if settings.synchroniser not in STEPPED:
         raise UserError(
-            f"--sync {settings.synchroniser} does not work in a loop of your own; choose from "
-            f"{', '.join(STEPPED)}, or use heturun.fit"
+            f"{settings.given_synchroniser} does not work in a loop of your own; choose "
+            f"{any_of(nearest(settings.synchroniser, STEPPED)[:2])}, or use heturun.fit"
         )
 
 

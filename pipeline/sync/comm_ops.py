@@ -50,7 +50,10 @@ class Locate(NamedTuple):
 
 
 class Average(NamedTuple):
-    """Request for the mean of the members' x, bit-identical on all; `part` numbers several averages in one round."""
+    """Request for the mean of the members' x, bit-identical on all; `part` numbers several averages in one round.
+
+    Only for a registered synchroniser with `codecs`, under --compressor, do the hosts' results differ by a rounding.
+    """
 
     group: Group
     x: Tensor

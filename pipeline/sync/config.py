@@ -7,7 +7,7 @@ chosen is an error, since it would silently have no effect.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from pipeline.core.all_reduce_codecs import CODECS
 from pipeline.core.config.optimizer import OptimizerConfig
-from pipeline.core.options.flags import NAMES, as_typed, flag, flags_of, option
+from pipeline.core.options.flags import NAMES, Flag, as_typed, flag, flags_of, option
 from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import is_path, parse_parts, parse_staleness, parse_stepsize, parse_wave
 from pipeline.core.plugins import is_plugin
@@ -26,6 +26,7 @@ from pipeline.schedules.config import SPLITTING, ScheduleConfig
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.sync.registry import (
     ALLREDUCE,
+    ASYNCHRONOUS,
     BUCKETING,
     COMPRESSING,
     DEFAULT_TREE,
@@ -35,18 +36,22 @@ from pipeline.sync.registry import (
     MIXING,
     SERVED,
     STORES,
+    STREAMING_OUTERS,
     SWITCHES,
     SYNCHRONISERS,
     WEIGHTED,
     canonical_sync_name,
     chosen,
+    nearest,
     readers_of,
     resolve_local_steps,
     sync_choices,
     sync_for_kvstore,
     sync_option,
+    takes_codecs,
 )
 
+MAX_REMEDIES = 3  # in one refusal
 SPARSELOCO_DENSITY = 1 / 64  # the fraction of each parameter that it sends, as in the paper
 SPARSELOCO_QUANTISERS = ("none", "fp16", "bf16", "int8")  # of the values that it sends
 NOT_WITH_STREAMING = ("team", "initial_steps", "host_steps", "sync_momentum", "sync_buffers")
@@ -123,13 +128,21 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         for declared in flags_of(type(self)):
             is_changed = getattr(self, declared.field) != declared.default and declared.field not in ignored
             if is_changed and not declared.suits_synchroniser(sync):
-                problem = f"{option(declared.field)} needs {_selecting_options(declared.requires_sync)}"
-                raise UserError(problem, options=(declared.field, "synchroniser"))
+                raise UserError(self._unsuited(declared), options=(declared.field, "synchroniser"))
 
     @property
     def synchroniser(self) -> str:
         """The chosen synchroniser: a name in `pipeline.sync.registry`, or FILE.py:NAME."""
         return chosen(lambda field: getattr(self, field, None))
+
+    @property
+    def given_synchroniser(self) -> str:
+        """The synchroniser as the user has chosen it, for messages: --preduce, --sync choco, or "all-reduce"."""
+        if self.sync is not None:
+            return f"--sync {self.sync}"
+        if self.kvstore is not None:
+            return f"--kvstore {self.kvstore}"
+        return synchroniser_name(self.synchroniser)
 
     @property
     def elastic(self) -> bool:
@@ -159,18 +172,32 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         """
         return {}
 
+    def _unsuited(self, declared: Flag) -> str:
+        """Return the refusal of an option that the synchroniser does not read, with the nearest ones that do."""
+        readers = nearest(self.synchroniser, declared.requires_sync)
+        if declared.field == "compressor" and getattr(self, "compressor", None) not in CODECS:
+            readers = [name for name in readers if not SYNCHRONISERS[name].codecs]
+        name = option(declared.field)
+        if len(readers) <= MAX_REMEDIES:
+            return f"{name} needs {any_of(readers)}, not {self.given_synchroniser}"
+        others = any_of(readers[: MAX_REMEDIES - 1])
+        return f"{name} does not work with {self.given_synchroniser}; leave it out, or choose {others}"
+
     def _check_shares(self) -> None:
         sync = self.synchroniser
+        remedy = "give one number for all pipelines, or choose one of these"
+        if sync in ASYNCHRONOUS:
+            remedy = "give one number for all, since faster pipelines take more batches anyway, or choose one of these"
         if sync not in WEIGHTED:
-            selection = f"--sync {sync}"
+            selection = self.given_synchroniser
         elif self.team > 1 and sync != ALLREDUCE:
-            selection = f"--sync {sync} --team {self.team}"
+            selection = f"{self.given_synchroniser} --team {self.team}"
         else:
             return
         shares = "microbatches" if self.microbatch_counts else "batch_size"
         raise UserError(
             f"{self.shares_option} with {selection}: only all-reduce and local SGD without teams weight pipelines by "
-            "their samples; give one number for all pipelines, or choose one of these",
+            f"their samples; {remedy}",
             options=(shares, "synchroniser", "team"),
         )
 
@@ -390,9 +417,9 @@ class CompressionConfig(ReplicaConfig):
 
     compressor: str | None = flag(
         None,
-        f"compressor for gradients or weight differences: {NAMES}. All-reduce takes bf16 or int8. The default is none "
-        "under all-reduce, parameter servers and --outer diloco; powersgd, dgc, ecd_psgd and --outer sparseloco have "
-        "their own, and the other synchronisers that compress use sign",
+        f"compressor for gradients or weights: {NAMES}. All-reduce, --preduce, --adpsgd and plain --local-sgd take "
+        "bf16 or int8. The default is none under these, parameter servers and --outer diloco; powersgd, dgc, ecd_psgd "
+        "and --outer sparseloco have their own, and the other synchronisers that compress use sign",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,
@@ -449,15 +476,24 @@ class CompressionConfig(ReplicaConfig):
     @property
     def all_reduce_codec(self) -> str | None:
         """The compressor of all-reduce: "bf16" or "int8"; None if it is exact, or under another synchroniser."""
-        if self.synchroniser == ALLREDUCE and self.compressor in CODECS:
-            return self.compressor
-        return None
+        return self.codec if self.synchroniser == ALLREDUCE else None
+
+    @property
+    def codec(self) -> str | None:
+        """How all-reduce, partial reduce, AD-PSGD or plain local SGD rounds between hosts: "bf16", "int8" or None."""
+        return self.compressor if self.takes_codecs and self.compressor in CODECS else None
+
+    @property
+    def takes_codecs(self) -> bool:
+        """Whether the synchroniser sends exact values by default, and takes no compressor but bf16 or int8."""
+        return takes_codecs(lambda field: getattr(self, field, None))
 
     def _check_compressor(self) -> None:
-        if self.synchroniser == ALLREDUCE and self.compressor not in (None, "none", *CODECS):
+        if self.takes_codecs and self.compressor not in (None, "none", *CODECS):
+            others = {ALLREDUCE: "add --sync ef_sgd", "local_sgd": "give --outer diloco"}
             raise UserError(
-                f"--compressor {self.compressor} with all-reduce, which takes {' or '.join(CODECS)}",
-                remedy="give one of these, or add --sync ef_sgd",
+                f"--compressor {self.compressor} with {self.given_synchroniser}, which takes {' or '.join(CODECS)}",
+                remedy=f"give one of these, or {others.get(self.synchroniser, 'choose --sync parallel_choco')}",
                 options=("compressor", "synchroniser"),
             )
         if self.compressor is None or is_plugin(self.compressor):
@@ -567,6 +603,8 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
             self._check_streaming()
         if self.outer == "sparseloco":
             self._check_sparseloco()
+        if self.codec and self.elastic:
+            self._check_rounded_weights()
 
     @property
     def streams(self) -> bool:
@@ -576,14 +614,16 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
     def _streaming_fields(self) -> list[str]:
         if self.outer == "sparseloco":
             return ["outer"]
-        fields = [name for name in ("fragments", "overlap_steps", "compressor") if name not in self.ignored_options()]
+        fields = [name for name in ("fragments", "overlap_steps") if name not in self.ignored_options()]
+        if not self.takes_codecs:
+            fields.append("compressor")
         return [name for name in fields if getattr(self, name) is not None]
 
     @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
         sync = self.synchroniser
         ignored = super().ignored_options()
-        has_overlap = sync == "osgp" or is_plugin(sync) or self.outer in ("diloco", "sparseloco")
+        has_overlap = sync == "osgp" or is_plugin(sync) or self.outer in STREAMING_OUTERS
         if self.overlap_steps == 1 and not has_overlap:  # 1 was the default up to 3f12d12
             ignored["overlap_steps"] = None, "without --sync osgp or --outer diloco; leave it out"
         return ignored
@@ -592,7 +632,7 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
         field = self._streaming_fields()[0]
         streaming_option = as_typed(field, getattr(self, field))
         steps = resolve_local_steps("local_sgd", self.local_steps)
-        if self.outer not in ("diloco", "sparseloco"):
+        if self.outer not in STREAMING_OUTERS:
             raise UserError(
                 f"{streaming_option} with --local-sgd needs --outer diloco or --outer sparseloco",
                 options=(field, "outer"),
@@ -609,6 +649,36 @@ class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig)
                     f"{option(declared.field)} does not work with {streaming_option}; leave one of them out",
                     options=(declared.field, field),
                 )
+
+    def _check_rounded_weights(self) -> None:
+        """Refuse the carrier that cannot round, and the options whose replicas must end a round with equal bits."""
+        given = f"--compressor {self.codec} with {self.given_synchroniser}"
+        if self.replica_transport == "nccl":
+            raise UserError(
+                f"{given} and --replica-transport nccl, which cannot round weights; leave out one of the two options",
+                options=("compressor", "replica_transport"),
+            )
+        remedy = "leave out one of the two options"
+        if self.unequal_batches or self.microbatch_counts:
+            field = "microbatches" if self.microbatch_counts else "batch_size"
+            other = self.shares_option
+            remedy = "give one number for all pipelines, leave out --compressor, or choose all-reduce"
+        elif self.team > 1:
+            field = "team"
+            other = f"--team {self.team}"
+        elif self.outer != "none":
+            field = "outer"
+            other = f"--outer {self.outer}"
+            remedy += ", or give --outer diloco"
+        elif self.sync_momentum == "quasi-global":
+            field = "sync_momentum"
+            other = "--sync-momentum quasi-global"
+        else:
+            return
+        raise UserError(
+            f"{given} and {other}, under which all replicas must get exactly the same average; {remedy}",
+            options=("compressor", field),
+        )
 
     def _check_sparseloco(self) -> None:
         if self.outer_momentum is not None:
@@ -639,11 +709,18 @@ def selecting_option(synchroniser: str) -> str:
     return f"--sync {synchroniser}"
 
 
-def _selecting_options(synchronisers: Iterable[str]) -> str:
-    """Return the options that select any of these synchronisers, with the values of --sync joined by "|"."""
-    options = list(map(selecting_option, synchronisers))
-    joined = "--sync " + "|".join(text.removeprefix("--sync ") for text in options if text.startswith("--sync "))
-    return " or ".join(dict.fromkeys(joined if text.startswith("--sync ") else text for text in options))
+def synchroniser_name(synchroniser: str) -> str:
+    """Return what a message calls a synchroniser: its usual option, or "all-reduce", which needs none."""
+    return "all-reduce" if synchroniser == ALLREDUCE else selecting_option(synchroniser)
+
+
+def any_of(synchronisers: Sequence[str]) -> str:
+    """Return these synchronisers as alternatives.
+
+    >>> any_of(["allreduce", "preduce", "hetpipe"])
+    'all-reduce or --preduce or --pipeline hetpipe'
+    """
+    return " or ".join(map(synchroniser_name, synchronisers))
 
 
 def _check_averages_every_step(field: str, steps: int) -> None:

@@ -127,6 +127,6 @@ def make_hierarchical(sync: BaseSynchroniser, size: int, *, name: str) -> BaseSy
     if not sync.equal_batches or sync.partners != "all" or sync.uses_servers:
         raise UserError(
             f"--team {size} with --sync {name}: teams need an algorithm in which all replicas step together, "
-            "such as d_psgd"
+            "such as --local-sgd; choose that, or leave out --team"
         )
     return cast(BaseSynchroniser, HierarchicalSynchroniser(sync, size))

@@ -8,7 +8,7 @@ name appears only for what is particular to that algorithm.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,7 +44,7 @@ class SynchroniserEntry(RegistryEntry):
         servers: it uses parameter servers.
         gossips: it communicates with neighbours in a `--topology`.
         compresses: it takes a `--compressor`.
-        codecs: it is exact by default, and takes `--compressor bf16` or `int8`.
+        codecs: it sends exact values by default, and rounds them between hosts under `--compressor bf16` or `int8`.
         streams: with an `--outer` optimiser, it takes `--fragments`, `--overlap-steps` and a `--compressor`.
         buckets: it compresses per parameter, or per bucket under `--compress-together`.
         local: it takes `--local-steps`.
@@ -115,7 +115,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.factory:partial_reduce",
         help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
-        "rounds. `--overlap-sync` averages during the next step, so that no replica waits",
+        "rounds. `--overlap-sync` averages during the next step, so that no replica waits; on a slow link, "
+        "`--compressor int8` or `bf16`",
+        codecs=True,
         short=True,
         asynchronous=True,
         sectioned=True,
@@ -127,10 +129,13 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "adpsgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:adpsgd",
         help="AD-PSGD (Lian et al., 2018): random pairs average their weights asynchronously while gradients are "
-        "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does",
+        "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does; `--compressor int8` "
+        "or `bf16`",
+        codecs=True,
         short=True,
         asynchronous=True,
         overlaps=True,
+        sectioned=True,
         stepped=True,
         footprint=Footprint(5, 7, 8),
     ),
@@ -138,8 +143,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.factory:local_sgd",
         help="local SGD (Stich, 2019; Lin et al., 2020): all replicas average their weights every `--local-steps` "
         "updates; `--initial-steps` (post-local SGD), `--host-steps` (hierarchical), `--outer slowmo` (Wang et "
-        "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`. For slow links: Streaming DiLoCo "
-        "(`--fragments`, `--overlap-steps`, `--compressor`) and `--outer sparseloco`",
+        "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`. For slow links: `--compressor "
+        "int8` or `bf16`, Streaming DiLoCo (`--fragments`, `--overlap-steps`, `--compressor`) and `--outer sparseloco`",
+        codecs=True,
         streams=True,
         short=True,
         local=True,
@@ -380,6 +386,7 @@ GOSSIPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.gossips)
 COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers or sync.streams or sync.codecs)
 BUCKETING = FilteredNames(SYNCHRONISERS, lambda sync: sync.buckets)
 LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
+STREAMING_OUTERS = ("diloco", "sparseloco")  # the outer optimisers that compress the changes of the weights
 LOCAL_STEPS = 4  # default of the algorithms that do not gossip
 SYNC_FIELDS = frozenset({"sync", "kvstore", *SWITCHES})  # the options that choose the synchroniser
 STORE_OPTIONS = ("--kvstore", "--kv-store")
@@ -389,6 +396,36 @@ STORES = ("local", "device", "nccl", "dist")  # MXNet's kvstore types, matched a
 def readers_of(field: str) -> FilteredNames[SynchroniserEntry]:
     """Return the synchronisers that list a field of the settings among their `options`."""
     return FilteredNames(SYNCHRONISERS, lambda sync: field in sync.options)
+
+
+def takes_codecs(given: Given) -> bool:
+    """Return whether --compressor means a codec under these options: the synchroniser is exact without one."""
+    entry = SYNCHRONISERS.get(chosen(given))
+    if entry is None or not entry.codecs:
+        return False
+    return not entry.streams or given("outer") not in STREAMING_OUTERS
+
+
+def nearest(name: str, candidates: Iterable[str]) -> list[str]:
+    """Return the registered `candidates`, those most like the synchroniser `name` first, and one name for each.
+
+    All-reduce is the default, and so says nothing of what the user wants: its nearest are the first in the registry.
+
+    >>> nearest("d_psgd", ["ef_sgd", "preduce", "parallel_choco", "parallel_choco_v"])
+    ['parallel_choco', 'preduce', 'ef_sgd']
+    """
+    names_by_entry: dict[SynchroniserEntry, str] = {}
+    for candidate in candidates:
+        names_by_entry.setdefault(SYNCHRONISERS[candidate], candidate)
+    given = SYNCHRONISERS.get(name)
+    if given is None or name == ALLREDUCE:
+        return list(names_by_entry.values())
+
+    def differences(entry: SynchroniserEntry) -> int:
+        traits = ("mixes", "asynchronous", "servers", "gossips")
+        return sum(getattr(entry, trait) != getattr(given, trait) for trait in traits)
+
+    return [names_by_entry[entry] for entry in sorted(names_by_entry, key=differences)]
 
 
 def canonical_sync_name(given: str) -> str:

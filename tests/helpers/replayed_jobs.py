@@ -129,7 +129,7 @@ class Job:
         """Return, by pipeline, the batches of each update."""
         return [[event["batches"] for event in events(pipeline, 0, "update")] for pipeline in range(self.pipelines)]
 
-    def recorded_averaging(self):
+    def recorded_averaging(self, kind=algorithms.Averaging):
         """Return the synchroniser that averages as the workers did."""
         model = self.model_class()
         names = {parameter: name for name, parameter in model.named_parameters()}
@@ -138,7 +138,7 @@ class Job:
             sizes = {names[parameter]: parameter.numel() for parameter in parameters}
             for pipeline in range(self.pipelines):
                 averages[pipeline, stage] = recorded_averages(pipeline, stage, sizes)
-        return algorithms.Averaging(averages)
+        return kind(averages)
 
     def replay(self, sync, updates=None):
         """Return the final weights of `examples/algorithms.py` under a synchroniser, by name."""

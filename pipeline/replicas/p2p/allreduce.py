@@ -9,7 +9,7 @@
     reader threads             | receive and decrypt 0         | receive and decrypt 1         | ...
 
 `routes.py` says who sends what. Every element is summed in the same order on all members, whatever slice or share it
-is in, so all get the same bits.
+is in, so all get the same bits. Under --compressor, `rounded_average.py` replaces the steps between hosts.
 """
 
 from __future__ import annotations
@@ -46,16 +46,18 @@ class HostRound(Protocol):
 
 
 @dataclass
-class _Slice:
+class SliceUnderWay:
     """A slice under way. Sums travel as part `part` of the round, and means as the next one.
 
     Attributes:
+        start: the element of the vector at which this member's share begins.
         mean: of the whole slice; `share_mean` is the view of this member's share.
         host_sum: of this member's share.
     """
 
     routes: Routes
     part: int
+    start: int
     mean: Tensor
     share_mean: Tensor
     host_sum: Tensor
@@ -83,7 +85,7 @@ class GroupAverage:
         self._on_host = on_host
         self._part = part
         self._num_members = len(tcp.generations)
-        self._under_way: dict[int, _Slice] = {}
+        self._under_way: dict[int, SliceUnderWay] = {}
 
     def run(self) -> None:
         """Write the mean of every slice to the vector. Afterwards nothing reads the vector, even after an error.
@@ -116,15 +118,22 @@ class GroupAverage:
         routes = plan_routes(self._hosts, tcp.pipeline, len(x), two_phases=two_phases)
         part = 2 * part_of_slice(self._part, number)
         mean = self._vector.buffer(number)
-        share_mean = mean[routes.shares[tcp.pipeline]]
+        share = routes.shares[tcp.pipeline]
+        share_mean = mean[share]
         host_sum = self._sum_over_host(x, routes, part, share_mean)
-        current = _Slice(routes, part, mean, share_mean, host_sum)
+        start = number * len(self._vector.inputs[0]) + share.start
+        current = SliceUnderWay(routes, part, start, mean, share_mean, host_sum)
         self._under_way[number] = current
+        self._offer(current)
+
+    def _offer(self, current: SliceUnderWay) -> None:
+        """Send the host's sum to the other hosts."""
+        routes = current.routes
         if routes.returns_means:
             for peer, spans in routes.sent.items():
                 if len(spans) == 1:
-                    tcp.post(peer, part + 1, share_mean[spans[0]])
-        self._send(current, host_sum, routes.sent, part)
+                    self._tcp.post(peer, current.part + 1, current.share_mean[spans[0]])
+        self._send(current, current.host_sum, routes.sent, current.part)
 
     def _sum_over_host(self, x: Tensor, routes: Routes, part: int, share_mean: Tensor) -> Tensor:
         """Return the host's sum of this member's share. If there is no other host, put its mean in `share_mean`."""
@@ -145,7 +154,7 @@ class GroupAverage:
         self._on_host.confirm()
         return total
 
-    def _reduce(self, current: _Slice) -> None:
+    def _reduce(self, current: SliceUnderWay) -> None:
         routes = current.routes
         received = self._receive(routes.received, current.part, like=current.host_sum)
         remaining = {peer: iter(sums) for peer, sums in received.items()}
@@ -155,13 +164,18 @@ class GroupAverage:
         if routes.returns_means:
             self._send(current, current.share_mean, routes.received, current.part + 1)
 
-    def _spread(self, number: int) -> None:
-        current = self._under_way[number]
+    def _take_results(self, current: SliceUnderWay) -> None:
+        """Complete `share_mean` with the parts that other hosts have reduced."""
         routes = current.routes
         if routes.returns_means:
             for peer, means in self._receive(routes.sent, current.part + 1, like=current.mean).items():
                 for span, mean in zip(routes.sent[peer], means, strict=True):
                     _copy(mean, current.share_mean[span])
+
+    def _spread(self, number: int) -> None:
+        current = self._under_way[number]
+        routes = current.routes
+        self._take_results(current)
         if len(routes.shares) > 1:
             peers = [peer for peer in routes.shares if peer != self._tcp.pipeline]
             payloads = dict.fromkeys(peers, (view_of(current.share_mean),))
@@ -174,8 +188,11 @@ class GroupAverage:
         self._vector.write(number, current.mean)
         del self._under_way[number]
 
-    def _send(self, current: _Slice, values: Tensor, spans: Spans, part: int) -> None:
+    def _send(self, current: SliceUnderWay, values: Tensor, spans: Spans, part: int) -> None:
         payloads = {peer: [view_of(values[span]) for span in spans[peer]] for peer in spans}
+        self._send_frames(current, payloads, part)
+
+    def _send_frames(self, current: SliceUnderWay, payloads: Payloads, part: int) -> None:
         if len(self._vector) == 1:  # there is nothing to do meanwhile
             self._tcp.send_pieces(payloads, part)
         else:

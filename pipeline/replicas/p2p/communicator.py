@@ -23,12 +23,13 @@ from torch import Tensor
 from pipeline.core.peers import Peer, is_server, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
-from pipeline.replicas.p2p.allreduce import GroupAverage
+from pipeline.replicas.p2p.allreduce import GroupAverage, HostRound
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes, stream_id
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.mailbox import Mailbox
 from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.p2p.round import Payloads, Round
+from pipeline.replicas.p2p.rounded_average import RoundedAverage
 from pipeline.replicas.p2p.routes import Hosts, by_host, may_combine
 from pipeline.replicas.p2p.slices import SlicedVector
 from pipeline.sync.comm_ops import Payload
@@ -198,7 +199,19 @@ class Communicator(ABC):
     ) -> None:
         """Write what `average` returns to the vector, working on several slices at a time; for two or more members."""
         with self.open_round(round, members, generations) as active:
-            GroupAverage(vector, self.hosts_of(members), active, active, part).run()
+            self.run_average(vector, self.hosts_of(members), active, active, part)
+
+    def run_average(self, vector: SlicedVector, hosts: Hosts, tcp: Round, on_host: HostRound, part: int) -> None:
+        """Run a `GroupAverage` with these arguments. The vector's `rounding` applies unless all share one host."""
+        is_rounded = vector.rounding is not None and any(map(self.is_remote, tcp.generations))
+        average = RoundedAverage if is_rounded else GroupAverage
+        average(vector, hosts, tcp, on_host, part).run()
+
+    def is_remote(self, pipeline: int) -> bool:
+        """Return whether that pipeline's replica is on another host."""
+        if not self.hosts:
+            return pipeline != self.pipeline
+        return self.hosts[pipeline] != self.hosts[self.pipeline]
 
     def set_hosts(self, hosts: Sequence[str], *, team: int) -> None:
         """Set `hosts`, and `combines` as teams of this size allow it."""

@@ -21,6 +21,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.replicas.p2p.host_copies import MAX_PINNED_BYTES, Download, HostCopier
+from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.transport.buffer_pool import BufferPool
 
 NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
@@ -65,7 +66,10 @@ class SlicedVector:
 
     Attributes:
         inputs: the slices of x.
+        rounding: if set, what is rounded between hosts. The results of different hosts then differ slightly.
     """
+
+    rounding: WeightRounding | None = None
 
     def __init__(self, x: Tensor, memory: BufferPool, *, count: int = 1, overwrites: bool = False) -> None:
         self.x = x

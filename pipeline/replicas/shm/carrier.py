@@ -22,7 +22,7 @@ from typing import Any
 from torch import Tensor
 
 from pipeline.core.peers import Peer
-from pipeline.replicas.p2p.allreduce import GroupAverage, mean_of
+from pipeline.replicas.p2p.allreduce import mean_of
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import LOOPBACK_BUFFER_BYTES, View, stream_id, view_of
 from pipeline.replicas.p2p.packing import unpack
@@ -89,7 +89,7 @@ class SharedMemoryCarrier:
         with self._round(round, members, generations) as active:
             if not self._in_one_phase(vector.inputs[0], members):
                 hosts = (tuple(members),) if self._are_local(members) else self._p2p.hosts_of(members)
-                GroupAverage(vector, hosts, active.tcp, active, part).run()
+                self._p2p.run_average(vector, hosts, active.tcp, active, part)
                 return
             for number in range(len(vector)):
                 active.tcp.restart_clock()

@@ -14,6 +14,7 @@ from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
 from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
+from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.protocol import BaseSynchroniser
 
 COORDINATOR = -1  # in place of a fault's pipeline
@@ -109,6 +110,10 @@ class VirtualJob:
     def pipeline_hosts(self) -> tuple[str, ...]:
         """The host of each pipeline, according to `host_pattern`."""
         return tuple(islice(cycle(self.host_pattern), self.pipelines))
+
+    def rounding(self, weights: int) -> WeightRounding | None:
+        """Return what a codec rounds of this many stand-in weights."""
+        return None
 
     def has_fault(self, kind: str) -> bool:
         return any(fault.kind == kind for fault in self.faults)

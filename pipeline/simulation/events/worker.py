@@ -387,7 +387,13 @@ class VirtualWorker:
         )
         return ReplicaBuilder(
             sections=[
-                SectionParts(sync=sync, weights=weights.trained, vector=weights, endpoint=end)
+                SectionParts(
+                    sync=sync,
+                    weights=weights.trained,
+                    vector=weights,
+                    endpoint=end,
+                    rounding=job.rounding(weights.weights),
+                )
                 for sync, weights, end in parts
             ],
             stage=StageParts(

@@ -134,6 +134,7 @@ STREAMING_SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
 }
 ALL_SYNCS = {**STREAMING_SYNCS, **SYNCS, **GOSSIPS, **GRADIENT_SYNCS, "allreduce": AllReduce}
 SECTIONED_SYNCS = (*("allreduce", "preduce") * 2, *(name for name in SYNCS if "adpsgd" not in name), *STREAMING_SYNCS)
+PAIRING_SYNCS = tuple(name for name in SYNCS if "adpsgd" in name)
 BLOCKS = 6  # of the model of unequal pipelines
 HIERARCHICAL_SYNCS = (
     "local-sgd",
@@ -301,6 +302,8 @@ def _random_job(seed: int, *, unequal: bool) -> Case:
     sync = pick("preduce", "preduce", *SYNCS)
     if unequal:
         sync = SECTIONED_SYNCS[draw(seed, 1) % len(SECTIONED_SYNCS)]
+        if draw(seed, 71) % 8 == 0:  # a separate draw, as below
+            sync = PAIRING_SYNCS[draw(seed, 72) % len(PAIRING_SYNCS)]
         pipelines = max(2, pipelines)
         stages = 4
     elif draw(seed) % 4 == 0:  # a separate draw, so that adding an algorithm leaves other seeds' jobs unchanged

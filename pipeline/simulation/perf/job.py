@@ -17,6 +17,7 @@ from pipeline.planning.all_reduce_time import AllReduceCost, Backend, BlockGradi
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
+from pipeline.sync.compression.rounded_weights import WeightRounding
 
 NO_TIMEOUT_S = 1e12  # never reached, nor is a heartbeat, which would cancel the group requests of a `TimedClient`
 AT_ONCE = LinkSpeed(0.0, float("inf"))
@@ -45,7 +46,8 @@ class TimedJob(VirtualJob):
         remote_activation_bytes: the same between two hosts, where it may be compressed; empty if it is not.
         weight_bytes: of each section's weights. Equal pipelines have one section per worker.
         gradients: those of each section's blocks; by default, a section is one block.
-        backend, codec: those of a static all-reduce.
+        backend: that of a static all-reduce.
+        codec: how all-reduce rounds gradients between hosts, or elastic replicas their weights.
         compression_s: for each section, the time in which a synchroniser compresses an update's gradients.
         link_bytes: of the tied parameters that one worker sends to another.
         batch_shares: each pipeline's batch size as a fraction of `batch_size`, which scales its forwards, backwards
@@ -166,9 +168,18 @@ class TimedJob(VirtualJob):
         latency_s, bytes_per_s = self.peak_speed(source, to)
         return latency_s, 1 / bytes_per_s
 
+    @cached_property
+    def _exact_share(self) -> float:
+        return exact_share_of([block for blocks in self.gradients for block in blocks])
+
+    @override
+    def rounding(self, weights: int) -> WeightRounding | None:
+        rounded = round(weights * (1 - self._exact_share))
+        return WeightRounding(self.codec, [slice(0, rounded)]) if self.codec and rounded else None
+
     def all_reduce(self, section: int) -> AllReduceCost:
         """Return the cost of a section's static all-reduce."""
-        exact_share = exact_share_of([block for blocks in self.gradients for block in blocks])
+        exact_share = self._exact_share
         hosts = self.replica_hosts[section]
         return all_reduce_cost(hosts, self.link_time, backend=self.backend, codec=self.codec, exact_share=exact_share)
 

@@ -22,7 +22,7 @@ from itertools import permutations, product
 from typing import NamedTuple
 
 from pipeline.core.host_path import MEASURED_HOST_PATH
-from pipeline.planning.all_reduce_time import AllReduceCost, ring_share
+from pipeline.planning.all_reduce_time import AllReduceCost, coded_share, ring_share
 from pipeline.replicas.p2p.routes import in_two_phases
 from pipeline.replicas.p2p.slices import count_slices
 from pipeline.simulation.events.engine import Engine
@@ -82,12 +82,22 @@ class HostLinks:
             return arrival
         return max(arrival, self._engine.now + MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=nbytes, members=1))
 
-    def mean_due(self, hosts: Sequence[str], nbytes: float, *, followed: bool = False, combines: bool = True) -> float:
+    def mean_due(
+        self,
+        hosts: Sequence[str],
+        nbytes: float,
+        *,
+        followed: bool = False,
+        combines: bool = True,
+        codec: str = "",
+        exact_share: float = 1.0,
+    ) -> float:
         """Return when an average of `nbytes` among elastic replicas on these hosts ends.
 
         Args:
             followed: it is a part of a vector, and the result is when the next part may follow it.
             combines: whether the replicas sum within their hosts first.
+            codec: rounds all but `exact_share` of the bytes between hosts.
         """
         now = self._engine.now
         members = Counter(hosts)
@@ -100,12 +110,16 @@ class HostLinks:
             return self.gather_due(hosts, share_per_peer * nbytes)
         has_two_phases = in_two_phases(len(members), nbytes / slices)
         link_bytes = 2 * nbytes / len(members) if has_two_phases else nbytes
+        link_bytes *= coded_share(codec, exact_share)
         routes = list(permutations(members, 2))
         carried = self._all_due(dict.fromkeys(routes, 1), link_bytes)
         latency_s = max(self._latency_s(*route) for route in routes)
         link_s = max(link_bytes / self._speed_between(*route).bytes_per_s for route in routes)
         sent_bytes = link_bytes * (len(members) - 1)
-        path_s = max(MEASURED_HOST_PATH.seconds(nbytes, sent_bytes=sent_bytes, members=n) for n in members.values())
+        # With two phases, corrections are rounded too, and that about doubles the work.
+        rounded_bytes = nbytes * (1 - exact_share) * (2 if has_two_phases else 1)
+        path = partial(MEASURED_HOST_PATH.seconds, nbytes, sent_bytes=sent_bytes, rounded_bytes=rounded_bytes)
+        path_s = max(path(members=count) for count in members.values())
         for host, count in members.items():
             if count > 1:
                 self.sent[host, host] += count * ring_bytes(nbytes, count)

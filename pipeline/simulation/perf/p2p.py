@@ -209,8 +209,10 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> None:
-        """Average the parts of a round in the background: one event each, read as far ahead as over TCP."""
+        """Average a vector that is rounded, or in the background: an event per part, read ahead as over TCP."""
         hosts = {self.hosts[member] for member in members}
+        rounded = 0 if vector.rounding is None else sum(span.stop - span.start for span in vector.rounding.spans)
+        exact_share = 1 - rounded / len(vector.x)
         ahead = spread_lag(len(hosts))
         last = len(vector) - 1
         sent = deque(vector.read(number) for number in range(min(ahead, len(vector))))
@@ -219,7 +221,8 @@ class TimedAveragingCommunicator(VirtualCommunicator):
                 sent.append(vector.read(number + ahead))
             x = sent.popleft()
             self._check_members(members, generations)
-            self._wait_for_mean(x, members, round, part_of_slice(part, number), followed=number < last)
+            slice_part = part_of_slice(part, number)
+            self._wait_for_mean(x, members, round, slice_part, followed=number < last, exact_share=exact_share)
             vector.write(number, x)
 
     def _check_members(self, members: Sequence[int], generations: Mapping[int, int] | None) -> None:
@@ -233,10 +236,24 @@ class TimedAveragingCommunicator(VirtualCommunicator):
                 raise GroupBroken(member)
 
     def _wait_for_mean(
-        self, x: Tensor, members: Sequence[int], round: int, part: int, *, followed: bool = False
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        part: int,
+        *,
+        followed: bool = False,
+        exact_share: float = 1.0,
     ) -> None:
         nbytes = x.nbytes * self._bytes_scale
-        due = partial(self._run.network.mean_due, nbytes=nbytes, followed=followed, combines=self.combines)
+        due = partial(
+            self._run.network.mean_due,
+            nbytes=nbytes,
+            followed=followed,
+            combines=self.combines,
+            codec=self._run.job.codec,
+            exact_share=exact_share,
+        )
         name = (round, part, members[0])  # in one round, each position in the teams has its own average
         self._run.meetings.meet(self._place, name, members, due)
 

@@ -9,23 +9,31 @@ active replica swaps weights with a random passive one, and each adds half of th
 
 The graph is bipartite and only active replicas initiate, so there is no deadlock, for any number of replicas. The
 synchronous variant is SDPipe's: a seeded perfect matching of all replicas after every update.
+
+Where it runs: `Mixer` (`replicas/mixers.py`) drives the active side's `mix` on a thread, and a reader thread of the
+transport calls the passive side's `answer`. The synchronous variant runs like a blocking round of `partial_reduce.py`,
+with the pairs of `coordination/groups/matching.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matchings import sides
-from pipeline.sync.comm_ops import SWAP, CommGenerator, Payload, locate, swap, unless_broken
+from pipeline.sync.comm_ops import SWAP, CommGenerator, Payload, exchange, locate, swap, unless_broken
+from pipeline.sync.compression.rounded_weights import Run, WeightRounding, join_runs, split_runs
 from pipeline.sync.model_averaging.group_mean import GroupMean
 from pipeline.sync.protocol import BaseSynchroniser, Partners
 from pipeline.sync.timing import Timing
+
+ROUNDED_SWAP = "rounded swap"  # the stream of a pair on two hosts, under --compressor
 
 
 def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
@@ -57,13 +65,50 @@ class AdPsgd(BaseSynchroniser):
         passive = passive_neighbours(live, pipeline)
         if not passive:
             return x
-        theirs = yield from swap(passive[draw(self.seed, stage, pipeline, step) % len(passive)], x)
+        return (yield from self._swap_with(passive[draw(self.seed, stage, pipeline, step) % len(passive)], x))
+
+    def _swap_with(self, peer: int, x: Tensor) -> CommGenerator[Tensor]:
+        theirs = yield from swap(peer, x)
         return x if theirs is None else x + correction(x, theirs)
 
     @override
     def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
         """Serve a swap on the passive side: reply with x, and move half-way to the peer's weights."""
         return (x,), correction(x, payload[0])
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundedAdPsgd(AdPsgd):
+    """AD-PSGD under --compressor: a pair on two hosts adds half the difference of the rounded weights they sent."""
+
+    rounding: WeightRounding
+    is_remote: Callable[[int], bool]
+    serves: frozenset[str] = frozenset({SWAP, ROUNDED_SWAP})
+
+    @override
+    def _swap_with(self, peer: int, x: Tensor) -> CommGenerator[Tensor]:
+        if not self.is_remote(peer):
+            return (yield from super()._swap_with(peer, x))
+        runs = self.rounding.encode(x)
+        replies = yield from exchange({peer: join_runs(runs)}, ROUNDED_SWAP)
+        theirs = replies[peer]
+        return x if theirs is None else self._correction(x, runs, theirs).add_(x)
+
+    @override
+    def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
+        if stream == SWAP:
+            return super().answer(x, payload, stream)
+        runs = self.rounding.encode(x)
+        return join_runs(runs), self._correction(x, runs, payload)
+
+    def _correction(self, x: Tensor, runs: Sequence[Run], payload: Payload) -> Tensor:
+        delta = torch.zeros_like(x)
+        for run, theirs in zip(runs, split_runs(payload, runs), strict=True):
+            if run.is_rounded:
+                self.rounding.add_difference(delta[run.span], theirs, run.sent, 0.5)
+            else:
+                delta[run.span] = correction(run.sent[0], theirs[0])
+        return delta
 
 
 @dataclass(frozen=True, kw_only=True)

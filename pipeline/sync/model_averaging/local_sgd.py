@@ -11,6 +11,10 @@ With H = 1 on plain SGD this is gradient averaging: the mean of x - lr g_i is x 
 
 In the first S steps, `multiple_processes` averages weights where torch's `PostLocalSGDOptimizer` averages gradients;
 the two are equal without momentum. A pipeline that rejoins takes part in its host's averages after its first with all.
+
+Where it runs: `DirectMixer` (`replicas/mixers.py`) drives `mix`, and groups come from
+`coordination/groups/all_replicas.py`. The mean is computed in `replicas/p2p/allreduce.py`, and under --compressor in
+`replicas/p2p/rounded_average.py`.
 """
 
 from __future__ import annotations

@@ -6,8 +6,13 @@ with pipelines: "SDPipe", VLDB 2023.
     X <- (X - lr G) W_k      X: a column per replica; W_k averages within each group of round k. Its rows and columns
                              sum to 1, so the mean of the replicas is preserved
 
-The algorithm lies in the choice of the groups, which the coordinator makes: `coordination/groups/partial_reduce.py`.
-Under --overlap-sync a round overlaps training, and takes the weights part by part: `replicas/background_mixer.py`.
+This class only declares that a round is the group's mean, so most jobs never call its `mix`. The work is done in:
+
+    the choice of the groups        `coordination/groups/partial_reduce.py`; this is the algorithm's heart
+    a round under --overlap-sync    `replicas/background_mixer.py`: on a thread, part by part
+    a blocking round                `replicas/group_mean_mixer.py` on CPUs; `DirectMixer` (`replicas/mixers.py`) on GPUs
+    the mean                        `replicas/p2p/allreduce.py`, and `replicas/shm/carrier.py` inside a host
+    the mean under --compressor     `replicas/p2p/rounded_average.py`
 """
 
 from __future__ import annotations

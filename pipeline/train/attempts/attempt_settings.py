@@ -24,8 +24,8 @@ from pipeline.core.shares import proportional_shares
 from pipeline.errors import UserError
 from pipeline.schedules.config import SPLITTING
 from pipeline.settings import Settings
-from pipeline.sync.config import selecting_option
-from pipeline.sync.registry import ASYNCHRONOUS, REPLANNING
+from pipeline.sync.config import any_of
+from pipeline.sync.registry import ASYNCHRONOUS, REPLANNING, nearest
 from pipeline.train.choices.global_batch import fitted_batch_size
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.plan import Task
@@ -128,9 +128,15 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
 def check_options(settings: Settings) -> None:
     """Raise `UserError` for the options that --replan does not support."""
     if settings.synchroniser not in REPLANNING:
+        others = any_of(nearest(settings.synchroniser, REPLANNING)[:2])
         raise UserError(
-            f"--replan with {selecting_option(settings.synchroniser)}, whose state belongs to a fixed set of replicas; "
-            "choose all-reduce, --preduce or --local-sgd, or leave out --replan"
+            f"--replan with {settings.given_synchroniser}, whose state belongs to a fixed set of replicas; "
+            f"choose {others}, or leave out --replan"
+        )
+    if settings.codec and settings.synchroniser == "local_sgd":
+        raise UserError(
+            f"--replan with {settings.given_synchroniser} and --compressor {settings.codec}: a new layout may have "
+            "unequal batches, whose average must be exact; leave out --compressor, or choose all-reduce or --preduce"
         )
     if settings.team > 1:
         raise UserError(f"--replan with --team {settings.team}: a new layout would break up the teams; give one")

@@ -7,7 +7,8 @@ from pipeline.errors import UserError
 from pipeline.placement import Placement
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
-from pipeline.sync.registry import ALLREDUCE, SECTIONED
+from pipeline.sync.config import any_of
+from pipeline.sync.registry import ALLREDUCE, SECTIONED, nearest
 
 
 def check_unequal(settings: Settings, placement: Placement) -> None:
@@ -30,7 +31,8 @@ def _problem(settings: Settings) -> str:
     sync = settings.synchroniser
     schedule = f"--pipeline {settings.pipeline}"
     if sync not in SECTIONED:
-        return f"--sync {sync} cannot synchronise; choose {', '.join(SECTIONED)}, or equal pipelines"
+        others = any_of(nearest(sync, SECTIONED)[:2])
+        return f"{settings.given_synchroniser} cannot synchronise; choose {others}, or equal pipelines"
     if settings.num_stages_per_worker > 1:
         return f"need one stage per worker, and {schedule} has several; choose 1f1b, gpipe or zb-h1"
     if settings.team > 1:
@@ -38,5 +40,6 @@ def _problem(settings: Settings) -> str:
     if sync != ALLREDUCE:
         return ""
     if not schedule_of(settings.pipeline).flushes and not settings.evaluate:
-        return f"need a flushed schedule under all-reduce, and {schedule} is not one; choose 1f1b, gpipe or zb-h1"
+        remedy = "choose 1f1b or zb-h1, or add --preduce"
+        return f"need a flushed schedule under all-reduce, and {schedule} is not one; {remedy}"
     return ""

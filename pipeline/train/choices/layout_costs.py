@@ -43,14 +43,16 @@ def strategy_of(settings: Settings) -> Strategy:
     if registered is not None and registered.local:
         local_steps = resolve_local_steps(name, settings.local_steps)
     has_compressor = settings.compressor is not None or (registered is not None and registered.compresses)
+    rounds_weights = settings.elastic and settings.codec is not None
+    weights_pipelines = name in WEIGHTED and not rounds_weights
     strategy = Strategy(
         settings.pipeline,
         settings.num_microbatches,
         name,
         shared=name not in ASYNCHRONOUS,
         local_steps=local_steps,
-        compressed=has_compressor and name != "allreduce",
-        codec=settings.all_reduce_codec or "",
+        compressed=has_compressor and not settings.takes_codecs,
+        codec=settings.codec or "",
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
         in_background=name in ASYNCHRONOUS and make_synchroniser(settings).timing == "background",
@@ -63,7 +65,7 @@ def strategy_of(settings: Settings) -> Strategy:
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),
-        allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
+        allows_shares=weights_pipelines and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
         is_variant=is_variant(settings),
         has_linear_updates=has_linear_updates(settings),

@@ -14,7 +14,8 @@ from typing import Any, cast
 from torch.optim import SGD
 
 from pipeline.checkpointing.going_back import advise_going_back
-from pipeline.core.all_reduce_codecs import INT8, describe_codec
+from pipeline.cluster.world import World
+from pipeline.core.all_reduce_codecs import INT8, describe_codec, describe_exact_limit, exact_limit
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -48,6 +49,7 @@ from pipeline.stage.sections import StageSection, split_stage
 from pipeline.stage.stage import Stage
 from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.compression.int8_rows import trained_matrices
+from pipeline.sync.compression.rounded_weights import WeightRounding
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
@@ -150,9 +152,8 @@ def make_sync_components(
         on_rejoin: called whenever this pipeline has joined a running job.
         uneven: as `Criterion.uneven`.
     """
-    codec = plan.settings.all_reduce_codec
-    if codec is not None and (collectives.world.num_pipelines == 1 or collectives.world.identity.threads):
-        logger.info(describe_codec(codec, [1], nccl=False))
+    codec = plan.settings.codec
+    matrices = trained_matrices(distinct_parameters(model)) if codec else []
     if isinstance(collectives, ElasticCollectives):
         has_unequal_team = plan.settings.team > 1 and sampler is not None and sampler.has_unequal_batch
         uneven = uneven or plan.batch.is_unequal or has_unequal_team
@@ -161,7 +162,10 @@ def make_sync_components(
             collectives.hold(plan.sections())
             local_sections = plan.sections().held_by(collectives.world.pipeline, collectives.world.stage)
             sections = split_stage(stage, local_sections)
-        builder = _make_builder(plan, collectives, stage, sections, transport, guard, uneven=uneven)
+        if codec is not None:
+            _log_rounding(plan, collectives.world, codec, matrices)
+        limit = exact_limit(matrices)
+        builder = _make_builder(plan, collectives, stage, sections, transport, guard, uneven=uneven, exact_limit=limit)
         for section in builder.sections:
             sync = section.sync
             if isinstance(sync, StreamingDiLoCo):
@@ -182,6 +186,8 @@ def make_sync_components(
         stateful = SectionSynchronisers(sync_states)
         return SyncComponents(replicas, (stateful,), builder.healths[0], sections)
     assert isinstance(collectives, StaticCollectives)
+    if codec is not None and (collectives.world.num_pipelines == 1 or collectives.world.identity.threads):
+        logger.info(describe_codec(codec, [1], nccl=False))
     return SyncComponents(
         StaticReplicas(
             collectives,
@@ -192,11 +198,23 @@ def make_sync_components(
             late=stage.late_gradient_names,
             shared_memory=not plan.settings.no_shared_memory,
             codec=codec,
-            matrices=trained_matrices(distinct_parameters(model)) if codec == INT8 else (),
+            matrices=matrices if codec == INT8 else (),
             has_shares=plan.batch.has_own_counts,
             batch_sizes=plan.batch.sizes,
         )
     )
+
+
+def _log_rounding(plan: RunPlan, world: World, codec: str, matrices: Sequence[tuple[int, int]]) -> None:
+    """Say what elastic replicas round."""
+    hosts_by_section = []
+    for section in plan.sections():
+        ranks = [world.rank_of(*place) for place in enumerate(section.workers)]
+        hosts_by_section.append(len({world.replica_host(rank) for rank in ranks}))
+    logger.info(describe_codec(codec, hosts_by_section, nccl=False, sender=plan.settings.given_synchroniser))
+    if max(hosts_by_section) > 1:
+        sizes = [numel for numel, _ in matrices]
+        logger.info(describe_exact_limit(exact_limit(matrices), sizes, codec=codec, sent="weights"))
 
 
 def _agree_on_loss_scale(scaler: LossScaler, collectives: Collectives) -> None:
@@ -220,6 +238,7 @@ def _make_builder(
     guard: AbstractContextManager[Any],
     *,
     uneven: bool,
+    exact_limit: int,
 ) -> ReplicaBuilder:
     settings = plan.settings
     timeout_s = collectives.world.timeout_s
@@ -233,7 +252,7 @@ def _make_builder(
         local_sections = [None]  # the whole stage
     parts = []
     for section, endpoint in zip(local_sections, group.endpoints, strict=True):
-        parts.append(_section_parts(plan, stage, group, section, endpoint))
+        parts.append(_section_parts(plan, stage, group, section, endpoint, exact_limit))
     return ReplicaBuilder(
         sections=parts,
         stage=_stage_parts(plan, stage, parts[0].vector, guard),
@@ -267,9 +286,9 @@ def _make_builder(
 
 
 def _section_parts(
-    plan: RunPlan, stage: Stage, group: ElasticGroup, section: StageSection | None, endpoint: Endpoint
+    plan: RunPlan, stage: Stage, group: ElasticGroup, section: StageSection | None, endpoint: Endpoint, exact_limit: int
 ) -> SectionParts:
-    """Return the parts of one section; None stands for the whole stage."""
+    """Return the parts of one section; None stands for the whole stage. A codec spares matrices up to `exact_limit`."""
     settings = plan.settings
     sync = make_synchroniser(settings)
     vector = StageVector(
@@ -282,6 +301,11 @@ def _section_parts(
     momentum = None
     if "parameters" in sync.acts_on:
         momentum = _momentum_policy(settings, sync, stage, section)
+    rounding = None
+    if settings.codec is not None and len(set(endpoint.p2p.hosts)) > 1:
+        rounding = WeightRounding.of(settings.codec, vector.parts, vector.dtype, exact_limit)
+    if rounding is not None:
+        rounding.load_kernels()
     return SectionParts(
         sync=sync,
         weights=stage.weights,
@@ -289,6 +313,7 @@ def _section_parts(
         endpoint=endpoint,
         momentum=momentum,
         copy_buffers=partial(SharedBuffers(stage, section).exchange, context=group.context_of(endpoint)),
+        rounding=rounding,
     )
 
 

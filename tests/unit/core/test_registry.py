@@ -65,11 +65,8 @@ def test_one_registry_entry_adds_a_synchroniser(monkeypatch: pytest.MonkeyPatch)
     )
     settings = parse_resnet(["--sync", "toy", "--min-replicas", "2"])
     assert settings.elastic and isinstance(make_synchroniser(settings), PartialReduce)
-    with pytest.raises(
-        UserError,
-        match=r"--min-replicas needs --preduce or .* or --sync ef_sgd\|.*\|toy or --pipeline hetpipe",
-    ):
-        Settings(min_replicas=2)
+    with pytest.raises(UserError, match="--max-group needs --preduce, not --sync toy"):
+        Settings(sync="toy", max_group=4)
 
 
 def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,7 +102,7 @@ def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("options", [{"sync_momentum": "reset"}, {"sync_buffers": True}])
 def test_model_averaging_options_are_rejected_with_gradient_averaging(options: dict[str, Any]) -> None:
     for sync in ("allreduce", "ef_sgd"):
-        with pytest.raises(UserError, match=r" needs --preduce or --adpsgd or --local-sgd or --sync d_psgd"):
+        with pytest.raises(UserError, match=r" does not work with --sync \w+; leave it out, or choose --"):
             Settings(sync=sync, **options)
 
 

@@ -66,7 +66,7 @@ def share_addresses(
         p2p.set_peers(peers, known, known.get(p2p.pipeline, 0))
 
 
-def run_concurrently(work: Mapping[int, Callable[[], Any]]) -> Results:
+def run_concurrently(work: Mapping[int, Callable[[], Any]], *, limit_s: float = 2 * PATIENCE_S) -> Results:
     """Run the calls concurrently and return their results or exceptions."""
     results: Results = {}
 
@@ -80,7 +80,7 @@ def run_concurrently(work: Mapping[int, Callable[[], Any]]) -> Results:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(2 * PATIENCE_S)
+        thread.join(limit_s)
     assert len(results) == len(work), f"only {sorted(results)} of {sorted(work)} came back"
     for result in results.values():
         if isinstance(result, Exception) and not isinstance(result, GroupBroken | PeerLost):

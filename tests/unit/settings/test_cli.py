@@ -129,8 +129,8 @@ def test_misspelt_switch_is_rejected_with_a_suggestion(capsys: pytest.CaptureFix
     [
         ("--local-sgd --preduce", "--local-sgd and --preduce were both given; give one"),
         ("--overlap-sync", "--overlap-sync needs --preduce"),
-        ("--local-steps 8", "--local-steps needs --local-sgd"),
-        ("--min-replicas 2", "--min-replicas needs --preduce or --adpsgd or --local-sgd"),
+        ("--local-steps 8", "--local-steps does not work with all-reduce; leave it out, or choose --local-sgd"),
+        ("--min-replicas 2", "--min-replicas does not work with all-reduce; leave it out, or choose --preduce or"),
         (
             "--local-sgd --outer-momentum 0.5",
             "--outer-momentum needs an outer optimiser; give --outer, such as --outer diloco",
@@ -316,7 +316,9 @@ def test_each_config_stands_alone_with_the_defaults_of_the_settings(config: type
 def test_a_config_checks_its_own_options() -> None:
     with pytest.raises(UserError, match="--nesterov needs --optimizer sgd"):
         OptimizerConfig(optimizer="adamw", nesterov=True)
-    with pytest.raises(UserError, match="--topology needs --sync d_psgd"):
+    with pytest.raises(
+        UserError, match="--topology does not work with all-reduce; leave it out, or choose --sync d_psgd"
+    ):
         GossipConfig(topology="ring")
 
 

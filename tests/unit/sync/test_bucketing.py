@@ -65,7 +65,7 @@ def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: 
 
 @pytest.mark.parametrize("name", [name for name in SYNCHRONISERS if name not in BUCKETING])
 def test_synchronisers_without_bucketing_reject_the_flag(name: str) -> None:
-    with pytest.raises(UserError, match=r"^--compress-together needs --sync ef_sgd\|ef21\|\S+$"):
+    with pytest.raises(UserError, match=r"^--compress-together does not work with .*; leave it out, or choose --"):
         Settings(sync=name, compress_together=100)
 
 

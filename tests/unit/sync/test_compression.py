@@ -141,7 +141,7 @@ def test_non_finite_gradient_is_reported_by_parameter_name() -> None:
     ("options", "words"),
     [
         ({"compressor": "sign"}, "--compressor sign with all-reduce, which takes bf16 or int8; give one of these"),
-        ({"sync": "preduce", "compressor": "sign"}, "--compressor needs --sync allreduce.ef_sgd"),
+        ({"sync": "preduce", "compressor": "sign"}, "--compressor sign with --sync preduce, which takes bf16 or"),
         ({"sync": "ef_sgd", "compressor": "sing"}, "--compressor sing: choose from none, .*; did you mean sign?"),
         ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign has no number; give sign"),
         ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; give one as in"),

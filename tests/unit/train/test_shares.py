@@ -42,7 +42,7 @@ def test_counts_divide_the_global_batch_and_keep_the_learning_rate():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"preduce": True}, "--microbatches 24,8 with --sync preduce: only all-reduce and local SGD"),
+        ({"preduce": True}, "--microbatches 24,8 with --preduce: only all-reduce and local SGD"),
         ({"sync": "powersgd"}, "only all-reduce and local SGD"),
         ({"local_sgd": True, "team": 2}, "--team 2"),
         ({"batch_size": 8}, "or --batch-size 16 or more"),

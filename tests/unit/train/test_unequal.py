@@ -159,7 +159,7 @@ def test_all_reduce_over_unequal_pipelines_flushes_by_default(flags, schedule):
         ("--pipeline 2bw", "need a flushed schedule under all-reduce"),
         ("--pipeline interleaved", "need one stage per worker"),
         ("--pipeline zb-v --local-sgd", "need one stage per worker"),
-        ("--adpsgd", "--sync adpsgd cannot synchronise"),
+        ("--sync d_psgd", "--sync d_psgd cannot synchronise; choose --local-sgd or "),
         ("--sync dist_sync", "--sync dist_sync cannot synchronise"),
         ("--local-sgd --team 2", "cannot form teams"),
         ("--partition 2,3,3", r"counts for 1 pipeline\(s\), and the layout has 2; .* as in N/N,N,N"),

@@ -1,7 +1,7 @@
 """Single-pass Numba kernels for some compressors, for long vectors on a CPU (see `dispatch.py`).
 
 Arrays are (n,), contiguous and float32. The loops are branch-free, so that they vectorise, and release the GIL. Except
-for the sum, each kernel is bit-identical to the tensor operations that it replaces.
+for the sums, each kernel is bit-identical to the tensor operations that it replaces.
 """
 
 from __future__ import annotations
@@ -58,6 +58,24 @@ def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array)
         factor = float32(1) / units[at]
         for i in range(some.size):
             place[i] = int32(np.rint(some[i] * factor))
+
+
+@_compiled()
+def add_level_difference(
+    levels: Array, units: Array, other_levels: Array, other_units: Array, block: int, weight: float, x: Array
+) -> None:
+    """Add `weight` times the difference between two payloads of `Int8` to x."""
+    factor = float32(weight)
+    for at in range(units.size):
+        start = at * block
+        stop = (at + 1) * block
+        some = x[start:stop]
+        first = levels[start:stop]
+        second = other_levels[start:stop]
+        first_unit = units[at]
+        second_unit = other_units[at]
+        for i in range(some.size):
+            some[i] += factor * (float32(first[i]) * first_unit - float32(second[i]) * second_unit)
 
 
 @_compiled()

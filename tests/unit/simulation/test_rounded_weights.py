@@ -1,0 +1,83 @@
+"""`--compressor` under partial reduce, AD-PSGD and local SGD in `heturun simulate` and `heturun plan`."""
+
+from dataclasses import replace
+
+import pytest
+
+from pipeline.analysis.simulate import predict, settings_of
+from pipeline.models.profile_file import read_profile_file, save_profile
+from pipeline.placement import Placement, rcpu
+from pipeline.planning.sample_efficiency import Spread, estimate_efficiency
+from pipeline.train.choices.layout_costs import layout_costs, strategy_of
+from tests.conftest import thorough
+from tests.unit.planning.test_unequal_plans import planned  # noqa: F401
+from tests.unit.simulation.test_prediction import write_profile
+
+WORDS = "--model resnet18 --batch-size 8 --max-steps 40 --pipeline dp --momentum 0 --bandwidth 10MB"
+SHARES = {"int8": 0.254, "bf16": 0.5}
+
+
+def settings(flags):
+    return settings_of("train_resnet.py", f"{WORDS} {flags}".split())
+
+
+def side_by_side(hosts):
+    return Placement("hosts", (tuple(rcpu(host, number) for number, host in enumerate(hosts)),))
+
+
+@pytest.fixture
+def profile(tmp_path):
+    """A model whose round takes 10 s, and whose update 30 ms."""
+    path = write_profile(tmp_path)
+    read = read_profile_file(path)
+    save_profile(path, replace(read, costs=tuple(replace(cost, parameter_bytes=10**7) for cost in read.costs)))
+    return path
+
+
+@pytest.mark.parametrize("codec", SHARES)
+@pytest.mark.parametrize("flags", ["--local-sgd --local-steps 1", "--preduce --connect-within 1"])
+def test_blocking_rounds_shrink_with_their_bytes_and_only_between_hosts(flags, codec, profile):
+    def ratios(hosts):
+        layout = side_by_side(hosts)
+        both = [settings(f"{flags} --compressor {name}") for name in (codec, "none")]
+        simulated = [predict(each, layout, profile=profile).seconds for each in both]
+        planned_s = [layout_costs(each, layout, read_profile_file(profile), ()).batch_s((10,)) for each in both]
+        return simulated[0] / simulated[1], planned_s[0] / planned_s[1]
+
+    assert ratios("ab") == pytest.approx([SHARES[codec]] * 2, abs=0.03)
+    assert ratios("aa") == (1, 1)
+
+
+@pytest.mark.parametrize("flags", ["--preduce --overlap-sync", "--adpsgd"])
+def test_rounds_in_the_background_span_fewer_updates(flags, profile):
+    faster = "--bandwidth 300MB --max-steps 100"
+    spans = []
+    for compressor in ("int8", "none"):
+        prediction = predict(
+            settings(f"{flags} {faster} --compressor {compressor}"), side_by_side("ab"), profile=profile
+        )
+        spans.append(prediction.updates_per_round)
+    assert 0.2 < spans[0] / spans[1] < 0.5
+
+
+def test_partial_reduce_keeps_its_sample_efficiency_as_measured_and_the_others_are_unmeasured():
+    def efficiency(flags):
+        return estimate_efficiency(strategy_of(settings(flags)), [1] * 4, accumulate=1, spread=Spread(2))
+
+    rounded = efficiency("--preduce --compressor int8")
+    exact = efficiency("--preduce")
+    assert rounded[:3] == exact[:3] and rounded.worth < exact.worth
+    assert not efficiency("--adpsgd --compressor int8").is_measured
+    assert not efficiency("--local-sgd --compressor int8").is_measured
+
+
+def test_rounded_local_sgd_is_planned_without_shares():
+    assert strategy_of(settings("--local-sgd")).allows_shares
+    assert not strategy_of(settings("--local-sgd --compressor int8")).allows_shares
+
+
+@thorough
+@pytest.mark.parametrize(("flags", "compressor"), [("", "int8"), ("--compressor bf16", "bf16")])
+def test_plan_adds_int8_to_partial_reduce_on_a_slow_link_and_keeps_a_given_codec(planned, flags, compressor):  # noqa: F811
+    report, chosen, _ = planned(1e10, "--preduce", "--min-replicas", "2", "--pipeline", "1f1b", *flags.split())
+    assert (chosen.synchroniser, chosen.codec) == ("preduce", compressor), report
