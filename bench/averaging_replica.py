@@ -9,6 +9,7 @@ import json
 import sys
 import time
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,8 +20,10 @@ from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.sync.comm_ops import Average
+from pipeline.sync.compression.rounded_weights import WeightRounding
 
 KEY = b"a key for this benchmark"
+MATRIX, VECTOR = 768 * 1536, 2048  # elements; they alternate in the weights, much as in BERT-base
 
 
 def make_context(p2p: TcpCommunicator, hosts: str) -> CommContext:
@@ -29,6 +32,13 @@ def make_context(p2p: TcpCommunicator, hosts: str) -> CommContext:
     carrier = SharedMemoryCarrier(p2p, "weights", local, report=sys.exit) if local else None
     groups: Any = SimpleNamespace(fenced=False)
     return CommContext(groups, p2p, MixStats(), 0, p2p.pipeline, carrier=carrier)
+
+
+def rounding_of(codec: str | None, numel: int) -> WeightRounding | None:
+    if codec is None:
+        return None
+    starts = range(0, numel, MATRIX + VECTOR)
+    return WeightRounding(codec, [slice(start, min(numel, start + MATRIX)) for start in starts])
 
 
 def main(pipeline: int, hosts: str, address: str, megabytes: int) -> None:
@@ -46,10 +56,11 @@ def main(pipeline: int, hosts: str, address: str, megabytes: int) -> None:
         for p2p, addresses in zip(endpoints, json.loads(input()), strict=True):
             p2p.set_peers(dict(enumerate(addresses)), {}, 0)
         for line in sys.stdin:
-            encrypt, number = json.loads(line)
+            encrypt, number, codec = json.loads(line)
+            context = replace(contexts[encrypt], rounding=rounding_of(codec, len(x)))
             began = time.perf_counter()
             cpu_began = time.process_time()
-            contexts[encrypt].answer(Average(Group(number, tuple(range(len(hosts)))), x))
+            context.answer(Average(Group(number, tuple(range(len(hosts)))), x))
             print(json.dumps([time.perf_counter() - began, time.process_time() - cpu_began]), flush=True)
 
 

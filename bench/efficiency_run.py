@@ -27,7 +27,7 @@ class Setting(NamedTuple):
 
     Attributes:
         accumulate: batches per update.
-        sync: a synchroniser, or a codec of all-reduce.
+        sync: a synchroniser, a codec of all-reduce, or preduce-int8, in which each replica is a host.
         replicas: under int8, the hosts, since the replicas of a host add exactly.
         updates_per_round: the length of a background round, the local steps of local SGD, or HetPipe's wave.
         slowdown: of the last replica.
@@ -201,6 +201,13 @@ class Int8Mean:
         return torch.cat([blocks.view(-1).index_select(0, self._places), vectors.mean(0)])
 
 
+class Int8Averaging(algorithms.Int8Averaging):
+    """Rounds each matrix of a `StackedModel` by itself."""
+
+    def shapes(self, worker: Worker) -> Sequence[torch.Size]:
+        return list(worker.job.model.shapes[worker.stage].values())
+
+
 def in_flight(setting: Setting) -> Sequence[int]:
     if setting.schedule == "dp":
         return (1,)
@@ -228,6 +235,8 @@ def synchroniser(
             return algorithms.HetPipe(wave=length, accumulate=setting.accumulate, staleness=setting.staleness)
         case "preduce":
             return cluster.averaging(algorithms.partial_reduce(cluster, length, random.Random(seed)))
+        case "preduce-int8":
+            return cluster.averaging(algorithms.partial_reduce(cluster, length, random.Random(seed)), Int8Averaging)
         case "adpsgd":
             return cluster.averaging(algorithms.adpsgd(cluster, random.Random(seed)))
         case "local_sgd":

@@ -40,9 +40,9 @@ class Replicas:
         self._rounds = 0
         self._tell(list(zip(*self._listen(), strict=True)))
 
-    def average(self, *, encrypt: bool) -> RoundTime:
+    def average(self, *, encrypt: bool, codec: str | None = None) -> RoundTime:
         self._rounds += 1
-        self._tell([encrypt, self._rounds])
+        self._tell([encrypt, self._rounds, codec])
         wall_times, cpu_times = zip(*self._listen(), strict=True)
         return RoundTime(max(wall_times), fmean(cpu_times))
 

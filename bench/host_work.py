@@ -28,10 +28,12 @@ sys.path.insert(0, str(ROOT))
 
 from bench.encryption import replicas_on  # noqa: E402
 from bench.netns import network, why_not  # noqa: E402
+from pipeline.core.all_reduce_codecs import INT8  # noqa: E402
+from pipeline.planning.all_reduce_time import SENT_SHARES  # noqa: E402
 
 MEGABYTES = 100
 ROUNDS = 10
-LAYOUTS = {"1+1": "ab", "2+2": "aabb"}
+LAYOUTS = {"1+1": ("ab", None), "2+2": ("aabb", None), "1+1, int8": ("ab", INT8)}
 UPDATES = 6  # of each pipeline
 WARM_UPDATES = 2
 TRAINING, OTHERS = "training thread", "other threads"
@@ -43,14 +45,16 @@ def report_cpu() -> None:
     per_gigabyte = {}
     with network() as add_host:
         hosts = {name: add_host(None) for name in "ab"}
-        for name, layout in LAYOUTS.items():
+        for name, (layout, codec) in LAYOUTS.items():
             with replicas_on(hosts, layout, MEGABYTES) as replicas:
-                rounds = [replicas.average(encrypt=True) for _ in range(1 + ROUNDS)]
+                rounds = [replicas.average(encrypt=True, codec=codec) for _ in range(1 + ROUNDS)]
             seconds = [times.cpu_s * 1000 / MEGABYTES for times in rounds[1:]]
             per_gigabyte[name] = median(seconds)
             print(f"{name}: {median(seconds):.2f} CPU s per averaged GB ({min(seconds):.2f} to {max(seconds):.2f})")
     combining = per_gigabyte["2+2"] - per_gigabyte["1+1"] / 2  # each of two members sends half
     print(f"sending to other hosts: {1 / per_gigabyte['1+1']:.2f} GB/s; combining in a host: {1 / combining:.2f} GB/s")
+    rounding = per_gigabyte["1+1, int8"] - SENT_SHARES[INT8] * per_gigabyte["1+1"]
+    print(f"rounding and correcting under int8: {1 / rounding:.2f} GB/s")
 
 
 def waiting_module() -> str:

@@ -50,6 +50,7 @@ WITH_THREE_SEEDS = (
     Setting(sync="int8", replicas=2),
     Setting(sync="int8", replicas=4),
     Setting(sync="bf16", replicas=16),
+    PRESETS._replace(sync="preduce-int8", updates_per_round=1),
 )
 # In the order of measurement, so that an unfinished table has the rows that are needed most.
 FIRST = (
@@ -150,6 +151,8 @@ class Study:
         """Return the synchronous rate, its half or its double: whichever of these is best in a short run."""
         if setting.sync in CODECS:  # `heturun plan` proposes these without changing the rate
             return self.synchronous_rate(UPDATES[setting.stages])
+        if setting.sync == "preduce-int8":
+            return self.rate(setting._replace(sync="preduce"))
         short_rate = self.synchronous_rate(TUNING_UPDATES)
         factor = min((1, 0.5, 2), key=lambda factor: self.loss(setting, TUNING_UPDATES, factor * short_rate))
         return factor * self.synchronous_rate(UPDATES[setting.stages])
