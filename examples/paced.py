@@ -24,11 +24,11 @@ class Paced(nn.Sequential):
     forward_s_per_sample = 0.0015  # a backward takes twice as long
 
     def forward(self, inputs: Tensor) -> Tensor:
-        outputs: Tensor = super().forward(inputs)
+        outputs: Tensor = super().forward(inputs)  # type: ignore[no-untyped-call]
         if outputs.requires_grad:
             forward_s = len(inputs) * self.forward_s_per_sample
             time.sleep(forward_s)
-            outputs.register_hook(lambda _: time.sleep(2 * forward_s))
+            outputs.register_hook(lambda _: time.sleep(2 * forward_s))  # type: ignore[no-untyped-call]
         return outputs
 
 
