@@ -51,12 +51,14 @@ COMMON_OPTIONS = (  # fields of the options that a script's --help shows; --help
     *("preset", "model", "dataset", "data", "vocab", "sequence_length", "image_size", "init"),
     *("epochs", "max_steps", "batch_size", "global_batch"),
     *("optimizer", "learning_rate", "weight_decay", "lr_schedule", "amp"),
-    *("placement", "device", "pipeline", "microbatches", "preduce", "adpsgd", "hetero", "dry_run"),
-    *("checkpoint", "resume", "export", "evaluate"),
+    *("placement", "device", "pipeline", "microbatches"),
+    *("preduce", "adpsgd", "local_sgd", "sync", "compressor", "hetero"),
+    *("dry_run", "checkpoint", "resume", "export", "evaluate"),
 )
 _EXAMPLES = {
     "resnet": """\
-  heturun -w 4 python3 train_resnet.py --dataset digits --placement 2x2 --epochs 3
+  heturun -w 4 python3 train_resnet.py --dataset digits --placement 2x2 \\
+      --model resnet8 --image-size 8 --batch-size 32 --epochs 8 --lr-schedule cosine
   heturun -c config/w0_w1.yml python3 train_resnet.py --preset resnet50-imagenet \\
       --data DIR --pipeline pipedream --preduce --checkpoint checkpoints --resume""",
     "bert": """\
@@ -68,6 +70,10 @@ _EXAMPLES = {
 _NEGATIONS = "--no-NAME turns off the switch --NAME, and --plots turns off --no-plots."
 _MOST_LISTED_NAMES = 12  # in a cell of the manual's table
 _COMMON_MODELS = {"resnet": "resnet50, resnet20, torchvision:NAME", "bert": "bert-base, bert-large, lstm-2-200"}
+_SHORT_HELP = {
+    "sync": "the synchroniser: allreduce (default), preduce, adpsgd, local_sgd, hetpipe, another of --help-all",
+    "compressor": "compress what replicas send, for a slow link: int8, bf16, another of --help-all",
+}
 LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
     *("gossip", "compression", "parameter servers"),
@@ -118,9 +124,10 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
 
 
 def _add_common_options(parser: Parser, task: str, data_sets: Collection[str]) -> None:
-    """Add the options of the short help, which names only the commonest models."""
+    """Add the options of the short help, which names only the commonest models, synchronisers and compressors."""
     by_field = {flag.field: flag for flag in FLAGS if flag.applies_to(task)}
-    by_field["model"] = replace(by_field["model"], help=f"model, such as {_COMMON_MODELS[task]}")
+    for field, text in {"model": f"model, such as {_COMMON_MODELS[task]}", **_SHORT_HELP}.items():
+        by_field[field] = replace(by_field[field], help=text)
     defaults = default_settings(task)
     group = parser.add_argument_group("common options")
     for field in COMMON_OPTIONS:

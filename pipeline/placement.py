@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, shorten
 from pipeline.core.plugins import find, run
@@ -190,9 +191,10 @@ class Placement:
     @property
     def shape_text(self) -> str:
         """The depths and the number of pipelines, for messages."""
-        return (
-            f"{depths_text(self.depths)} stage(s) {'x' if self.is_rectangle else 'in'} {len(self.depths)} pipeline(s)"
-        )
+        pipelines = plural(len(self.depths), "pipeline")
+        if self.is_rectangle:
+            return f"{plural(self.depths[0], 'stage')} x {pipelines}"
+        return f"{pipelines} of {depths_text(self.depths)} stages"
 
     @property
     def num_pipelines(self) -> int:

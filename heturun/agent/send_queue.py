@@ -121,5 +121,6 @@ class SendQueue:
 
 
 def _dropped(rank: int, count: int) -> ControlMessage:
-    line = f"heturun: {count} line(s) were dropped here: the launcher did not read them in time"
+    lines = "1 line was" if count == 1 else f"{count} lines were"
+    line = f"heturun: {lines} dropped here: the launcher did not read them in time"
     return {"type": "output", "rank": rank, "stream": "stderr", "lines": [line]}

@@ -11,6 +11,9 @@ COMMANDS: dict[str, RegistryEntry] = {
     "run": RegistryEntry(
         entry_point="heturun.commands.run:main", help="launch a command on every device of a layout (the default)"
     ),
+    "compare": RegistryEntry(
+        entry_point="heturun.commands.compare:main", help="run several training configurations and compare them"
+    ),
     "join": RegistryEntry(
         entry_point="heturun.commands.join:main", help="lend this machine to a running job, without ssh"
     ),
@@ -24,9 +27,6 @@ COMMANDS: dict[str, RegistryEntry] = {
         entry_point="heturun.commands.doctor:main", help="check hosts, GPUs and network links before a job"
     ),
     "top": RegistryEntry(entry_point="heturun.commands.top:main", help="show the live status of a running job"),
-    "compare": RegistryEntry(
-        entry_point="heturun.commands.compare:main", help="run several training configurations and compare them"
-    ),
     "report": RegistryEntry(
         entry_point="heturun.commands.report:main", help="build an HTML report from comparisons or training runs"
     ),

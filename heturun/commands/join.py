@@ -31,6 +31,7 @@ from heturun.replan.invitation import read_address
 from pipeline.cluster.secure.channel import split_address
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.extra_arguments import NO_STANDBY, USER_ARGS, arguments_in
+from pipeline.core.io.formatting import plural
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.errors import UserError
@@ -163,7 +164,9 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)
     workers = options.workers or gpus or 1
     if gpus and workers > gpus:
-        raise UserError(f"-w {workers}: this host has {gpus} GPU(s); give -w {gpus}, or --device cpu in the command")
+        raise UserError(
+            f"-w {workers}: this host has {plural(gpus, 'GPU')}; give -w {gpus}, or --device cpu in the command"
+        )
     tunnel = env.get(TUNNEL_VARIABLE) or None
     return HostConfig(
         name=socket.gethostname(),

@@ -17,6 +17,7 @@ from heturun.doctor.link_benchmark import ONLY_SMALL_MESSAGES
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
 from pipeline.cluster.hardware import nvidia
+from pipeline.core.io.formatting import plural
 
 SKEW_S = 0.1  # traces of different hosts are aligned by their clocks
 PORTS_PER_WORKER = 64  # connections to the launcher, the coordinator, its neighbours and replicas, and MPI's own
@@ -194,7 +195,7 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
 
 
 def _nccl(result: NcclResult) -> Finding:
-    where = f"{result.gpus} GPU(s) of {', '.join(result.hosts)}"
+    where = f"{plural(result.gpus, 'GPU')} of {', '.join(result.hosts)}"
     if any(result.networks):
         networks = [network or "an unknown network" for network in result.networks]
         where += f" ({shared(list(zip(result.hosts, networks, strict=True)))})"

@@ -18,6 +18,7 @@ from itertools import groupby
 
 from heturun.launch.cluster_config import Cluster, GpuSpec, Node
 from pipeline.cluster.slurm_env import tasks_on_node
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 from pipeline.placement import LOCAL, Device, Placement
 
@@ -171,8 +172,9 @@ def on_allocation(layout: Placement, allocation: Allocation, *, device: str | No
         allocated = cluster.node(host).gpus
         if allocated is not None and needed > allocated:
             raise UserError(
-                f"layout {layout.name} needs {needed} GPU(s) on {host}, but Slurm job {allocation.job} has {allocated} "
-                f"there; ask for --gpus-per-node={needed}, choose another --placement, or give --device cpu"
+                f"layout {layout.name} needs {plural(needed, 'GPU')} on {host}, but Slurm job {allocation.job} "
+                f"has {allocated} there; ask for --gpus-per-node={needed}, choose another --placement, or give "
+                "--device cpu"
             )
     return moved
 

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NamedTuple, TextIO
+from typing import IO, TYPE_CHECKING, TextIO
 
 from heturun.launch.events import ProgressUpdate, RankOutput
 from heturun.launch.journal import Journal, Topic
@@ -32,25 +32,8 @@ if TYPE_CHECKING:
 
 TAIL_LINES = 500  # of a rank's stderr; a native crash names its cause before several stack traces
 TAIL_S = 60.0  # what a rank has written longer before its exit does not explain that
-PLAIN_EVERY_S = 10.0
-PLAIN_GROWTH = 0.1  # the interval grows to this fraction of the elapsed time, to keep logs short
 WARNINGS = ("warning: ", "WARNING: ")  # how the workers' begin
 IDLE_S = 30.0  # at exit, stop waiting for a reader that is idle this long
-
-
-class PlainLines(NamedTuple):
-    """Rate limiter for progress lines without a terminal: when the next line is due, and the previous line."""
-
-    started_at: float
-    due: float
-    previous: str = ""
-
-    def after(self, progress: ProgressUpdate, now: float) -> tuple[PlainLines, str | None]:
-        """Return the new state and the line to print now, if any. Lines never repeat and become rarer over time."""
-        line = f"{progress.text} {progress.done}/{progress.total}"
-        if now < self.due or line == self.previous:
-            return self, None
-        return PlainLines(self.started_at, now + max(PLAIN_EVERY_S, PLAIN_GROWTH * (now - self.started_at)), line), line
 
 
 class Console:
@@ -70,8 +53,6 @@ class Console:
         self._logs: dict[int, IO[str]] = {}
         self._log_dir = log_dir
         self._log_names: set[str] = set()  # those that this launcher has opened
-        now = time.monotonic()
-        self._plain = PlainLines(now, now + PLAIN_EVERY_S)
         self.bar: ProgressUpdate | None = None  # the latest update
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
@@ -179,15 +160,10 @@ class Console:
                     tail.clear()
 
     def progress(self, event: ProgressUpdate) -> None:
-        """Update a rank's progress bar or, without a terminal, print an occasional progress line."""
+        """Update a rank's progress bar. Without a terminal, the job's own lines are all that shows its progress."""
         self.bar = event
         if self._bars is not None and self._err is not None:
             self._err.show(event)
-            return
-        with self._lock:
-            self._plain, line = self._plain.after(event, time.monotonic())
-        if line is not None:
-            self._print_message(line)
 
     def finish(self, *final_lines: str, idle_s: float = IDLE_S, give_up: Callable[[], bool] = lambda: False) -> None:
         """Close the logs, flush the queued output, print `final_lines` on stderr and stop the progress bar.

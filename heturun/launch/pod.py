@@ -35,6 +35,7 @@ from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.deadlines import DEADLINES
+from pipeline.core.io.formatting import numbered, plural
 
 JOIN_S = 1800.0  # other pods may still wait for a node, or pull their image
 REPORT_S = 30.0  # between two "waiting for" messages
@@ -118,7 +119,7 @@ class Pod:
         began = time.monotonic()
         try:
             while missing := others - set(self._peers.values()):
-                event = self._next_while_joining(f"pod(s) {', '.join(map(str, sorted(missing)))}", began)
+                event = self._next_while_joining(numbered("pod", sorted(missing)), began)
                 if event.channel is None:
                     continue
                 self._peers.pop(event.channel, None)
@@ -289,7 +290,9 @@ def main(argv: Sequence[str]) -> int:
     except (KeyError, ValueError):
         arguments.error("expected JOB_COMPLETION_INDEX and HETURUN_KEY, as in the pods of heturun --print k8s")
     if not 0 <= index < len(options.ranks):
-        arguments.error(f"this is pod {index}, but --ranks lists {len(options.ranks)} pod(s); print the manifest again")
+        arguments.error(
+            f"this is pod {index}, but --ranks lists {plural(len(options.ranks), 'pod')}; print the manifest again"
+        )
     pod = Pod(options, index, key)
     for number in SIGNALS:
         signal.signal(number, pod.on_signal)

@@ -28,6 +28,7 @@ from pipeline.cluster.tunnel import tunnel_variables
 from pipeline.core import attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import STARTED_FOR
+from pipeline.core.io.formatting import plural
 from pipeline.core.python_command import SPLIT_ENTRY, module_of
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.core.training_script import TrainingScript, find_training_script
@@ -280,11 +281,10 @@ def layout_in_allocation(
     The shipped default layout gives way to a shape of all workers, unless it fits the allocation.
     """
     layout = layout_of(command, options, directory=directory)
-    nodes = (
-        f"Slurm job {allocation.job}: {len(cluster.nodes)} node(s), {sum(n.gpus or 0 for n in cluster.nodes)} GPU(s)"
-    )
+    gpus = sum(node.gpus or 0 for node in cluster.nodes)
+    nodes = f"Slurm job {allocation.job}: {plural(len(cluster.nodes), 'node')}, {plural(gpus, 'GPU')}"
     if layout is None:
-        return cluster, None, [f"{nodes}, {cluster.workers} worker(s)"]
+        return cluster, None, [f"{nodes}, {plural(cluster.workers, 'worker')}"]
     default = options.placement is None and layout.rows == _shipped_default_rows()
     if default and not (fits_exactly(layout, cluster) and all(node.gpus for node in cluster.nodes)):
         layout = _default_shape(options, cluster.workers)

@@ -37,7 +37,7 @@ from pipeline.checkpointing.directory import (
     sweep,
 )
 from pipeline.checkpointing.selection import is_intact
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, plural
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 
@@ -96,8 +96,8 @@ def warn_if_too_small(directory: Path, *, room_bytes: float, size_bytes: int, ke
     else:
         outcome = f"The oldest will be deleted before each save; free some space, or lower {option}"
     logger.warning(
-        f"warning: the disk of {directory} has room for {count} checkpoint(s) of {human_bytes(size_bytes)}, but "
-        f"{option} {keep} needs {keep + 1} during a save. {outcome}"
+        f"warning: the disk of {directory} has room for {plural(count, 'checkpoint')} of {human_bytes(size_bytes)}, "
+        f"but {option} {keep} needs {keep + 1} during a save. {outcome}"
     )
 
 

@@ -23,6 +23,7 @@ from pipeline.checkpointing import tensor_files
 from pipeline.cluster.snapshots.frozen import FrozenTensor, file_name
 from pipeline.cluster.snapshots.store import NotHeld, Peers, SnapshotStore, local_snapshot
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.errors import PeerLost, UserError, first_line
@@ -136,8 +137,8 @@ def restore_frozen(
             target.detach().copy_(value)
     if differing:
         logger.warning(
-            f"{len(differing)} frozen weight(s) of this host, such as {differing[0]}, differ from the job's, which "
-            "replace them"
+            f"this host differs from the job in {plural(len(differing), 'frozen weight')}, such as {differing[0]}; "
+            "it takes the job's"
         )
 
 

@@ -149,7 +149,7 @@ def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> S
         return replace(_open_file(variant, may_unpickle), config=stored_config)
     raise UserError(
         f"--init {path}: no model.safetensors in it, nor diffusion_pytorch_model.safetensors, nor an index of several; "
-        "give a folder that save_pretrained wrote, or the file of the weights"
+        "give a folder that a job or save_pretrained wrote, or the file of the weights"
     )
 
 
@@ -161,9 +161,9 @@ def _open_parts(path: Path, index: Path, may_unpickle: bool) -> Source:
     return Source(str(path), shapes, lambda name: part_of[name].read(name))
 
 
-def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any]:
-    if not (path / "config.json").is_file():
-        raise UserError(f"--init {path}: no config.json in it; give a folder that save_pretrained wrote, or a file")
+def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any] | None:
+    if not (path / "config.json").is_file():  # as in the export of a model that is not transformers'
+        return None
     stored_config = _json(path / "config.json")
     for name, value in config.items():
         if name in stored_config and stored_config[name] != value:

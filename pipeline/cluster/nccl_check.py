@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.hardware.devices import cuda_device_count, cuda_problem
 from pipeline.cluster.interfaces import networks, set_interface
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, one_line
 
 ELEMENTS = 1 << 22  # 16 MB, more than NCCL buffers
@@ -33,7 +34,7 @@ def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: f
     if problem := cuda_problem(range(gpu, gpu + 1)):
         raise UserError(problem)
     if gpu >= cuda_device_count():
-        raise UserError(f"torch finds {cuda_device_count()} GPU(s), so there is no GPU {gpu}")
+        raise UserError(f"torch finds {plural(cuda_device_count(), 'GPU')}, so there is no GPU {gpu}")
     device = torch.device("cuda", gpu)
     torch.cuda.set_device(device)
     timeout = timedelta(seconds=timeout_s)

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import xxhash
 
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError
 
 SHOWN = 3  # names in a line
@@ -123,7 +124,9 @@ class Inventory:
             raise UserError(f"{error.filename}: cannot be read ({error.strerror}); download it again") from error
         if original_of:
             copy, original = next(iter(original_of.items()))
-            self.warn(f"warning: ignoring {len(original_of)} duplicate file(s): {copy} is the same as {original}")
+            self.warn(
+                f"warning: ignoring {plural(len(original_of), 'duplicate file')}: {copy} is the same as {original}"
+            )
         return [path for path in dict.fromkeys(files) if path not in original_of]
 
     def check_complete(self, shards: Sequence[Path]) -> None:

@@ -7,6 +7,7 @@ from math import ceil
 from time import perf_counter
 from typing import Literal, TypeVar
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.loader import Samples
@@ -145,7 +146,7 @@ class LoadingMonitor:
             return (
                 f"{last} waits for its labels {percent}; it reads them without loader processes, so use faster storage"
             )
-        waits = f"{first} waits for its inputs {percent}, with {self._workers} loader process(es)"
+        waits = f"{first} waits for its inputs {percent}, with {plural(self._workers, 'loader process')}"
         if not self._is_stream:
             return f"{waits}; raise --workers if cores are free, or use faster storage or smaller files"
         if self._workers:  # they run a `collate`, which may be what is slow

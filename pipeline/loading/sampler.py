@@ -31,6 +31,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.shares import proportional_shares
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
@@ -158,8 +159,8 @@ class TrainSampler:
         if self.every_sample and not self.drop_last:
             if self.size < self.min_samples:
                 raise UserError(
-                    f"an epoch has {self.size} training sample(s), but the model needs {self.min_samples} or more in "
-                    "a batch; give more data"
+                    f"an epoch has {plural(self.size, 'training sample')}, but the model needs {self.min_samples} "
+                    "or more in a batch; give more data"
                 )
             return
         if self.batch_sizes and self.size < self._global_batch:

@@ -140,8 +140,8 @@ class SamplerOrder:
             digest = zlib.crc32(self._draw(first).numpy().data)
             if reference(digest) != digest:
                 return (
-                    f"{self._name} draws another order on each rank, and {unshared[0] + 1} epoch(s) of {self.size} "
-                    "indices are too many to send; seed its generator alike on all ranks, and do not shard by rank"
+                    f"{self._name} draws another order on each rank, and {(unshared[0] + 1) * self.size:,} indices "
+                    "are too many to send; seed its generator alike on all ranks, and do not shard by rank"
                 )
         elif epochs and 2 * self.size <= self._samples + 1 and (self.size + 1) * ranks > self._samples:
             mine = self._draw(epochs[0])

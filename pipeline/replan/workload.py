@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, NamedTuple
 
 from pipeline.core.all_reduce_codecs import CODECS
+from pipeline.core.io.formatting import plural
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, quoted
 from pipeline.core.memory_footprint import Footprint
@@ -201,7 +202,7 @@ def _read_layout(raw: Any, *, blocks: int) -> Layout:
     if not 0 < len(partitions) == len(shares) <= MAX_WORKERS or not 0 < min(shares) <= sum(shares) <= MAX_MICROBATCHES:
         raise layout.error("expected a partition and a number of micro-batches for every pipeline")
     if any(sum(counts) != blocks or 0 in counts or len(counts) % per_worker for counts in partitions):
-        raise layout.error(f"expected partitions of {blocks} blocks, with {per_worker} stage(s) per worker")
+        raise layout.error(f"expected partitions of {blocks} blocks, with {plural(per_worker, 'stage')} per worker")
     return Layout(partitions, shares, _schedule(layout, "schedule"), per_worker)
 
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from pipeline.core.extra_arguments import COLUMNS
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, numbered, plural
 from pipeline.core.log import get_logger
 from pipeline.core.trace import (
     Span,
@@ -165,21 +165,37 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     if not sizes:
         return ""
     count = sum(sizes.values())
-    shares = ", ".join(f"{times / count:.1%} of {size}" for size, times in sorted(sizes.items()))
-    mean = sum(size * times for size, times in sizes.items()) / count
+    parts = [f"replicas synchronised in groups of {max(sizes)}"]
+    if len(sizes) > 1:
+        shares = [f"{times / count:.0%} in groups of {size}" for size, times in sorted(sizes.items(), reverse=True)]
+        if 1 in sizes:
+            shares[-1] = f"{sizes[1] / count:.0%} without a partner"
+        parts = [f"the replicas' rounds: {', '.join(shares)}"]
     waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
-    parts = [f"groups of {mean:.2f} on average ({shares})", f"{waited:.1%} of the time spent waiting for them"]
+    parts.append(f"workers waited for their replicas {waited:.1%} of the time")
     spans = [mixing["staleness"] for mixing in mixed if mixing.get("staleness")]  # of rounds in the background
     if spans:
         parts.append(f"a round spans {sum(spans) / len(spans):.1f} updates, up to {max(spans):.1f} on one worker")
     sent = sum(mixing.get("mixed_bytes", 0) for mixing in mixed)
-    payload = sum(mixing.get("payload_bytes", 0) for mixing in mixed)
-    if payload:
-        parts.append(f"{human_bytes(sent)} sent, of which {human_bytes(payload)} is tensor data")
+    all_sent = sum(report.bytes_sent for report in reports)
+    if 0 < sent < all_sent:  # the rest went between stages
+        parts.append(f"synchronising took {human_bytes(sent)} of the {human_bytes(all_sent)} sent")
     if lost:
-        parts.append(f"lost meanwhile: pipeline {', '.join(map(str, lost))}")
+        parts.append(f"lost meanwhile: {numbered('pipeline', lost)}")
     return "; ".join(parts)
+
+
+def idle_text(reports: Sequence[RankReport], cores: int | None) -> str:
+    """Say what the table calls idle, and whether the first host's workers had fewer than a core each."""
+    if len(reports) < 2:
+        return ""
+    text = "idle: a worker waits for data, for other stages or for its replicas"
+    host = min(reports, key=lambda report: report.rank).host
+    on_cpus = sum(report.host == host and report.device == "cpu" for report in reports)
+    if cores is not None and on_cpus > cores:
+        text += f"; they take longer here, since {on_cpus} workers share {plural(cores, 'core')}"
+    return text
 
 
 def between_hosts_text(reports: Sequence[RankReport]) -> str:
@@ -247,6 +263,7 @@ def write_reports(
     reached: Curve = (),
     plots: bool = True,
     job: Totals | None = None,
+    cores: int | None = None,
 ) -> list[Path]:
     """Write summary.txt, summary.json, trace.json and the plots into `out`, then log the table.
 
@@ -257,6 +274,7 @@ def write_reports(
         reached: (bytes exchanged between replicas, accuracy) at each validation.
         plots: whether to draw any.
         job: what it has trained over all its attempts.
+        cores: those that the job has on the host of the lowest rank.
 
     Raises:
         UserError: a file cannot be written.
@@ -269,6 +287,7 @@ def write_reports(
     if not plots:
         writers = {name: write for name, write in writers.items() if not name.endswith(".png")}
     written, failed = _write_files(out, writers)
+    notes = [line for line in (idle_text(reports, cores), *notes) if line]
     notes += ["written: " + ", ".join(map(str, written))] if written else []
     width = terminal_width(reports)
     logger.info(summary_text(reports, width or FILE_WIDTH, job=job).rstrip("\n"))
@@ -355,7 +374,7 @@ def _total_cells(reports: Sequence[RankReport], job: Totals | None) -> list[str]
     return [
         "all",
         "",
-        f"{len(reports)} workers, {whole['seconds']:.1f} s",
+        f"{plural(len(reports), 'worker')}, {whole['seconds']:.1f} s",
         f"{whole['samples_per_s']:.1f}",
         f"{whole['busy']:.1%}",
         f"{whole['bubble']:.1%}",

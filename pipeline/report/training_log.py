@@ -529,6 +529,8 @@ class TrainingLog:
         if self._is_logging_rank():
             epoch = (batches - 1) // self._step_schedule.batches_per_epoch
             text = f"epoch {epoch + 1}/{self._epochs}"
+            if self._step_lines is None and self._settings.task != FIT:  # SDPipe's lines count from 0
+                text = f"Epoch[{epoch}]"
             if self.log.losses.last is not None:
                 text += f" loss {self.log.losses.last:.4f}"
             if self._step_lines is None:

@@ -11,6 +11,7 @@ from typing_extensions import Self, override
 
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig
+from pipeline.core.io.formatting import plural
 from pipeline.core.options.flags import flag
 from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import parse_microbatches
@@ -196,7 +197,7 @@ class ScheduleConfig(TrainingConfig):
         if self.microbatch_counts and len(self.microbatch_counts) != pipelines:
             raise UserError(
                 f"--microbatches {self.microbatches_text} has {len(self.microbatch_counts)} counts, but the layout has "
-                f"{pipelines} pipeline(s); give one count for all, or one for each"
+                f"{plural(pipelines, 'pipeline')}; give one count for all, or one for each"
             )
         return super().global_batch_size(pipelines)
 

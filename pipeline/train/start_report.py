@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from pipeline.core.config.base import TASKS
 from pipeline.core.io.atomic_write import atomic_replace
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, noun_for
 from pipeline.core.log import get_logger
 from pipeline.errors import Fenced, UserError
 from pipeline.models.partition import stage_ranges
@@ -44,7 +44,8 @@ def describe_updates(plan: RunPlan, depths: Sequence[int]) -> dict[str, int | st
     settings = plan.settings
     weight_lag = None
     if len(depths) > 1 and settings.synchroniser == "hetpipe":
-        weight_lag = f"{staleness_bound(settings):g} wave(s) between pipelines"
+        waves = staleness_bound(settings)
+        weight_lag = f"{waves:g} {noun_for(waves, 'wave')} between pipelines"
         if settings.wave is not None:
             weight_lag += f" (--wave {settings.wave})"
     elif len(depths) > 1 and settings.synchroniser == "dist_async":
@@ -130,7 +131,7 @@ def device_lines(workers: Iterable[WorkerSummary]) -> list[str]:
     for worker in workers:
         device = worker.device
         place = f"{device.host}:cpu"
-        kind = human_bytes(device.memory_bytes, binary=True)
+        kind = f"{human_bytes(device.memory_bytes, binary=True)} of memory"
         if device.gpu is not None:
             place = f"{device.host}:cuda:{device.gpu}"
             kind = f"{device.name}, {kind}"

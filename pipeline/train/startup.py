@@ -21,6 +21,7 @@ from pipeline.core.all_reduce_codecs import INT8
 from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.frame_stack import with_room_for_callees
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.nccl_kernels import order_communicators, uses_duplex
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
@@ -36,7 +37,6 @@ from pipeline.models.quantised import layer_classes, quantised_layers
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
-from pipeline.placement import depths_text
 from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
@@ -232,6 +232,8 @@ def plan_and_check(
     memory = MemoryModel(task, world)
     plan, task, profile = _decide_plan(decisions, task, world, memory, collectives, resume=resume, trains=trains)
     is_brief = settings.task == FIT or settings.logs_steps
+    if trains and task.train is not None and world.control is not None and not world.identity.threads:
+        rank_zero_logger.info("each line begins with the [host/stage/pipeline] of the worker that prints it")
     if not is_brief:
         _log_tables(profile)
     if trains:
@@ -400,12 +402,9 @@ def describe_run(plan: RunPlan, world: World) -> str:
     """Return the line that describes the run at its start."""
     spec = plan.spec
     per_worker = spec.stages_per_worker
-    stages = f"{spec.stages} stage(s)" + (f", {per_worker} per worker" if per_worker > 1 else "")
-    if spec.v_shaped:  # which `fit` may have chosen, so the line begins with the layout that was asked for
-        stages = f"{spec.workers} stage(s), as {spec.stages} virtual stages in a V"
-    shape = f"{world.num_pipelines} pipeline(s) x {stages}"
-    if not world.placement.is_rectangle:
-        shape = f"{world.num_pipelines} pipelines of {depths_text(world.placement.depths)} stages"
+    shape = world.placement.shape_text
+    if per_worker > 1 and world.placement.is_rectangle:  # `fit` may have chosen that, so the layout comes first
+        shape += f", as {spec.stages} virtual stages" + (" in a V" if spec.v_shaped else "")
     parts = [
         shape,
         f"schedule {plan.schedule.name}",
@@ -418,11 +417,12 @@ def describe_run(plan: RunPlan, world: World) -> str:
     if len(set(plan.batch.sizes)) > 1 and not plan.batch.has_own_counts:
         parts.append(f"batches of {plan.settings.batch_size_text}")
     if spec.extra_in_flight or spec.in_flight:
-        parts.append(f"{pipedream_window(0, spec)} batches in flight")
+        most = max(pipedream_window(0, plan.spec_of(pipeline)) for pipeline in range(world.num_pipelines))
+        parts.append(f"up to {plural(most, 'batch')} in flight")
     if spec.norm:
-        lag = depths_text(world.placement.depths)
-        is_lagged = plan.settings.lags_norm(max(world.placement.depths))
-        parts.append(f"norm rule lagged, by {lag} updates" if is_lagged else "norm rule exact")
+        depth = max(world.placement.depths)
+        lagged = f"gradient norm with the other stages' parts up to {depth} updates old"
+        parts.append(lagged if plan.settings.lags_norm(depth) else "exact gradient norm")
     unit = "stage" if per_worker == 1 else "worker"
     if not plan.unequal:
         for owner, borrower in spec.links:

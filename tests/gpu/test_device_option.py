@@ -35,8 +35,8 @@ def cpu_losses(tmp_path_factory):
 @pytest.mark.parametrize(
     "gpus, flags, line, uses_gpu",
     [
-        (2, ("--device", "auto"), "--device auto: 2 worker(s) on 2 GPU(s)", True),
-        (1, ("--device", "cuda"), "--device cuda: 2 worker(s) on 1 GPU(s)", True),
+        (2, ("--device", "auto"), "--device auto: 2 workers on 2 GPUs", True),
+        (1, ("--device", "cuda"), "--device cuda: 2 workers on 1 GPU", True),
         (2, (), "2x1 runs on CPUs, although", False),
     ],
 )
@@ -50,7 +50,7 @@ def test_job_trains_on_the_device_that_its_first_line_reports(tmp_path, cpu_loss
 @thorough
 def test_device_cpu_runs_a_gpu_layout_of_bert_on_cpus(tmp_path):
     job = simulated_gpu.train(tmp_path, "2x1", "--partition", "2,2", "--device", "cpu", script="bert").check()
-    assert job.output.startswith("[0] --device cpu: 2 worker(s) on the CPUs") and job.losses and not job.pcie
+    assert job.output.startswith("[0] --device cpu: 2 workers on the CPUs") and job.losses and not job.pcie
 
 
 @thorough
@@ -58,7 +58,7 @@ def test_device_cpu_runs_a_gpu_layout_of_bert_on_cpus(tmp_path):
 def test_heturun_runs_device_auto_on_gpus(tmp_path, cpu_losses, launcher):
     flags = (*PARTITION, "--device", "auto")
     job = simulated_gpu.train_with_heturun(tmp_path, "2x1", *flags, devices=None, launcher=("--launcher", launcher))
-    assert job.check().output.count("--device auto: 2 worker(s) on 2 GPU(s)") == 1
+    assert job.check().output.count("--device auto: 2 workers on 2 GPUs") == 1
     assert all(rank.pcie for rank in job.ranks) and difference(job.losses, cpu_losses) <= 1e-5
 
 

@@ -87,5 +87,5 @@ def test_a_preset_uses_the_gpus_and_the_16_bits_that_all_of_them_have(tmp_path, 
     outcomes = simulated_gpu.launch(4, train_preset, words, [(8, 0), (8, 0), oldest, (8, 0)])
     output = "".join(outcome.output for outcome in outcomes)
     assert all(outcome.ok for outcome in outcomes), output
-    assert "4 worker(s) on 4 GPU(s)" in output
+    assert "4 workers on 4 GPUs" in output
     assert [event["amp"] for event in read_events(tmp_path) if event["event"] == "settings"] == [amp]

@@ -39,7 +39,7 @@ def run(folder, example, *flags):
     script = (sys.executable, str(ROOT / "examples" / f"{example}.py"), "--placement", "2x2", "--device", "cpu")
     done = heturun_jobs.heturun("-w", "4", *script, *map(str, flags), cwd=folder)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "2 pipeline(s) x 2 stage(s)" in done.stdout
+    assert "2 stages x 2 pipelines" in done.stdout
     return done.stdout
 
 

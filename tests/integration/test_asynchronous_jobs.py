@@ -36,7 +36,9 @@ def test_a_resumed_run_equals_the_uninterrupted_run(tmp_path, layout, launcher, 
     options["words"] = ("--sync", values.get("sync", "allreduce"))
     whole = tmp_path / "whole" / "ck"
     resumed = tmp_path / "resumed" / "ck"
-    assert "norm rule lagged" in heturun(whole.parent, layout, checkpoint=str(whole), **options)
+    assert "gradient norm with the other stages' parts" in heturun(
+        whole.parent, layout, checkpoint=str(whole), **options
+    )
     text = heturun(resumed.parent, layout, checkpoint=str(resumed), resume=str(whole / "step-00000004"), **options)
     assert "after 4 updates, with weights, gradient norms" in text
     assert_close(final(whole), final(resumed), 0.0)

@@ -121,7 +121,7 @@ def test_dry_run_profile_simulate_and_plan_train_nothing():
     assert "activations" in heturun("-w", "2", "--dry-run", *SCRIPT, **own_flags)
     heturun("profile", "--out", "p.json", "--", *SCRIPT, FIT_KEYWORDS='{"argv": []}')
     assert json.loads(Path("p.json").read_text())["data"]["tied"][0]["name"] == "embed.weight"
-    assert "1f1b, 2 stage(s) x 2" in heturun("simulate", "--profile", "p.json", "--", *SCRIPT, "--placement", "2x2")
+    assert "1f1b, 2 stages x 2" in heturun("simulate", "--profile", "p.json", "--", *SCRIPT, "--placement", "2x2")
     assert "--placement out/plan.py:plan_1" in heturun("plan", "-w", "2", "--profile", "p.json", "--", *SCRIPT)
     assert not ranks()
 

@@ -189,7 +189,7 @@ def test_presets_work_in_an_empty_directory(installed: Installation, tmp_path: P
 def test_the_command_that_init_suggests_trains(installed: Installation, project: Path) -> None:
     assert_project_files_in(project)
     output = installed.run(f"{FIRST_RUN} {SMALL} --max-steps 3 --validate-every 0", project)
-    assert re.search(r"TRAIN loss \d+\.\d+", output) and "2 stage(s)" in output
+    assert re.search(r"TRAIN loss \d+\.\d+", output) and "2 stages" in output
 
 
 def test_the_main_job_needs_only_the_base_dependencies(base: Installation, tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ def test_the_main_job_needs_only_the_base_dependencies(base: Installation, tmp_p
     script = f"python3 train_resnet.py --dataset digits {SMALL} --placement 2x2 --max-steps 2 --workers 1"
     flags = "--pipeline pipedream --preduce --overlap-sync --checkpoint ck --resume --export weights.safetensors"
     output = base.run(f"python3 -m heturun -w 4 {script} {flags}", tmp_path)
-    assert "2 pipeline(s) x 2 stage(s)" in output and (tmp_path / "ck/step-00000002").is_dir()
+    assert "2 stages x 2 pipelines" in output and (tmp_path / "ck/step-00000002").is_dir()
     assert all(tensor.isfinite().all() for tensor in load_file(tmp_path / "weights.safetensors").values())
 
 
@@ -268,7 +268,7 @@ def test_the_main_job_trains_resnet_50_on_imagenets_photographs(installed, tmp_p
     command += " --global-batch 4"
     short = f"--data {shared_data('imagenet')} --batch-size 2 --max-steps 2 --validate-every 0 --partition 8,10"
     output = installed.run(f"{command} --pipeline pipedream --preduce {short} --export weights.safetensors", tmp_path)
-    assert "2 pipeline(s) x 2 stage(s); schedule pipedream" in output and "preset resnet50-imagenet sets" in output
+    assert "2 stages x 2 pipelines; schedule pipedream" in output and "preset resnet50-imagenet sets" in output
     weights = load_file(tmp_path / "weights.safetensors")
     assert weights["layer4.2.conv3.weight"].shape == (2048, 512, 1, 1)
     assert weights["bn1.running_mean"].any() and all(tensor.isfinite().all() for tensor in weights.values())

@@ -84,6 +84,6 @@ def test_a_host_with_the_same_base_keeps_a_copy_of_the_snapshot_without_it(job):
 
 def test_a_script_with_another_base_gets_the_job_s_and_reaches_the_adapter_of_a_plain_loop(job):
     job.second_launcher.ends_with(0)
-    assert "differ from the job's, which replace them" in job.second_launcher.text()
+    assert "this host differs from the job in" in job.second_launcher.text()
     adapter = load_file(job.folder / "tuned/adapter_model.safetensors")
     assert_close(adapter, lora_script.plain_adapter(job.kind), rtol=0, atol=1e-5)

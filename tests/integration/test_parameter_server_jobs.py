@@ -87,7 +87,7 @@ def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: 
         tmp_path, "2x2", launcher="local", servers=1, words=("--sync", "hetpipe"), staleness=1, check_staleness=True,
         overlap_sync=overlap, accumulate=accumulate, **more,
     )  # fmt: skip
-    assert "waves of 2 update(s), weights lack at most 4 of another pipeline's updates" in output
+    assert "waves of 2 updates, weights lack at most 4 of another pipeline's updates" in output
     assert "weights lacked at most 4 updates of another pipeline; the bound is 4" in output
 
 

@@ -34,7 +34,7 @@ def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
     require_support()
     done = run_check(tmp_path, prepare=f"{HELPERS}.simulate_gpus({gpus})")
     assert verdicts(done.stdout) == dict.fromkeys(SCENARIOS, "passed"), done.stdout
-    assert " 0 failed" in done.stdout and f"{gpus} GPU(s) trained" in done.stdout, done.stdout
+    assert " 0 failed" in done.stdout and re.search(f"{gpus} GPUs? trained", done.stdout), done.stdout
     assert ("not tried  training over NCCL" in done.stdout) == (gpus == 1)
     assert ("ms per batch of the float16 ResNet, against" in done.stdout) == (gpus == 2), done.stdout
 
@@ -45,7 +45,7 @@ def test_every_kind_of_layout_passes_on_three_simulated_gpus(tmp_path):
     names = ("preduce", "allreduce", "allreduce-int8", "v", "trainer")
     done = run_check(tmp_path, *names, prepare=f"{HELPERS}.simulate_gpus(3)")
     assert verdicts(done.stdout) == dict.fromkeys(names, "passed"), done.stdout
-    assert " 0 failed" in done.stdout and "3 GPU(s) trained" in done.stdout, done.stdout
+    assert " 0 failed" in done.stdout and "3 GPUs trained" in done.stdout, done.stdout
 
 
 @thorough

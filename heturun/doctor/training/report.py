@@ -9,6 +9,7 @@ from typing import Any
 
 from heturun.compare.runner import last_line
 from pipeline.core.gpu_setup_errors import missing_compiler
+from pipeline.core.io.formatting import plural
 from pipeline.placement import Device
 from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
 
@@ -117,6 +118,6 @@ class Report:
         lines += [f"warning: {warning}" for warning in self._warnings]
         lines += self._excerpts
         total = ", ".join(f"{self._counts[verdict]} {verdict.lower()}" for verdict in (PASSED, FAILED, NOT_TRIED))
-        gpus = f"{len(self._peak_bytes)} GPU(s)" if self._peak_bytes else "no GPU"
+        gpus = f"{plural(len(self._peak_bytes), 'GPU')}" if self._peak_bytes else "no GPU"
         lines += ["", f"{total}, in {seconds:.0f} s; {gpus} trained. To report this, attach all of it to an issue."]
         print(*lines, sep="\n", flush=True)

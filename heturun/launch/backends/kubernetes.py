@@ -28,6 +28,7 @@ from heturun.launch.script_options import ScriptOptions
 from pipeline.core.config.base import FIT
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
+from pipeline.core.io.formatting import plural
 from pipeline.core.options.paths import unset_variables
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
@@ -381,7 +382,9 @@ def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequenc
         if not _is_mounted(path, mounts):
             notes.append(f"{option} {path} is on no volume and is lost with its pod; give --volume CLAIM:PATH")
     if len(gpus := {_gpus(plan, pod) for pod in pods}) > 1:
-        notes.append(f"all pods are alike, so each reserves {max(gpus)} GPU(s), although some use only {min(gpus)}")
+        notes.append(
+            f"all pods are alike, so each reserves {plural(max(gpus), 'GPU')}, although some use only {min(gpus)}"
+        )
     if plan.options.device != "cpu" and any(process.device in ("auto", "-") for process in plan.processes):
         notes.append("no GPU is reserved; for GPUs give --device cuda, or `gpus:` in a cluster file")
     if plan.cluster.servers > 1:

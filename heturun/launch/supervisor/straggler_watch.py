@@ -11,6 +11,7 @@ from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.all_reduce_wait import LEAST_UPDATES, Cause, explain_wait
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from pipeline.core.attempt import ALL_REDUCE_OPTIONS, WORKLOAD_OUTLINE, AllReduceOptions
+from pipeline.core.io.formatting import noun_for
 from pipeline.core.loading_time import Loading, slowest_loading
 
 MEASURE_S = 10.0
@@ -90,8 +91,8 @@ class StragglerWatch:
         if len(ranks) > MAX_NAMED:
             names.append(f"and {len(ranks) - MAX_NAMED} more")
         return (
-            f"lasting straggler(s): {', '.join(names)}; --replan would move work to the others, and make the job "
-            f"about {gain:.1f} times as fast if their memory allows"
+            f"lasting {noun_for(len(names), 'straggler')}: {', '.join(names)}; --replan would move work to the "
+            f"others, and make the job about {gain:.1f} times as fast if their memory allows"
         )
 
 

@@ -25,6 +25,7 @@ from pipeline.core.attempt import VARIABLE as LAYOUT_VARIABLE
 from pipeline.core.attempt import Attempt
 from pipeline.core.config.output import GRACE_VARIABLE
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY, NO_ENCRYPTION, REQUIRE_ENCRYPTION, is_switched_on
+from pipeline.core.io.formatting import plural
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_WORKERS
 from pipeline.errors import UserError
 from pipeline.placement import Placement
@@ -168,7 +169,9 @@ class Assignment:
         workers = {process.rank for process in plan.on(self.host)}
         is_coordinator = list(self.ranks) == [len(plan.processes)]
         if not self.ranks or not (is_coordinator or set(self.ranks) <= workers) or len(workers) > config.workers:
-            raise UserError(f"{self.host} offers {config.workers} worker(s), and cannot run ranks {list(self.ranks)}")
+            raise UserError(
+                f"{self.host} offers {plural(config.workers, 'worker')}, and cannot run ranks {list(self.ranks)}"
+            )
         attempt_variables = {ATTEMPT: str(self.attempt), HOST_DIRECTORY: str(directory)}
         message = start_message(plan, Routes(frozenset(), {}, None, None), {})(self.ranks, self.incarnation)
         message |= {"env": {**message["env"], **attempt_variables}, "address": self.address}

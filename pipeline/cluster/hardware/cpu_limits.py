@@ -20,11 +20,19 @@ def share(cores: int, quota: float, workers: int) -> int:
 
 def threads_per_worker(workers: int) -> int:
     """Return the number of threads for each of `workers` processes on this host."""
+    return min(len(available_cores()), share(_cores_of_job(), cgroup_cpu_quota(), workers))
+
+
+def usable_cores() -> int:
+    """Return the cores that the job's processes on this host have between them."""
+    return share(_cores_of_job(), cgroup_cpu_quota(), 1)
+
+
+def _cores_of_job() -> int:
     own_cores = len(available_cores())
     # srun may bind each task to cores of its own; the job then has more on this host than this process sees
     tasks = max(1, slurm_env.local_step_tasks(os.environ)) if own_cores != os.cpu_count() else 1
-    cores = min(own_cores * tasks, slurm_env.allocated_cpus(os.environ) or own_cores * tasks)
-    return min(own_cores, share(cores, cgroup_cpu_quota(), workers))
+    return min(own_cores * tasks, slurm_env.allocated_cpus(os.environ) or own_cores * tasks)
 
 
 def available_cores() -> tuple[int, ...]:

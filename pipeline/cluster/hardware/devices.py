@@ -24,6 +24,7 @@ import torch
 from pipeline.cluster.hardware import nvidia
 from pipeline.cluster.hardware.gpus import count_gpus, count_rocm_gpus
 from pipeline.cluster.rank_info import RankInfo
+from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, one_line
 from pipeline.placement import Placement, shape_gpu_index
 
@@ -113,7 +114,7 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
         UserError: a GPU is asked for that this host lacks although it has others, or that torch cannot use.
     """
     if option == "cpu":
-        return _reported(me, info=f"--device cpu: {me.local_size} worker(s) on the CPUs of {me.host}")
+        return _reported(me, info=f"--device cpu: {plural(me.local_size, 'worker')} on the CPUs of {me.host}")
     on_gpu = placement.workers()[me.rank].device.kind == "gpu" or (option is not None and placement.is_shape)
     if me.own_gpu and on_gpu and cuda_device_count():
         return _choose_own_gpu(option, me)
@@ -124,7 +125,7 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
     if option is not None:
         return _reported(me, info=_layout_line(option, placement))
     gpus = (count_gpus(os.environ) or _quiet_device_count()) if placement.is_shape and me.local_rank == 0 else 0
-    hint = f"{placement.name} runs on CPUs, although {me.host} has {gpus} GPU(s); --device cuda uses them"
+    hint = f"{placement.name} runs on CPUs, although {me.host} has {plural(gpus, 'GPU')}; --device cuda uses them"
     return DeviceChoice(info=hint if gpus else "")
 
 
@@ -140,14 +141,14 @@ def _choose_own_gpu(option: str | None, me: RankInfo) -> DeviceChoice:
         if option == "auto":
             return DeviceChoice(warning=f"warning: rank {me.rank} runs on CPUs: its GPU cannot be used: {problem}")
         raise UserError(_unusable(me, problem))
-    line = f"--device {option}: {me.local_size} worker(s) of {me.host}, each on the GPU that Slurm gave it"
+    line = f"--device {option}: {plural(me.local_size, 'worker')} of {me.host}, each on the GPU that Slurm gave it"
     return DeviceChoice(torch.device("cuda", 0), info=line if option is not None and me.local_rank == 0 else "")
 
 
 def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
     workers = me.local_size
     gpus = cuda_device_count()
-    on_cpus = f"--device {option}: {workers} worker(s) on the CPUs of {me.host}"
+    on_cpus = f"--device {option}: {plural(workers, 'worker')} on the CPUs of {me.host}"
     if problem := cuda_problem(range(workers)):
         if option == "auto":
             return _reported(me, warning=f"warning: {on_cpus}, whose GPUs cannot be used: {problem}")
@@ -156,12 +157,12 @@ def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:
         return _reported(me, warning=f"warning: {on_cpus}, which has no GPU")
     index = shape_gpu_index(option, me.local_rank, workers=workers, gpus=gpus)
     if index is None:
-        reason = f"only {gpus} GPU(s); --device cuda shares them" if gpus else "no GPU"
+        reason = f"only {plural(gpus, 'GPU')}; --device cuda shares them" if gpus else "no GPU"
         return _reported(me, info=f"{on_cpus}, which has {reason}")
     used = min(gpus, workers)
     names = ", ".join(dict.fromkeys(torch.cuda.get_device_name(gpu_index) for gpu_index in range(used)))
     sharing = "; they share GPUs, so tensors travel through host memory, not NCCL" if workers > gpus else ""
-    line = f"--device {option}: {workers} worker(s) on {used} GPU(s) of {me.host} ({names}){sharing}"
+    line = f"--device {option}: {plural(workers, 'worker')} on {plural(used, 'GPU')} of {me.host} ({names}){sharing}"
     return DeviceChoice(torch.device("cuda", index), shared=workers > gpus, info=line if me.local_rank == 0 else "")
 
 
@@ -191,7 +192,7 @@ def _choose_layout_gpu(option: str | None, placement: Placement, me: RankInfo) -
 def _layout_line(option: str, placement: Placement) -> str:
     on_gpus = sum(worker.device.kind == "gpu" for worker in placement.workers())
     return (
-        f"--device {option}: layout {placement.name} names its own devices, {on_gpus} worker(s) on GPUs and "
+        f"--device {option}: layout {placement.name} names its own devices, {plural(on_gpus, 'worker')} on GPUs and "
         f"{placement.size - on_gpus} on CPUs"
     )
 

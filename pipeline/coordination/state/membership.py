@@ -287,8 +287,8 @@ class Membership:
                 "refused", f"stage {stage} of pipeline {index} has {listing}; give every process the same flags"
             )
         if not (0 <= index < self.rules.pipelines and 0 <= stage < self.rules.depth(index)):
-            shape = f"{self.rules.pipelines} pipeline(s) of {self.rules.depths or self.rules.stages} stage(s)"
-            return Refusal("refused", f"there is no stage {stage} of pipeline {index} among {shape}")
+            depths = "+".join(str(self.rules.depth(number)) for number in range(self.rules.pipelines))
+            return Refusal("refused", f"there is no stage {stage} of pipeline {index} in the layout {depths}")
         pipeline = self.pipelines[index]
         if incarnation < pipeline.incarnation:
             return Refusal(

@@ -12,6 +12,7 @@ from typing_extensions import override
 from pipeline.core.activation_compression import BYTES_PER_VALUE
 from pipeline.core.config.base import TASKS, Config
 from pipeline.core.extra_arguments import NO_ENCRYPTION, REQUIRE_ENCRYPTION, is_switched_on
+from pipeline.core.io.formatting import plural
 from pipeline.core.options.flags import NAMES, flag
 from pipeline.core.options.needs import Need
 from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
@@ -190,7 +191,7 @@ class TrainingConfig(Config):
         if len(self.batch_sizes) != pipelines:
             raise UserError(
                 f"--batch-size {self.batch_size_text} has {len(self.batch_sizes)} sizes, but the layout has "
-                f"{pipelines} pipeline(s); give one size for all, or one for each"
+                f"{plural(pipelines, 'pipeline')}; give one size for all, or one for each"
             )
         return sum(self.batch_sizes)
 

@@ -1,7 +1,8 @@
-"""Plain-text tables, figures and byte counts for console output."""
+"""Plain-text tables, figures, counts and plurals for console output."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Sequence
 from decimal import Decimal
 
@@ -26,6 +27,40 @@ def align_columns(rows: Sequence[Sequence[str]], *, right: Container[int] = (), 
 def numeric_table(rows: Sequence[Sequence[str]]) -> str:
     """Return a table with left-aligned labels in the first column and right-aligned numbers in the others."""
     return "\n".join(align_columns(rows, right=range(1, len(rows[0]))))
+
+
+def noun_for(count: float, noun: str) -> str:
+    """Return a regular noun in the number that `count` calls for."""
+    if count == 1:
+        return noun
+    return f"{noun}es" if noun.endswith(("s", "ch")) else f"{noun}s"
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count with its noun.
+
+    >>> plural(1, "stage"), plural(0, "GPU"), plural(1200, "batch")
+    ('1 stage', '0 GPUs', '1,200 batches')
+    """
+    return f"{count:,} {noun_for(count, noun)}"
+
+
+def numbered(noun: str, numbers: Sequence[object]) -> str:
+    """Return a noun and the numbers or names that it stands for.
+
+    >>> numbered("rank", [3]), numbered("host", ["w0", "w1"])
+    ('rank 3', 'hosts w0, w1')
+    """
+    return f"{noun_for(len(numbers), noun)} {', '.join(map(str, numbers))}"
+
+
+def with_current_plurals(stored: str) -> str:
+    """Return a text that an earlier release has stored as this one would write it, so that the two compare equal.
+
+    >>> with_current_plurals("2 stage(s) x 1 pipeline(s)")
+    '2 stages x 1 pipeline'
+    """
+    return re.sub(r"(\S+) (\w+)\(s\)", lambda match: match[0][:-3] + "s" * (match[1] != "1"), stored)
 
 
 def human_bytes(count: float, *, binary: bool = False) -> str:

@@ -33,6 +33,7 @@ import torch
 from numpy.typing import NDArray
 from typing_extensions import override
 
+from pipeline.core.io.formatting import plural
 from pipeline.datasets.base import BatchSamples, Options, Split, Splits, required_data_dir
 from pipeline.datasets.nlp.shard_writer import UNFINISHED
 from pipeline.errors import UserError
@@ -368,7 +369,7 @@ def _shape(stored: Any, path: Path, key: str) -> tuple[int, ...]:
     dimensions = 1 if key == "next_sentence_labels" else 2
     if not isinstance(stored, h5py.Dataset) or stored.dtype.kind not in "iu" or stored.ndim != dimensions:
         form = f"{stored.dtype} {stored.shape}" if isinstance(stored, h5py.Dataset) else "a group"
-        raise UserError(f"{path}: {key} is {form}, expected integers in {dimensions} dimension(s)")
+        raise UserError(f"{path}: {key} is {form}, expected integers in {plural(dimensions, 'dimension')}")
     return tuple(stored.shape)
 
 

@@ -34,7 +34,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker
-from pipeline.core.io.formatting import human_bytes
+from pipeline.core.io.formatting import human_bytes, plural
 from pipeline.datasets.inventory import Inventory
 from pipeline.datasets.nlp.article_store import ArticleStore
 from pipeline.datasets.nlp.bert_samples import SampleConfig
@@ -220,16 +220,20 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     formats = ", ".join(f"{count} file{'s' * (count != 1)} of {name}" for name, count in reader.formats.items())
     report.say(f"read {store.count:,} articles, {human_bytes(store.size)} of text, from {formats}")
     if reader.markup:
-        report.say(f"left out {reader.markup:,} paragraph(s) with markup or JSON in them")
+        report.say(f"left out {plural(reader.markup, 'paragraph')} with markup or JSON in them")
     if reader.tail_lines:
-        report.say(f"left out {reader.tail_lines:,} line(s) of headings, lists and categories that end the articles")
+        report.say(
+            f"left out {plural(reader.tail_lines, 'line')} of headings, lists and categories that end the articles"
+        )
     if reader.repeated:
         ((path, count),) = reader.repeated.most_common(1)
-        report.say(f"left out {reader.repeated.total():,} article(s) that an earlier file has, {count:,} in {path}")
+        report.say(
+            f"left out {plural(reader.repeated.total(), 'article')} that an earlier file has, {count:,} in {path}"
+        )
     if reader.overlong:
         report.say(
-            f"warning: {reader.overlong:,} article(s) have {LONGEST_ARTICLE:,} characters or more; in plain text, put "
-            "a blank line between two articles"
+            f"warning: found {plural(reader.overlong, 'article')} of {LONGEST_ARTICLE:,} characters or more; in plain "
+            "text, put a blank line between two articles"
         )
     return store
 

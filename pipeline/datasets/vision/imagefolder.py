@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.datasets.base import Labels, Options, Split, Splits, required_data_dir
 from pipeline.datasets.image_io import SUFFIXES as SUFFIXES
@@ -101,7 +102,7 @@ def report_unread(directory: Path | None, splits: Sequence[Source | None], optio
             others.append(path)
     if loose_images:
         options.warn(
-            f"warning: {len(loose_images)} image(s) in no class folder are left out, such as {loose_images[0]}"
+            f"warning: left out {plural(len(loose_images), 'image')} in no class folder, such as {loose_images[0]}"
         )
     options.inventory.ignore(others, "not among the images that this run reads")
 

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.datasets.base import Options
 from pipeline.datasets.image_io import is_image_name
@@ -65,8 +66,9 @@ def list_images(source: Source, options: Options, *, is_training: bool) -> Listi
 def _describe(source: Source) -> str:
     if not source.shards:
         return str(source.directory)
-    shards = f"{len(source.shards)} {source.shards[0].suffix} file(s) of {source.directory}"
-    return f"{len(source.folders)} folder(s) and {shards}" if source.folders else shards
+    files = plural(len(source.shards), f"{source.shards[0].suffix} file")
+    shards = f"{files} of {source.directory}"
+    return f"{plural(len(source.folders), 'folder')} and {shards}" if source.folders else shards
 
 
 def with_all_classes(val: Listing, options: Options) -> Listing:
@@ -114,7 +116,7 @@ def _list_tars(source: Source, options: Options, is_training: bool) -> Listing:
     repeats = _repeats(images.index[order])
     if repeats:
         example = images.place(int(order[repeats[0]]))
-        options.warn(f"warning: ignoring {len(repeats):,} duplicate image(s), such as {example}")
+        options.warn(f"warning: ignoring {plural(len(repeats), 'duplicate image')}, such as {example}")
         order = np.delete(order, repeats)
     return Listing(source.directory, images.reordered(order), labels.reordered(order))
 

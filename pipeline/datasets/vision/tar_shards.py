@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from pipeline.core.io.atomic_write import atomic_replace
+from pipeline.core.io.formatting import plural
 from pipeline.core.startup import report_progress, startup_phase
 from pipeline.datasets.image_io import EncodedImages, is_image_name, unreadable
 from pipeline.datasets.vision.listing import class_in_name
@@ -78,7 +79,9 @@ def open_tars(paths: Sequence[Path], *, environment: Mapping[str, str], warn: Ca
     indices = {path: cache.load(path) for path in paths}
     missing = [path for path, index in indices.items() if index is None]
     if missing:
-        with startup_phase(f"indexing {len(missing)} tar file(s) in {paths[0].parent}; later runs reuse the index"):
+        with startup_phase(
+            f"indexing {plural(len(missing), 'tar file')} in {paths[0].parent}; later runs reuse the index"
+        ):
             for wait_s in (0.0, LONGEST_WAIT_S):  # the first pass leaves out what other ranks are indexing
                 for path in missing:
                     if indices[path] is None:

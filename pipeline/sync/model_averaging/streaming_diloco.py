@@ -34,6 +34,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken, UntrustedMessage
@@ -162,7 +163,7 @@ class StreamingDiLoCo(BaseSynchroniser):
     def describe(self, stages: int, pipelines: int) -> str:
         schedule = self.schedule
         name = "Streaming DiLoCo" if self._decay is None else "SparseLoCo"
-        text = f"{name} in {schedule.fragments} fragment(s), each sent every {schedule.local_steps} updates"
+        text = f"{name} in {plural(schedule.fragments, 'fragment')}, each sent every {schedule.local_steps} updates"
         return f"{text} and applied {schedule.overlap} later" if pipelines > 1 else ""
 
     def place(self, order: WeightOrder, *, samples: int) -> None:

@@ -28,6 +28,7 @@ from math import inf
 from torch import Tensor, cat, sub
 from typing_extensions import override
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.peers import ALL_REPLICAS, Group
 from pipeline.schedules.waves import Waves, default_wave_length
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate, read_clock, wave_done
@@ -102,9 +103,10 @@ class HetPipe(ParameterServerSynchroniser):
     @override
     def describe(self, stages: int, pipelines: int) -> str:
         waves = self._waves_of(stages, deepest=stages)
+        length = plural(waves.length, "update")
         if waves.bound == inf:
-            return f"waves of {waves.length} update(s), with no bound on staleness"
-        return f"waves of {waves.length} update(s), weights lack at most {waves.bound:g} of another pipeline's updates"
+            return f"waves of {length}, with no bound on staleness"
+        return f"waves of {length}, weights lack at most {waves.bound:g} of another pipeline's updates"
 
     @override
     def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -43,8 +44,8 @@ def _small_share_warning(plan: RunPlan, task: Task) -> str:
     pipeline = pass_sizes.index(fewest)
     return (
         f"warning: under {asked.shares_option}, BatchNorm on pipeline {pipeline}, unless it is frozen, normalises over "
-        f"only {fewest} sample(s), which can cost accuracy; give that pipeline {FEW_SAMPLES} or more per micro-batch, "
-        "or leave it out"
+        f"only {plural(fewest, 'sample')}, which can cost accuracy; give that pipeline {FEW_SAMPLES} or more per "
+        "micro-batch, or leave it out"
     )
 
 
@@ -62,7 +63,7 @@ def _small_microbatch_warning(plan: RunPlan, task: Task) -> str:
                 return ""
         return (
             f"warning: a batch of {size} runs as {count} micro-batches, so BatchNorm, unless it is frozen, normalises "
-            f"over only {max(1, size // count)} sample(s), which can cost accuracy; give --microbatches "
+            f"over only {plural(max(1, size // count), 'sample')}, which can cost accuracy; give --microbatches "
             f"{max(1, size // FEW_SAMPLES)}, or a larger batch"
         )
     return ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pipeline.core.io.formatting import plural
 from pipeline.planning.sample_efficiency import (
     LOW_EFFICIENCY,
     ONE_HOST,
@@ -51,7 +52,7 @@ def efficiency_warning(settings: Settings, *, stages: int, pipelines: int) -> st
     causes = []
     remedies = []
     if of_schedule < 1:
-        causes.append(f"--pipeline {settings.pipeline} with {stages} stage(s)")
+        causes.append(f"--pipeline {settings.pipeline} with {plural(stages, 'stage')}")
         remedies.append("--pipeline 1f1b")
     if of_schedule < 1 and settings.pipeline in STALE_SCHEDULES:
         remedies.append("a larger --accumulate" if settings.global_batch is None else "a smaller --batch-size")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.settings import Settings
 from pipeline.train.decisions import Decided, Decisions
@@ -36,8 +37,8 @@ def log_global_batch(decisions: Decisions, *, pipelines: int) -> None:
         return
     samples = settings.global_batch_size(pipelines) * settings.accumulate
     line = (
-        f"global batch {samples}: --batch-size {settings.batch_size_text} on {settings.counted_pipelines(pipelines)} "
-        f"pipeline(s), with --accumulate {settings.accumulate}"
+        f"global batch {samples}: --batch-size {settings.batch_size_text} on "
+        f"{plural(settings.counted_pipelines(pipelines), 'pipeline')}, with --accumulate {settings.accumulate}"
     )
     if "batch_size" in asked.from_preset and settings.batch_size != asked.batch_size:
         line += f"; the preset has --batch-size {asked.batch_size}"

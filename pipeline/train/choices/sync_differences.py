@@ -19,13 +19,11 @@ def describe_differences(settings: Settings, *, pipelines: int) -> str:
     readers = "the optimiser sees" if settings.clip_grad_norm is None else "the optimiser and clipping see"
     differences = []
     if "parameters" in sync.acts_on:
-        differences.append(f"{readers} the gradient of one replica's share of the global batch")
+        differences.append(f"{readers} only one replica's gradient")
         if sync.server_side_optimizer or settings.push_scale == "sum":
             differences.append(f"the {replicas} replicas' updates add up, like {replicas} times the learning rate")
         elif settings.outer != "none":
             differences.append(f"the mean of the {replicas} replicas' updates is rescaled by --outer {settings.outer}")
-        else:
-            differences.append(f"the {replicas} replicas' updates are averaged, which keeps the learning rate")
     elif not entry.servers or settings.compressor is not None or settings.gc_type != "none":
         differences.append(f"{readers} the global batch's gradient after compression")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from pipeline.core.config.optimizer import WARMUP_LENGTHS, LearningRateConfig
+from pipeline.core.io.formatting import plural
 from pipeline.core.options.piecewise_lr import parse_lr_pieces
 from pipeline.loading.epochs import StepSchedule
 
@@ -17,12 +18,15 @@ def describe_rates(config: LearningRateConfig, steps: StepSchedule, rate_at: Cal
     warmup = config.warmup_updates(steps.updates_per_epoch)
     peak = max(rate_at(min(max(0, update), length - 1)) for update in _turning_points(config, steps, warmup))
     if warmup >= length:
-        return f"the learning rate rises to {peak:.4g}, in a warm-up of {_steps(warmup)}"
+        return f"the learning rate rises to {peak:.4g}, in a warm-up of {plural(warmup, 'step')}"
     text = f"the learning rate peaks at {peak:.4g}"
-    text += f" after a warm-up of {_steps(warmup)}" if warmup else ", without a warm-up"
+    text += f" after a warm-up of {plural(warmup, 'step')}" if warmup else ", without a warm-up"
     if config.lr_schedule == "plateau":
         return f"{text}, and falls on plateaus"
-    return f"{text}, and ends at {rate_at(length - 1):.3g} ({config.lr_schedule})"
+    last = rate_at(length - 1)
+    if not warmup and last == peak and config.lr_pieces is None:
+        return f"the learning rate stays at {peak:.4g}"
+    return f"{text}, and ends at {last:.3g} (--lr-schedule {config.lr_schedule})"
 
 
 def _turning_points(config: LearningRateConfig, steps: StepSchedule, warmup: int) -> Iterator[int]:
@@ -49,7 +53,7 @@ def warmup_warning(config: LearningRateConfig, steps: StepSchedule) -> str:
     remedy = f"--warmup-steps {round(USUAL_WARMUP_SHARE * length)}"
     if is_cut_short:
         remedy += " --steps-set-length"
-    return f"warning: the warm-up of {_steps(warmup)} takes over half of the run's {length:,}; give {remedy}"
+    return f"warning: the warm-up of {plural(warmup, 'step')} takes over half of the run's {length:,}; give {remedy}"
 
 
 def unreached_decay_warning(config: LearningRateConfig) -> str:
@@ -71,7 +75,3 @@ def unreached_decay_warning(config: LearningRateConfig) -> str:
 
 def _length(steps: StepSchedule) -> int:
     return max(1, steps.total_updates - steps.shift)
-
-
-def _steps(count: int) -> str:
-    return f"{count:,} step{'s' * (count != 1)}"

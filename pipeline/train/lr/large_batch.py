@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
+from pipeline.core.io.formatting import plural
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.loading.epochs import StepSchedule
 from pipeline.settings import Settings
@@ -92,4 +93,4 @@ def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedu
         warmup_text = f"{settings.warmup_strategy} warm-up over {updates} updates"
     else:
         warmup_text = "a rate for every layer (lars)"
-    return f"lbsgd: {scale} batch(es) an update, {warmup_text}"
+    return f"lbsgd: {plural(scale, 'batch')} an update, {warmup_text}"

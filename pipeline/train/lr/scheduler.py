@@ -12,6 +12,7 @@ from collections.abc import Collection
 from typing import Annotated, NamedTuple
 
 from pipeline.core.agreement import Fold
+from pipeline.core.io.formatting import plural
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.lr.plateau import PATIENCE, Plateau
 from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, with_scaled_lr
@@ -89,7 +90,7 @@ class LRScheduler:
         if self._state.plateau.scale == previous.scale:
             return ""
         lr = self.logged(self._step_schedule.updates_after(batches))
-        return f"no better loss in {previous.waited + 1} validation(s): the learning rate falls to {lr:g}"
+        return f"no better loss in {plural(previous.waited + 1, 'validation')}: the learning rate falls to {lr:g}"
 
     def _counts_for_plateau(self, batches: int) -> bool:
         """Return whether a validation counts: not in the warm-up, nor one that a longer run would not have made."""

@@ -286,7 +286,8 @@ def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0
     else:
         needed = _host_total(found, world)
         available = host_memory()
-        who_needs = f"{len(_local_workers(world))} worker(s) need"
+        workers = len(_local_workers(world))
+        who_needs = "1 worker needs" if workers == 1 else f"{workers} workers need"
         device_name = world.host
     if needed <= available * (1 + error):
         return ""

@@ -27,7 +27,18 @@ X = torch.randn(16, 6, generator=torch.Generator().manual_seed(1))
 Y = torch.arange(16) % 3
 DATA = Points(Column(X), Column(Y), len(Y))
 MODES = ("train", "evaluate", "measure", "dry-run")
-SOURCES = ("safetensors", "torch", "mxnet", "folder", "hub", "export", "checkpoint", "resume", "resume and init")
+SOURCES = (
+    "safetensors",
+    "torch",
+    "mxnet",
+    "folder",
+    "hub",
+    "export",
+    "export's folder",
+    "checkpoint",
+    "resume",
+    "resume and init",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -69,11 +80,12 @@ def provide(folder, source, state, monkeypatch, **values):
         return {"init": str(file) if source == "folder" else "some/model"}
     torch.save(state, file)
     checkpoint = str(folder / "ck")
-    export = str(folder / "w.st")
+    export = str(folder / ("model/model.safetensors" if source == "export's folder" else "w.st"))
     run(folder / "earlier", "train", init=str(file), epochs=1, checkpoint=checkpoint, export=export, **values)
     torch.save(plain(perceptron(8, 3)).state_dict(), file)
     return {
         "export": {"init": export},
+        "export's folder": {"init": str(folder / "model")},
         "checkpoint": {"init": checkpoint},
         "resume": {"resume": checkpoint},
         "resume and init": {"resume": checkpoint, "init": str(file)},

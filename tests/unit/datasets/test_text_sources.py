@@ -206,7 +206,7 @@ def test_no_article_is_read_again_through_a_link_a_copy_or_another_format(tmp_pa
     (tmp_path / "link.txt").symlink_to("a.txt")
     (tmp_path / "loop").symlink_to(".")
     files, log = listed(tmp_path, tmp_path / "a.txt")
-    assert [path.name for path in files] == ["a.txt", "b.parquet", "c.txt"] and "2 duplicate file(s)" in log
+    assert [path.name for path in files] == ["a.txt", "b.parquet", "c.txt"] and "2 duplicate files" in log
     reader = ArticleReader()
     assert list(reader.read_all(files)) == [*PROSE, [PROSE[0][0], "It is large."]]
     assert reader.repeated == {tmp_path / "b.parquet": 2, tmp_path / "c.txt": 1}

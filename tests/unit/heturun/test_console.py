@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from heturun.agent.send_queue import IN_FLIGHT_BYTES, MAX_QUEUED_BYTES, SendQueue
-from heturun.launch.console import PLAIN_EVERY_S, PlainLines
+from heturun.launch.console import Console
 from heturun.launch.events import ProgressUpdate
 from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
 from pipeline.cluster.secure.channel import ControlMessage
@@ -82,17 +82,15 @@ def test_failed_writer_reports_once_and_stops() -> None:
     assert [error.errno for error in errors] == [28] and writer.ended
 
 
-def test_progress_lines_get_rarer_and_never_repeat() -> None:
-    plain = PlainLines(0.0, PLAIN_EVERY_S)
-    said = list[str]()
-    for second in range(24 * 3600):
-        plain, line = plain.after(ProgressUpdate(0, second // 60, 1440, "epoch 3"), float(second))
-        said += [] if line is None else [line]
-    assert said[0] == "epoch 3 0/1440"
-    assert len(set(said)) == len(said) and 20 < len(said) < 100
-    last = ProgressUpdate(0, 1440, 1440, "epoch 3")
-    plain, line = plain.after(last, 1e9)
-    assert line == "epoch 3 1440/1440" and plain.after(last, 2e9)[1] is None
+def test_without_a_terminal_the_launcher_adds_no_progress_lines_to_the_jobs(capfd, monkeypatch) -> None:
+    console = Console([], None)
+    later = time.monotonic() + 3600
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    console.progress(ProgressUpdate(0, 1, 184, "epoch 1/8"))
+    console.note("done")
+    monkeypatch.undo()
+    console.finish()
+    assert capfd.readouterr().err == "heturun: done\n" and console.bar.done == 1
 
 
 def output(rank: int, text: str) -> ControlMessage:

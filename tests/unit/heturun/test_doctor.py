@@ -153,8 +153,8 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert between["env"] == {"HETURUN_ADDRESS": "10.0.0.5", "NCCL_IB_DISABLE": "1"}
     lines = [each for each in findings(reports, (), directory="/", nccl=results) if each.about == "NCCL"]
     assert [bool(each.remedy) for each in lines] == [False, False, True, False]
-    assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
-    assert lines[3].text == "round trip over 2 GPU(s) of w0, w1 (Socket via eth0); an all-reduce carries 9.6 Gbit/s"
+    assert "2 GPUs of w2 failed: not finished" in lines[2].text
+    assert lines[3].text == "round trip over 2 GPUs of w0, w1 (Socket via eth0); an all-reduce carries 9.6 Gbit/s"
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def test_hosts_of_two_vendors_are_healthy_and_run_nccl_apart() -> None:
 @pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     report = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
-    assert report.error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
+    assert report.error == "GPU 0: torch finds 0 GPUs, so there is no GPU 0"
 
 
 def test_link_responder_requires_its_token() -> None:

@@ -254,7 +254,7 @@ def test_default_layout_falls_back_to_the_local_workers_with_a_note() -> None:
     assert replicas is not None and replicas.num_stages == 1
     on_gpus = taken(4, gpus=4)
     assert on_gpus is not None and {device.kind for row in on_gpus.rows for device in row} == {"gpu"}
-    assert "hosts w0, w1" in fallback_note(on_gpus, default) and "--placement 2x2 (2 stage(s)" in fallback_note(
+    assert "hosts w0, w1" in fallback_note(on_gpus, default) and "--placement 2x2 (2 stages" in fallback_note(
         on_gpus, default
     )
     assert taken(4, "--placement", "pipe_4_4") is None  # an explicit layout is kept, even if it does not fit

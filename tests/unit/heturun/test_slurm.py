@@ -92,7 +92,7 @@ def test_the_default_layout_stays_where_it_fits(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize(
     ("layout", "complaint"),
     [
-        ("pipe_4_4", r"needs 8 GPU\(s\) on n0, but Slurm job 7 has 2 there; ask for --gpus-per-node=8"),
+        ("pipe_4_4", r"needs 8 GPUs on n0, but Slurm job 7 has 2 there; ask for --gpus-per-node=8"),
         ("pipe_8_4", "needs 4 hosts, but Slurm job 7 has 2; ask for --nodes=4"),
     ],
 )

@@ -197,7 +197,7 @@ def test_simulate_flushes_and_refuses_as_training_does(capsys):
     command = ["simulate", "--", str(ROOT / "train_resnet.py"), *BLOCKS.split(), "--placement", "1+3"]
     assert main(command) == 0
     output = capsys.readouterr().out
-    assert output.startswith("1f1b, 1+3 stage(s) in 2 pipeline(s)") and "\n       1     2 " in output
+    assert output.startswith("1f1b, 2 pipelines of 1+3 stages") and "\n       1     2 " in output
     assert main([*command, "--pipeline", "pipedream"]) == 2
     assert "need a flushed schedule" in capsys.readouterr().err
     assert main(["simulate", "--plot", "a.png", *command[1:]]) == 2

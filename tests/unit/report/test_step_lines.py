@@ -119,7 +119,8 @@ def schedule_of(flags, parse=parse_resnet):
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        ("--preset resnet50-imagenet", "peaks at 2.048 after a warm-up of 800 steps, and ends at 7.52e-08 (cosine)"),
+        ("--preset resnet50-imagenet", "2.048 after a warm-up of 800 steps, and ends at 7.52e-08 (--lr-schedule cos"),
+        ("--epochs 5 --warmup-steps 0", "the learning rate stays at 0.1"),
         ("--preset resnet50-imagenet --epochs 5", "rises to 1.28, in a warm-up of 800 steps"),
         ("--lr-schedule pieces --lr-pieces 23:0.15:3/46:3:0.15 --epochs 46 --warmup-steps 0", "peaks at 3, without"),
     ],

@@ -19,6 +19,7 @@ from pipeline.report.plots import draw_losses, draw_timeline, smooth
 from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import (
     RankReport,
+    idle_text,
     mixing_text,
     peak_memory_bytes,
     summary_text,
@@ -242,12 +243,21 @@ def test_summary_module_imports_neither_torch_nor_plotting_libraries() -> None:
 def test_summary_reports_synchronisation_statistics() -> None:
     mixing = {"groups_of_1": 1, "groups_of_4": 9, "replicas_s": 0.5, "lost": [2]}
     mixing |= {"mixed_bytes": 2_000_000, "payload_bytes": 1_900_000}
-    mixed = [dataclasses.replace(report, mixing=mixing, seconds=10.0) for report in reports()]
+    mixed = [dataclasses.replace(report, mixing=mixing, seconds=10.0, bytes_sent=3_000_000) for report in reports()]
     assert mixing_text(mixed) == (
-        "groups of 3.70 on average (10.0% of 1, 90.0% of 4); 5.0% of the time spent waiting for them; "
-        "8 MB sent, of which 7.6 MB is tensor data; lost meanwhile: pipeline 2"
+        "the replicas' rounds: 90% in groups of 4, 10% without a partner; workers waited for their replicas 5.0% of "
+        "the time; synchronising took 8 MB of the 12 MB sent; lost meanwhile: pipeline 2"
     )
+    del mixing["groups_of_1"]
+    assert mixing_text(mixed).startswith("replicas synchronised in groups of 4; workers waited")
     assert mixing_text(reports()) == ""
+
+
+def test_idle_time_is_put_down_to_the_cores_only_if_cpu_workers_outnumber_them() -> None:
+    on_cpus = [dataclasses.replace(report, host="w0", device="cpu") for report in reports()]
+    on_gpus = [dataclasses.replace(report, device="cuda:0") for report in on_cpus]
+    assert idle_text(on_cpus, 2).endswith("since 4 workers share 2 cores")
+    assert idle_text(on_cpus, 4) == idle_text(on_gpus, 2) == idle_text(on_cpus, 2).partition(";")[0]
 
 
 @pytest.mark.parametrize(("variable", "columns"), [("COLUMNS", 80), ("COLUMNS", 50), ("HETURUN_COLUMNS", 80)])

@@ -206,7 +206,8 @@ def test_waves_and_the_bound_count_updates_under_accumulation(
 )
 def test_the_start_up_line_gives_the_wave_and_the_bound(options: dict[str, Any], length: int, bound: int) -> None:
     line = make_synchroniser(Settings(pipeline="hetpipe", **options)).describe(4, 2)
-    assert line == f"waves of {length} update(s), weights lack at most {bound} of another pipeline's updates"
+    updates = "1 update" if length == 1 else f"{length} updates"
+    assert line == f"waves of {updates}, weights lack at most {bound} of another pipeline's updates"
 
 
 @pytest.mark.parametrize("sync", HETPIPES)

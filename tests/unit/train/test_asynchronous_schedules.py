@@ -28,6 +28,8 @@ from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.integration.test_jobs import assert_close, final
 from tests.unit.checkpointing.test_migrations import FIRST_RELEASE
 
+LAGGED_LINE = "gradient norm with the other stages' parts up to 2 updates old"
+
 
 def plain_weights(x, labels, schedule, max_norm):
     """Train the two-stage model in the plain loop, in batches of 16, with a drain after every epoch."""
@@ -90,13 +92,13 @@ def test_2bw_refuses_fewer_microbatches_than_stages(tmp_path):
 @pytest.mark.parametrize(
     ("values", "stored", "rule"),
     [
-        ({}, None, "lagged, by 2 updates"),
-        ({"pipeline": "2bw", "microbatches": 2}, None, "lagged, by 2 updates"),
-        ({"norm_rule": "exact"}, None, "exact"),
-        ({"pipeline": "1f1b"}, None, "exact"),
-        ({}, FIRST_RELEASE, "exact"),
-        ({}, FIRST_RELEASE | {"norm_rule": None}, "lagged, by 2 updates"),
-        ({"norm_rule": "lagged"}, FIRST_RELEASE, "lagged, by 2 updates"),
+        ({}, None, LAGGED_LINE),
+        ({"pipeline": "2bw", "microbatches": 2}, None, LAGGED_LINE),
+        ({"norm_rule": "exact"}, None, "exact gradient norm"),
+        ({"pipeline": "1f1b"}, None, "exact gradient norm"),
+        ({}, FIRST_RELEASE, "exact gradient norm"),
+        ({}, FIRST_RELEASE | {"norm_rule": None}, LAGGED_LINE),
+        ({"norm_rule": "lagged"}, FIRST_RELEASE, LAGGED_LINE),
     ],
 )
 def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_release(tmp_path, values, stored, rule):
@@ -104,7 +106,7 @@ def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_releas
     resume = None if stored is None else ResumeState("ck", START_OF_DATA, 0, migrate_settings(stored))
     plan = plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=resume)
     world = SimpleNamespace(num_pipelines=1, placement=grid(2, 1), device=torch.device("cpu"))
-    assert f"norm rule {rule}" in describe_run(plan, world).split("; ")
+    assert rule in describe_run(plan, world).split("; ")
     again = ResumeState("ck", START_OF_DATA, 0, plan.settings.to_values())
     assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).shape == plan.spec
 

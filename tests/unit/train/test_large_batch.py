@@ -144,7 +144,7 @@ def test_lbsgd_run_matches_sgd_with_accumulation_and_a_manual_lr_schedule(
     common: dict[str, Any] = {"epochs": 5, "validate_every": 0}
     large: dict[str, Any] = {"optimizer": "lbsgd", "macrobatch_size": 44, "lr_schedule": "constant", "warmup_epochs": 2}
     run_here(tmp_path / "large", learning_rate=0.02, **large, **common)
-    assert "lbsgd: 6 batch(es) an update, linear warm-up over 2 updates" in capsys.readouterr().out
+    assert "lbsgd: 6 batches an update, linear warm-up over 2 updates" in capsys.readouterr().out
     manual_schedule: dict[str, Any] = {
         "lr_schedule": "step",
         "lr_milestones": (1,),

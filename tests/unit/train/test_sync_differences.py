@@ -14,8 +14,7 @@ from tests.helpers.threaded_jobs import train_here
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"preduce": True, "clip_grad_norm": 1.0}, "the optimiser and clipping see the gradient of one replica's"),
-        ({"pipeline": "hetpipe"}, "the 4 replicas' updates are averaged, which keeps the learning rate"),
+        ({"preduce": True, "clip_grad_norm": 1.0}, "the optimiser and clipping see only one replica's gradient"),
         ({"pipeline": "hetpipe", "push_scale": "sum"}, "like 4 times the learning rate"),
         ({"sync": "dist_async"}, "like 4 times the learning rate"),
         ({"local_sgd": True, "outer": "diloco"}, "rescaled by --outer diloco"),
@@ -26,6 +25,12 @@ from tests.helpers.threaded_jobs import train_here
 )
 def test_the_line_names_what_differs_from_all_reduce(options, words):
     assert words in describe_differences(Settings(**options), pipelines=4)
+
+
+@pytest.mark.parametrize("options", [{"preduce": True}, {"pipeline": "hetpipe"}])
+def test_averaged_updates_are_no_difference_and_leave_the_line_short(options):
+    line = describe_differences(Settings(**options), pipelines=4)
+    assert line.endswith("unlike all-reduce: the optimiser sees only one replica's gradient")
 
 
 @pytest.mark.parametrize(("sync", "pipelines"), [("allreduce", 4), ("dist_sync", 4), ("preduce", 1)])
